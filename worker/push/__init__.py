@@ -1,1 +1,21 @@
-"""The way of a gradient from training code to the leaders of its blocks."""
+"""Sends gradients from training code to the Raft leaders that store the model.
+
+A model is split into fixed-size blocks, which are spread over several Raft groups. A gradient takes this path:
+
+1. `ModelSteps.push_pull` (`api/model_steps.py`) has `gradients.py` copy the gradient into a flat buffer and check it.
+2. `Engine.begin` (`engine.py`) creates one `GroupStep` per Raft group.
+3. `GroupStep._frame` (`group_step.py`) encodes one block. This is where the gradient becomes bytes.
+4. `GroupPusher._write` (`stream.py`) sends each frame on the stream to the group's leader.
+5. `LanePushStream.send` (`transport/lanes.py`) passes the frame to a TCP data connection (a lane), or else to gRPC.
+
+A data connection has its own writer thread, on which `Lane.send` (`paramserver/net/lanes.py`) writes the frame to the
+socket with `sendmsg`. Responses return through `GroupPusher._read` and `GroupStep.handle_answer`.
+
+The other modules add optional features:
+
+- `control.py` and `block_progress.py` support global clipping and sending during the backward pass.
+- `error_feedback.py` supports lossy codecs, and `row_step.py` supports embedding tables.
+- `asynchronous.py` implements ASP and SSP. `rounds.py` and `round_buffers.py` implement DiLoCo rounds.
+- `local_update.py` repeats the servers' update on the worker.
+- `initial_values.py` uploads the first weights of a new model.
+"""

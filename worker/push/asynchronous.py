@@ -1,8 +1,12 @@
-"""A handle of an asynchronous model. Its `step` is its rank's clock, which is independent of the blocks' versions.
+"""The engine for asynchronous training (ASP and SSP).
 
-A step is pushed and resent as in synchronous training. What differs is where a restarted rank resumes (Y2
-half-a-push), and which weights it reads: the newest that contain its own pushes and, in SSP, enough of the other ranks'
-(Y3 bounded-staleness).
+The handle's `step` is its rank's clock, which is the number of pushes that the rank has made. The clock is independent
+of the blocks' versions.
+
+Steps are sent and retried as in synchronous training, with two differences. A restarted rank resumes at the lowest
+clock that any block has for it (Y2 half-a-push). A rank reads the newest weights that contain its own pushes and, in
+SSP, enough pushes of the other ranks (Y3 bounded-staleness). With staleness 3, for example, the weights for step 10
+contain at least 7 pushes of every rank.
 """
 
 from __future__ import annotations
@@ -29,7 +33,11 @@ from paramserver.worker.types.consistency import ANY, LINEARIZABLE, NEWEST, Cons
 
 
 class AsyncGroupStep(GroupStep):
-    """`base_version`: of the first block, as the rank last read it. `seen`: the state in each block's response."""
+    """One Raft group's blocks of an asynchronous step.
+
+    `base_version` is the version of block 0 when the rank last read it. `seen` stores the version and clocks from each
+    block's acknowledgement.
+    """
 
     def __init__(self, *, rank: int, base_version: int | None, **step: Any) -> None:
         super().__init__(**step)
@@ -56,16 +64,16 @@ class AsyncGroupStep(GroupStep):
 
 
 class AsyncRowStep(AsyncGroupStep, RowStep):
-    """The same for a model with tables."""
+    """An `AsyncGroupStep` for a model with embedding tables."""
 
 
 class AsyncEngine(Engine):
     _base_version: int | None = None
     _clocks: clocks.Clocks = ()
-    """As this handle last saw them."""
+    """The clock of each rank, as this handle last saw it."""
 
     async def _first_step(self, lease: RankLease) -> int:
-        """The claim has fenced the rank's earlier process in every group, so its clocks no longer change."""
+        """Return this rank's clock. It is stable, because the claim made all groups reject the rank's old process."""
         found = await self._puller.states(consistency=LINEARIZABLE)
         if self.layout.blocks:
             found |= await self._puller.part_states(PullTarget(consistency=LINEARIZABLE))
@@ -111,7 +119,7 @@ class AsyncEngine(Engine):
     # --- pulling
 
     def _want(self, step: int, min_version: int = 0, consistency: Consistency = ANY) -> PullTarget:
-        """Weights with which this rank may compute `step`."""
+        """Describe the weights that this rank needs in order to compute `step`."""
         spec, least = self.model.spec, clocks.floor(self.model.spec, step)
         wanted = () if self.rank is None else tuple(step if rank == self.rank else least for rank in range(spec.ranks))
         return PullTarget(None, min_version, consistency, min_clocks=wanted)
@@ -147,8 +155,11 @@ class AsyncEngine(Engine):
         if_newer_than: int | None = None,
         blocks: Collection[int] | None = None,
     ) -> Arrived | None:
-        """Pull each block as a replica has it now. Returns None unless all blocks are above `if_newer_than`, because
-        half a push can leave some blocks ahead for good."""
+        """Pull the current state of each block from a replica.
+
+        Return None unless all blocks are newer than `if_newer_than`. One newer block is not enough, because an
+        interrupted push can leave some blocks permanently ahead.
+        """
         self.check()
         self._reject_version(version)
         least = max(min_version or 0, self._seen)
@@ -164,7 +175,7 @@ class AsyncEngine(Engine):
         self._note(got, with_weights=True)
         return mark(tensors, got)
 
-    # --- why it waits
+    # --- diagnostics
 
     def why(self) -> str:
         return "; ".join(part for part in (super().why(), self._stragglers()) if part)

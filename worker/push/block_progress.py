@@ -6,7 +6,7 @@ from paramserver.model.layout import Layout
 
 
 class BlockProgress:
-    """Which blocks are complete. Counts their elements, so every tensor must be added exactly once."""
+    """Counts the missing elements of each block. Every tensor must be added exactly once."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
@@ -14,8 +14,10 @@ class BlockProgress:
         self._given: set[int] = set()
 
     def add(self, place: slice, *, zeros: bool = False) -> list[int]:
-        """Count these elements of the flat space, and return the blocks that this completes. `zeros`: a frozen tensor,
-        for which no gradient is given."""
+        """Add the tensor at `place` in the flat buffer, and return the blocks that it completes.
+
+        Pass `zeros` for a frozen tensor, which has no gradient.
+        """
         whole = []
         for block in self._layout.blocks_of(place):
             bounds = self._layout.block_slice(block)

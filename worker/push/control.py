@@ -1,8 +1,13 @@
-"""What a rank sends with a step besides its gradient, and its decision to release the sums that leaders hold.
+"""Holds the data that accompanies a step's gradient, and decides when the leaders may apply the step.
 
-One `StepControl` is shared by the streams to all groups. If the step is clipped, it collects the norm of every block's
-sum and combines them. Every rank computes the same norm, because it combines sums of one view only, and it adopts the
-norm of any block that was already applied (S16 one-norm).
+A leader can hold a block's gradient sum, without applying it, until the ranks release the step. This allows a rank to
+withdraw a gradient that it sent early. It also allows clipping by the global norm.
+
+The streams to all Raft groups share one `StepControl`. For clipping, it collects the norm of each block's sum and
+combines them. For example, two blocks with norms 3 and 4 release the step with norm 5.
+
+Every rank computes the same norm, for two reasons (S16 one-norm). It combines only sums from a single view, which is
+one assignment of ranks to workers. If any block has already been applied, it adopts the norm that was used there.
 """
 
 from __future__ import annotations
@@ -21,7 +26,7 @@ from paramserver.worker.tables.gradient import Payloads
 
 ANY_VIEW = 0
 NO_CHECKSUM = -1
-"""Matches no block, so the block is pulled."""
+"""A value that matches no checksum, and therefore forces a pull of the block."""
 
 
 @dataclass(slots=True)
@@ -29,17 +34,18 @@ class Selection:
     """What one step transfers, by block. By default it sends and receives every block in the handle's codecs."""
 
     codecs: dict[int, Codec] = field(default_factory=dict)
-    """Codecs for the gradient that replace the handle's."""
+    """The gradient codec of each block that does not use the handle's codec."""
     kept: dict[int, int] = field(default_factory=dict)
-    """Blocks whose weights are not requested, with the CRC32C of the float32 values that the rank has. If the
-    acknowledgement reports another one, the block is pulled."""
+    """The blocks whose weights are not requested, each with the CRC32C of this rank's float32 copy. If the
+    acknowledgement reports a different checksum, the block is pulled.
+    """
     reported: dict[int, int] = field(default_factory=dict)
     """The checksums that acknowledgements without weights have reported. Older servers report 0."""
 
 
 class StepControl:
     def __init__(self, layout: Layout, plan: StepPlan | None = None, *, hold: bool = False) -> None:
-        """`hold`: leaders must apply nothing before `submit`, so that the rank can still withdraw its gradient."""
+        """With `hold`, the leaders apply nothing before `submit`, so the rank can still withdraw its gradient."""
         self._layout = layout
         self.plan = b"" if plan is None else encode_plan(plan)
         self._clips = plan is not None and plan.max_grad_norm is not None
@@ -48,23 +54,24 @@ class StepControl:
         self._submitted = self._applied = False
         self._absent: Collection[int] = ()
         self.buffers: Flat | None = None
-        """The elements that follow the trained ones, valid for the buffers that are not absent."""
+        """The flat values of the model's buffers (its untrained tensors). The values of absent buffers are not valid.
+        """
         self.rows: Sequence[Payloads] | None = None
-        """The frames for each part of the tables, if the rank has rows. None until the step is submitted."""
+        """The payloads of this rank's table rows, by shard. It is None until the step is submitted."""
         self.blocks = layout.blocks
-        """The number of blocks that take the step, including the parts of the tables."""
+        """The number of blocks that the step updates. Each shard's table rows count as one more block."""
         self.changed: Callable[[], None] = lambda: None
         """Called when `release` has a new value."""
         self.release: tuple[int, float] | None = None
-        """The view and the norm with which the step is released; None while it is not, or need not be."""
+        """The view and the norm to release the step with. It is None if no release is needed or possible yet."""
         self.norm = NO_NORM
-        """The norm of the step, once a block was applied; SKIPPED if the step was skipped."""
+        """The step's gradient norm once a block has been applied, or SKIPPED if the step was skipped."""
         self.identical = True
         """Whether all ranks sent the same gradient, as far as the applied blocks show."""
         self._sums: dict[int, float] = {}
-        """By block: the norm of its sum in `_view`."""
+        """The norm of each block's sum in `_view`."""
         self._squares: dict[int, Sequence[float]] = {}
-        """By block: numbers whose exact sum is the square of that norm."""
+        """For each block, numbers that add up exactly to the squared norm of its sum."""
         self._view = 0
 
     @property
@@ -73,23 +80,23 @@ class StepControl:
         return self._hold and not self._submitted
 
     def absent_in(self, block: int) -> int:
-        """The bit mask of the block's tensors for which this rank has no value."""
+        """Return the bit mask of the block's tensors for which this rank has no value."""
         if not self._absent:
             return 0
         return sum(1 << index for index, at in enumerate(self._layout.tensors_in(block)) if at in self._absent)
 
     def submit(self, absent: Collection[int] = (), buffers: Flat | None = None, rows: Sequence[Payloads] = ()) -> None:
-        """The gradient is final. `absent`: the positions of the tensors for which this rank has no value."""
+        """Mark the gradient as final. `absent` lists the positions of the tensors for which this rank has no value."""
         self.leave_out(absent)
         self._submitted, self.buffers, self.rows = True, buffers, rows
         self._decide()
 
     def leave_out(self, absent: Collection[int]) -> None:
-        """Name tensors without a value before the first of their blocks is sent."""
+        """Record which tensors have no value. Call this before any of their blocks is sent."""
         self._absent = absent if self._layout.spec.param_groups else ()
 
     def summed(self, frame: BlockFrame) -> None:
-        """A leader holds the complete sum of a block."""
+        """Record that a leader holds the complete sum of a block."""
         if frame.view > self._view:
             self._view, self._sums = frame.view, {}
         if frame.view == self._view:
@@ -98,7 +105,7 @@ class StepControl:
             self._decide()
 
     def applied(self, frame: BlockFrame) -> None:
-        """A block has had the step."""
+        """Record that the step has been applied to a block."""
         if frame.norm != NO_NORM:
             self.norm = frame.norm
         self.identical &= frame.identical or self._layout.trained_blocks <= frame.block < self._layout.blocks

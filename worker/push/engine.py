@@ -1,9 +1,14 @@
-"""One open model in one worker: its rank, its push streams, and the step in flight.
+"""Runs the steps and pulls of one open model in one worker.
 
-Invariants (S6 two-versions): at most one step is in flight, and it is done when version step + 1 of *every* block was
-seen; a step is finished with the bytes it was begun with, however often leader, view or lease change meanwhile; when no
-call waits for the step, nothing more of it is sent until `wait` is called again. Everything here runs on the client's
-event loop. Must not know: threads, dictionaries of tensors beyond their flat buffer.
+An `Engine` owns the worker's rank, one push stream per Raft group, and the step in flight. It runs on the client's
+event loop and sees the tensors only as one flat buffer. A block's version is the number of updates that it has had.
+
+It keeps these invariants (S6 two-versions):
+
+- At most one step is in flight. Step 7, for example, is done when the engine has seen every block at version 8.
+- A step finishes with the bytes that it began with, even if the leader, the view or the lease changes. (The view
+  records which lease holds each rank.)
+- When the last call stops waiting for a step, the engine stops sending it until `wait` is called again.
 """
 
 from __future__ import annotations
@@ -54,17 +59,25 @@ T = TypeVar("T")
 Arrived = TypeVar("Arrived", bound=Target)
 
 AGAIN_MAX = 8
-"""How often a pull reads those blocks again that are more than one version behind its newest."""
+"""How many times a pull rereads the blocks that are more than one version behind its newest block."""
 
 ABSENT_HINT = "absent_ranks() lists the ranks without a worker"
 
 
 @dataclass(slots=True, eq=False)
 class StepInFlight:
-    """A step that was begun. `tensors`: where the weights after it are put, None if none are wanted. `parts`: by group.
-    `done`: set when the step is applied everywhere; `pending`: groups that have not acknowledged all their blocks.
-    `ready`: of a step that is handed over in pieces, the blocks that may be sent. `waiters`: calls that wait for it.
-    `version`: of every block when it is done; beyond step + 1 if steps were made without this rank."""
+    """A step that has begun.
+
+    Attributes:
+        tensors: The destination of the updated weights, or None if the caller does not want them.
+        parts: The blocks of the step, by Raft group.
+        done: Completes when all groups have applied the step.
+        pending: The groups that have not acknowledged all their blocks.
+        ready: The blocks that may be sent, if the gradient is submitted tensor by tensor.
+        waiters: The number of calls that are waiting for the step.
+        version: The version of every block after the step. It exceeds `step + 1` if others trained on without this
+            rank.
+    """
 
     step: int
     tensors: Target | None
@@ -91,12 +104,17 @@ class StepInFlight:
 
 
 class Engine:
-    """Of one model handle. `codec`: of the gradients that are sent. `weights_codec`: of the weights that are received,
-    with an acknowledgement or by a pull: a step that is computed again must start from the same bits.
-    `local_update`: receive the sums, and compute the weights here (`local_update.py`)."""
+    """The state and operations of one model handle.
+
+    `codec` encodes the gradients. `weights_codec` encodes the weights in both acknowledgements and pulls, because a
+    recomputed step must start from bit-identical weights. With `local_update`, the engine receives the gradient sums
+    and computes the new weights itself (see `local_update.py`).
+    """
 
     nearby_bytes_min = 2 << 20
-    """A follower learns of a commit some milliseconds after the leader, which a smaller shard does not make up for."""
+    """The smallest shard that is read from a follower on this machine. A follower learns of a commit a few milliseconds
+    after the leader, and for a smaller shard that delay outweighs the faster transfer.
+    """
 
     def __init__(
         self,
@@ -124,14 +142,14 @@ class Engine:
         self._selects = False
         self.layout = Layout(model.spec)
         self.blocks = self.layout.blocks + model.parts
-        """The number of blocks that take a step, including the parts of the tables."""
+        """The number of blocks that a step updates. Each shard's table rows count as one more block."""
         self._feedback = ErrorFeedback(self.layout, codec) if isinstance(codec, GradientCodec) else None
         self.step = 0
         """The next step to compute. This rank has seen every block at this version."""
         self.norm = NO_NORM
         """The gradient norm of the last step that this handle finished, or SKIPPED."""
         self.identical = False
-        """Whether all ranks sent the same gradient in that step."""
+        """Whether all ranks sent the same gradient in the last finished step."""
         self._resumed_step: int | None = None
         self._seen = 0
         self._lease: RankLease | None = None
@@ -172,7 +190,7 @@ class Engine:
     # --- rank
 
     async def claim(self, rank: int) -> None:
-        """Take the rank, learn the lowest version of all blocks, and open the streams. Raises RankTaken."""
+        """Claim the rank, find the lowest version of all blocks, and open the streams. Raises RankTaken."""
         lease = RankLease(self._catalogue, self.model, rank, changed=self._lease_changed, lost=self._fail)
         await lease.claim()
         self.step = await self._first_step(lease)
@@ -189,8 +207,10 @@ class Engine:
         return lease.step
 
     async def claim_any(self, before: int | None) -> None:
-        """Take a rank that nobody holds. `before`: the one that this session had in an earlier process, which it takes
-        back unless somebody else has it. Raises ResourceExhausted."""
+        """Claim a free rank, or raise ResourceExhausted.
+
+        `before` is the rank that this session held in an earlier process. That rank is preferred if it is available.
+        """
         if before is not None and before < self.model.spec.ranks:
             with contextlib.suppress(RankTaken):
                 return await self.claim(before)
@@ -202,7 +222,7 @@ class Engine:
 
     @property
     def lease(self) -> RankLease:
-        """Raises FailedPrecondition if this handle holds no rank."""
+        """The lease on this handle's rank. Raises FailedPrecondition if the handle holds no rank."""
         return self._held()
 
     def _lease_changed(self) -> None:
@@ -229,12 +249,14 @@ class Engine:
     ) -> StepInFlight:
         """Begin to push a step.
 
-        gradient: as float32 or encoded in this handle's codec; it must not change until the step is done.
-        tensors: where the weights after the step are put; None: none are sent back.
-        empty: blocks that this rank has no gradient for.
-        ready: blocks whose gradient is final; `hand_over` adds the others, and until then they may still be added to
-            `empty`. None: all blocks are ready.
-        control: what is sent with the gradient. Its `submit` must be called, now or later."""
+        Args:
+            gradient: Float32 values, or values in this handle's codec. They must not change until the step is done.
+            tensors: The destination of the updated weights. If None, the servers send no weights.
+            empty: The blocks for which this rank has no gradient.
+            ready: The blocks whose gradient is final, or None for all blocks. The caller adds the others with
+                `hand_over`, and may add them to `empty` until then.
+            control: The data that accompanies the gradient. The caller must call its `submit`, now or later.
+        """
         self.check()
         if self._lease is None:
             raise FailedPrecondition("this handle holds no rank", "open the model with rank=...")
@@ -278,12 +300,14 @@ class Engine:
         for group, part in parts.items():
             self._pushers[group].submit(part)
             if ready is not None:
-                self._pushers[group].resume()  # it is sent before anybody waits for it
+                self._pushers[group].resume()  # Send the ready blocks before any call waits for the step.
         return flight
 
     def _reads_nearby(self, shard: ShardLocation) -> bool:
-        """Whether to read the shard's new weights from a follower on this machine. Replication has brought it the sums
-        anyway, so the weights then cross no link."""
+        """Return whether to read the shard's new weights from a follower on this machine.
+
+        The follower already receives the sums through replication, so this read adds no network traffic.
+        """
         replicas, synchronous = self._replicas, self.model.spec.mode in (Mode.FIXED, Mode.ELASTIC)
         if replicas is None or not synchronous or (route := self._routes.get(shard.group)) is None:
             return False
@@ -292,19 +316,21 @@ class Engine:
         return large and replicas.has_local_follower(reachable, route.address)
 
     def _group_step(self, number: int, **step: Any) -> GroupStep:
-        """The share of a step that goes to the shard at position `number`."""
+        """Create the portion of a step that goes to the shard at position `number`."""
         return RowStep(number, **step) if self.model.parts else GroupStep(**step)
 
     async def select(self, step_codec: Codec) -> None:
-        """From now on, steps receive only the blocks that their `Selection` requests, in `step_codec`. Pulls keep
-        `weights_codec`. No step may be in flight."""
+        """Make later steps receive only the blocks that their `Selection` requests, encoded in `step_codec`.
+
+        Pulls still use `weights_codec`. No step may be in flight.
+        """
         reopens = {step_codec, self.step_codec} != {Codec.FP32}
         self.step_codec, self._selects = step_codec, True
         for pusher in self._pushers.values() if reopens else ():
             pusher.reopen()
 
     def hand_over(self, blocks: Collection[int]) -> None:
-        """The gradient of these blocks is final, too: they may be sent. Only for a step that was begun with `ready`."""
+        """Mark the gradient of these blocks as final, so that they are sent. The step must have begun with `ready`."""
         flight = self._flight
         if flight is not None and flight.ready is not None:
             flight.ready.update(blocks)
@@ -316,9 +342,11 @@ class Engine:
 
     @property
     def can_hold(self) -> bool:
-        """Whether the next step may be sent early, with a hold. All leaders must be known to support that. A resumed
-        step may not, because its first block shows that the rank is past the gathers before it (S18 gathers-are-final).
-        With local updates every step may, because the other ranks wait for its sums at the end of their backward pass.
+        """Whether the next step may be sent early with a hold, which keeps the leaders from applying it yet.
+
+        All leaders must be known to support holds. The first step after a restart may not be sent early, because its
+        first block tells the servers that the rank has passed the preceding gathers (S18 gathers-are-final). With local
+        updates every step is sent early, because the other ranks wait for its sums at the end of their backward pass.
         """
         if self._copy is not None:
             return True
@@ -326,16 +354,17 @@ class Engine:
         return not resuming and all(pusher.holds for pusher in self._pushers.values())
 
     async def withdraw(self) -> None:
-        """Take back a step that was begun with a hold and not submitted (S15 held-sums). It may be begun again."""
+        """Withdraw a step that began with a hold and was not submitted (S15 held-sums). The step may begin again."""
         flight = self._flight
         if flight is not None and flight.control.holds:
             if self.in_flight:
                 for pusher in self._pushers.values():
                     pusher.drop()
                 await self._held().claim_again()
-                if flight.local is None:  # Otherwise all servers hold, and a resumed step may be partly applied.
+                # With local updates, all servers support holds, and a resumed step may already be partly applied.
+                if flight.local is None:
                     self._check_held(flight)
-            # If the other ranks made the step without this one, `begin` finds that out again.
+            # If the other ranks finished the step without this rank, the next `begin` detects that again.
             for task in self._finishing:
                 task.cancel()
             self.check()
@@ -343,7 +372,7 @@ class Engine:
         self.check()
 
     def _check_held(self, flight: StepInFlight) -> None:
-        """Fail if a leader ignored the hold. In elastic training, blocks may have had the step without this rank."""
+        """Fail if a leader ignored the hold. In elastic training, blocks may also be updated without this rank."""
         applied = self.blocks - len(flight.unacknowledged)
         if self._elastic:
             applied -= flight.duplicates
@@ -352,8 +381,10 @@ class Engine:
             self._fail(FailedPrecondition(cause, "upgrade all servers, or pass overlap=False"))
 
     async def wait(self, budget: Budget) -> StepInFlight:
-        """Wait until the step in flight is done, and return it; if none is in flight, the last one. Raises
-        DeadlineExceeded when the budget ends first; nothing more is sent then until somebody waits again."""
+        """Wait until the step in flight is done, and return it. If no step is in flight, return the last step.
+
+        Raises DeadlineExceeded if the time budget runs out. Sending then pauses until another call waits.
+        """
         flight = self._flight
         if flight is None:
             raise FailedPrecondition("no step was pushed", "push_pull() first")
@@ -373,8 +404,11 @@ class Engine:
         return flight
 
     async def returned_sums(self) -> dict[int, ReturnedSum]:
-        """Wait for the sums of the step in flight, whose trained blocks were all handed over. A block is missing if it
-        had the step before this rank sent it."""
+        """Wait for the gradient sums of the step in flight, and return them by block.
+
+        All trained blocks must have been passed to `hand_over`. The result omits any block that was updated before this
+        rank sent it.
+        """
         flight = self._flight
         if flight is None or flight.local is None:
             raise FailedPrecondition("no step returns its sums", "open the model with local_update=True")
@@ -386,7 +420,7 @@ class Engine:
         self.check()
         return flight.local.sums()
 
-    # --- push.Owner
+    # --- the `Owner` protocol of stream.py
 
     def hello(self, group: int) -> Hello:
         lease = self._held()
@@ -399,7 +433,7 @@ class Engine:
             view=lease.view,
             rank=lease.rank,
             lease_epoch=lease.lease_epoch,
-            # Each frame says whether it wants weights back. This lets servers encode them before they are asked for.
+            # Each frame requests its own weights. This flag lets the servers encode them in advance.
             want_weights=self.step_codec is not Codec.FP32 and not self._selects and self._copy is None,
             weights_codec=self.step_codec,
             want_sums=self._copy is not None,
@@ -459,8 +493,10 @@ class Engine:
     # --- the end of a step
 
     def _pass_over(self, flight: StepInFlight) -> bool:
-        """Whether steps were made without this rank since it computed the one in flight. Then it pushes no more of
-        that, and goes on with the weights that they led to (E1 elastic-ranks)."""
+        """Abandon the step in flight if the other ranks finished it without this rank, and return whether they did.
+
+        The engine then fetches the weights that the other ranks produced (E1 elastic-ranks).
+        """
         if not self._elastic or self._held().step <= flight.step:
             return False
         for pusher in self._pushers.values():
@@ -472,7 +508,7 @@ class Engine:
 
     def _begin_fetch(self, flight: StepInFlight, missing: Collection[int] | None) -> None:
         for task in self._finishing:
-            task.cancel()  # it was after the weights of a version that was passed meanwhile
+            task.cancel()  # The task was fetching a version that is now out of date.
         self._spawn(self._fetch(flight, missing))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -481,7 +517,7 @@ class Engine:
         task.add_done_callback(lambda done: self._finishing.pop(done, None))
 
     async def _fetch(self, flight: StepInFlight, missing: Collection[int] | None) -> None:
-        """Pull the weights of blocks whose acknowledgement came without them; None: of all."""
+        """Pull the `missing` blocks, which were acknowledged without weights. If `missing` is None, pull all blocks."""
         tensors = flight.tensors
         try:
             if flight.local is not None and missing is not None:
@@ -500,8 +536,10 @@ class Engine:
             self._finish(flight)
 
     async def _rejoin(self, version: int) -> int:
-        """That version is no longer kept, because steps were made without this rank. Returns the one to go on with,
-        which is kept until this rank has pushed a step."""
+        """Return the version to continue from, after the other ranks trained on and the servers discarded `version`.
+
+        The servers keep the returned version until this rank has pushed a step.
+        """
         lease = self._held()
         if lease.step <= version:
             await lease.reclaim(lease.lease_epoch)
@@ -509,7 +547,7 @@ class Engine:
 
     @property
     def _elastic(self) -> bool:
-        """Steps are made without ranks that nobody holds."""
+        """Whether steps proceed without the ranks that no worker holds."""
         return self.model.spec.mode is Mode.ELASTIC
 
     def _finish(self, flight: StepInFlight) -> None:
@@ -535,13 +573,16 @@ class Engine:
         if_newer_than: int | None = None,
         blocks: Collection[int] | None = None,
     ) -> Arrived | None:
-        """Pull all blocks, or those in `blocks`, into `tensors`, and return it.
+        """Pull all blocks, or those in `blocks`, into `tensors`, and return `tensors`.
 
-        With `version`: exactly that version of each. With `min_version` or `consistency`: at least that new; blocks may
-        differ by one version, and by more only if steps are made faster than blocks are read. With neither: one version
-        of all blocks, which is this rank's step, or for a handle without a rank the newest that all blocks have.
+        With `version`, every block has exactly that version. With `min_version` or `consistency`, every block is at
+        least that new. Blocks may then differ by one version, or by more if training is faster than the pull.
 
-        Returns None, and writes nothing, when no block is above version `if_newer_than`."""
+        By default all blocks have the same version. That version is this rank's step or, for a handle without a rank,
+        the newest version that all blocks have.
+
+        If no block is newer than `if_newer_than`, write nothing and return None.
+        """
         self.check()
         if consistency is not ANY:
             min_version = min_version or 0
@@ -572,19 +613,21 @@ class Engine:
         return mark(tensors, got)
 
     async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
-        """Pull the weights that follow a step which is done."""
+        """Pull the weights that resulted from a finished step."""
         await self.pull(tensors, version=flight.version)
 
     async def read_rows(self, hashes: Sequence[Hashes], want: PullTarget | None) -> LookupResult:
-        """`want` None: the rows for this rank's next step, or the newest for a handle without a rank."""
+        """Read table rows. If `want` is None, read them at this rank's next step, or the newest if there is no rank."""
         self.check()
         if want is None and self.rank is not None:
             return await self.at_own_step(lambda version: self.rows.read(hashes, PullTarget(version)))
         return await self.rows.read(hashes, want or PullTarget(consistency=NEWEST))
 
     async def at_own_step(self, read: Callable[[int], Awaitable[T]]) -> T:
-        """Read the version that this rank computes its next step with. If a step was submitted, wait for it first. An
-        elastic rank that was left behind reads a newer version, and its next push is passed over."""
+        """Call `read` with the version for this rank's next step, after waiting for any submitted step.
+
+        An elastic rank that has fallen behind reads a newer version, and its next push is discarded.
+        """
         flight = self._flight
         if flight is not None and self.in_flight and flight.control.rows is not None:
             await asyncio.wait([flight.done])
@@ -599,7 +642,7 @@ class Engine:
                 version = await self._rejoin(version)
 
     async def _pull_own(self, tensors: Arrived, blocks: Collection[int] | None) -> Arrived:
-        """The version to compute the next step with, also if steps were made without this rank."""
+        """Pull the weights for this rank's next step, even if the other ranks have trained on without it."""
         self.step = self._seen = max(self.step, self._held().step)
         while True:
             try:
@@ -625,10 +668,10 @@ class Engine:
     async def set_learning_rate(self, learning_rate: float, from_step: int | None) -> int:
         return await self._catalogue.set_learning_rate(self.model, learning_rate, from_step)
 
-    # --- why it waits
+    # --- diagnostics
 
     def why(self) -> str:
-        """In one line, what the step in flight waits for, or else a pull. Empty when no problem is known."""
+        """Describe in one line what the current step or pull is waiting for. Return "" if no problem is known."""
         parts = []
         flight = self._flight
         if flight is not None and not flight.done.done():
@@ -675,14 +718,14 @@ class Engine:
         return parts
 
     async def absent_ranks(self) -> list[int]:
-        """Ranks that no worker holds. Every step waits for them."""
+        """Return the ranks that no worker holds. Every step waits for them."""
         described = await self._catalogue.describe_again(self.model)
         return [one.rank for one in described.ranks if not one.held]
 
-    # --- the end
+    # --- closing and failures
 
     async def close(self, release: bool) -> None:
-        """`release`: free the rank at once; otherwise it is free when its lease ends."""
+        """Close the streams. With `release`, free the rank now instead of letting its lease expire."""
         flight = self._flight
         if flight is not None:
             self._fail_flight(
@@ -702,7 +745,7 @@ class Engine:
                 await self._lease.release()
 
     def check(self) -> None:
-        """Raises the error that ended this handle, if one did."""
+        """Raise the error that made this handle unusable, if there is one."""
         if self._failure is not None:
             raise self._failure
 
@@ -714,7 +757,7 @@ class Engine:
         flight = self._flight
         if flight is not None and not flight.done.done():
             flight.done.set_exception(error)
-            flight.done.exception()  # marks it as seen: asyncio logs errors that nobody fetched
+            flight.done.exception()  # Retrieve the exception, because asyncio logs exceptions that are never retrieved.
 
     def _held(self) -> RankLease:
         if self._lease is None:
@@ -722,7 +765,7 @@ class Engine:
         return self._lease
 
     async def _describe_again(self) -> bool:
-        """A server refused this model's placement epoch. True when group 0 knows another one."""
+        """Reload the model's description after a server rejected its placement epoch. Return whether it changed."""
         described = await self._catalogue.describe_again(self.model)
         if described.shards != self.model.shards or described.generation != self.model.generation:
             raise FailedPrecondition("the model's blocks were placed anew", "open the model again")

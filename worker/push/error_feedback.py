@@ -1,8 +1,11 @@
-"""What a codec left out of a rank's gradients, to be added to the next one.
+"""Implements error feedback for lossy gradient codecs.
 
-Of one model handle; it takes the memory of one more model. Invariants: what is left out of a step counts once its
-block is acknowledged, so a step that is begun again is encoded from the same numbers (S12 encode-once); a gradient that
-is not finite leaves nothing behind. Must not know: streams, steps.
+The residual is the difference between a gradient and its encoded form. It is added to the next gradient. For example,
+if 0.37 is sent as 0.25, then 0.12 is added to that element in the next step. Each model handle has its own residual,
+which takes as much memory as the model.
+
+A block's residual changes only when the block is acknowledged, so a restarted step is encoded from the same numbers
+(S12 encode-once). If a block's new residual is not finite, it is reset to zero.
 """
 
 from __future__ import annotations
@@ -17,18 +20,19 @@ from paramserver.numerics.types import FLOAT, Flat, GradientCodec
 
 class ErrorFeedback:
     def __init__(self, layout: Layout, codec: GradientCodec, zeros: Flat | None = None) -> None:
-        """`zeros`: the memory to use, for a handle that sends only some of the blocks."""
+        """A handle that sends only some blocks can pass `zeros` as the memory for the residual."""
         self._layout = layout
         self._codec = codec
         self._left_out = np.zeros(layout.elements, FLOAT) if zeros is None else zeros
         self._sent: dict[int, Flat] = {}
-        """By block: what is left out if the bytes that were last sent are applied."""
+        """The residual that each block will have if the bytes that were last sent are applied."""
         self._step = -1
         self._acknowledged: set[int] = set()
-        """Blocks of this step. Sent again, they are known already, and nothing more of them is left out."""
+        """The acknowledged blocks of this step. If they are sent again, the servers ignore them and the residual stays.
+        """
 
     def encode(self, block: int, gradient: Flat) -> memoryview:
-        """The bytes of a block's gradient, with what was left out of it before."""
+        """Add the residual to a block's gradient, and return the encoded result."""
         with np.errstate(all="ignore"):
             wanted = gradient + self._left_out[self._layout.block_slice(block)]
             payload = encode(self._codec, wanted)
@@ -38,14 +42,14 @@ class ErrorFeedback:
         return payload
 
     def acknowledged(self, block: int) -> None:
-        """The step has that block's bytes."""
+        """Keep the block's new residual, because the servers have accepted its bytes."""
         missing = self._sent.pop(block, None)
         if missing is not None:
             self._acknowledged.add(block)
             self._left_out[self._layout.block_slice(block)] = missing if np.isfinite(missing).all() else 0
 
     def begin(self, step: int) -> None:
-        """This step begins, or begins again. What was not acknowledged of the last one was not applied."""
+        """Begin or restart a step. Discard the residuals of unacknowledged blocks, which were not applied."""
         self._sent.clear()
         if step != self._step:
             self._step = step

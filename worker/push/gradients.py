@@ -1,9 +1,8 @@
-"""Prepares a gradient for a step: copies it into one buffer, adds up what was accumulated, and checks it as a whole
-before its first block is sent (S10 whole-gradient-decisions).
+"""Copies a gradient into one flat buffer and checks it before any block is sent (S10 whole-gradient-decisions).
 
-Owns the buffer, the accumulated sum, and the counts of gradients that were rejected, skipped or clipped. Invariants:
-all arithmetic is float32, element by element, in the order of the calls, so that equal calls give equal bits; a
-caller's array is never written. Must not know: streams, servers, threads.
+This module also implements gradient accumulation and per-rank clipping. It does no network I/O, and never writes to the
+caller's arrays. Accumulation and scaling use elementwise float32 arithmetic in the order of the calls, so the same
+calls give bit-identical results.
 """
 
 from __future__ import annotations
@@ -40,8 +39,10 @@ UNSENT = "nothing was sent; the model's policy is to reject it"
 
 @dataclass(frozen=True, slots=True)
 class Norms:
-    """Bounds on the Euclidean norm of a rank's gradient; None: no bound. A greater one is scaled down to `clip`, and
-    beyond `reject` it is not pushed."""
+    """Optional limits on the Euclidean norm of one rank's gradient.
+
+    A gradient with a norm above `reject` is not pushed. A gradient with a norm above `clip` is scaled down to `clip`.
+    """
 
     clip: float | None = None
     reject: float | None = None
@@ -56,8 +57,13 @@ class Norms:
 
 @dataclass(slots=True)
 class Counts:
-    """Gradients of a handle that were not pushed as they came: `rejected` (NonFinite, NormTooLarge), `skipped` (their
-    steps changed nothing), `clipped`."""
+    """The number of a handle's gradients that were not pushed unchanged.
+
+    Attributes:
+        rejected: Gradients that raised `NonFinite` or `NormTooLarge`.
+        skipped: Gradients that were not finite and made their step change nothing.
+        clipped: Gradients that were scaled down to `clip_norm`.
+    """
 
     rejected: int = 0
     skipped: int = 0
@@ -66,7 +72,10 @@ class Counts:
 
 @dataclass(frozen=True, slots=True)
 class PreparedGradient:
-    """What a step is begun with. `gradient`: None for a skipped step. `part`: which tensors it has, None for all."""
+    """A checked gradient that is ready to push.
+
+    `gradient` is None if there are no values to send. `part` names the included tensors, or is None for all tensors.
+    """
 
     kind: PushKind
     gradient: Values | None
@@ -75,10 +84,10 @@ class PreparedGradient:
 
 
 class GradientPreparer:
-    """Of one model handle. Not to be called while a step is in flight, which may be sent from its buffer."""
+    """Prepares the gradients of one model handle. Do not call it while a step is being sent from its buffer."""
 
     def __init__(self, layout: Layout, codec: PushCodec, norms: Norms, frozen: Collection[str] = ()) -> None:
-        """`frozen`: tensors whose gradients are never pushed. Raises InvalidArgument."""
+        """`frozen` names the tensors whose gradients are never pushed. Raises InvalidArgument."""
         self._layout = layout
         self._codec = codec
         self._norms = norms
@@ -94,12 +103,12 @@ class GradientPreparer:
             self._freeze([*frozen, *self._buffers] if self._buffers else frozen)
         self._rows_norm = 0.0
         self._factor = np.float32(1)
-        """Of the gradient being prepared: the norm of its rows, and the factor by which it was clipped."""
+        """The factor by which the current gradient was clipped. `_rows_norm` is the norm of its table rows."""
         self.counts = Counts()
         self.accumulated = 0
-        """Number of gradients in the sum."""
+        """The number of gradients in the accumulated sum."""
         self._outgoing: dict[int, Outgoing] = {}
-        """By the number of the device that the arrays are on."""
+        """The staging memory for gradients on each GPU, by device number."""
 
     @property
     def layout(self) -> Layout:
@@ -112,18 +121,21 @@ class GradientPreparer:
 
     @property
     def trained(self) -> Part | None:
-        """The tensors that have gradients; None: all."""
+        """The tensors that have gradients, or None if all tensors do."""
         return self._trained
 
     @property
     def piecewise(self) -> bool:
-        """Whether blocks may be sent before the whole gradient is there. Not so with a bound on its norm, nor where one
-        value that is not finite skips the step in all blocks (S10 whole-gradient-decisions)."""
+        """Whether blocks may be sent before the gradient is complete.
+
+        They may not if the norm has a limit, or if one non-finite value skips the step in all blocks (S10
+        whole-gradient-decisions).
+        """
         whole = self._norms.clip, self._norms.reject
         return whole == (None, None) and self._layout.spec.non_finite is not NonFinite.SKIP
 
     def check_tensor(self, flat: Flat, place: slice, step: int) -> None:
-        """Check one tensor of a step that is sent piecewise. Raises NonFinite if the model's policy says so."""
+        """Check one tensor of a step that is sent tensor by tensor. Raises NonFinite if the policy rejects it."""
         self._finite(flat, (place,), step, "this tensor was not put; the model's policy is to reject it")
 
     def rows(self, rows: Rows | None, *, partial: bool, step: int) -> RowGradient:
@@ -142,8 +154,10 @@ class GradientPreparer:
         step: int,
         rows: RowGradient = NO_ROWS,
     ) -> PreparedGradient:
-        """Copy and check what is to be pushed. `gradients` None: the accumulated sum, which is then empty again. Raises
-        InvalidArgument, NonFinite, NormTooLarge."""
+        """Copy and check a gradient. If `gradients` is None, take the accumulated sum and reset it.
+
+        Raises InvalidArgument, NonFinite or NormTooLarge.
+        """
         bounded = self._norms != Norms() and not rows.skips
         self._rows_norm, self._factor = _norm(rows.flats()) if bounded else 0.0, np.float32(1)
         no_tensors = gradients is None or (isinstance(gradients, Mapping) and not gradients)
@@ -184,12 +198,12 @@ class GradientPreparer:
         return self._judged(flat, part, step)
 
     def accumulate(self, gradients: Mapping[str, Any], weight: float) -> None:
-        """sum = sum + weight * gradients, each operation rounded to float32. The first call begins the sum."""
+        """Add `weight * gradients` to the accumulated sum, rounding each operation to float32."""
         if isinstance(weight, bool) or not isinstance(weight, int | float) or not math.isfinite(weight):
             raise InvalidArgument(f"weight {weight!r}", "expected a finite number")
         factor = np.float32(weight)
         if not self.accumulated:
-            total, new = self._own(), self._all(gradients)  # `new` is the same buffer, or one of the caller's
+            total, new = self._own(), self._all(gradients)  # `new` is either `total` or the caller's buffer.
             with np.errstate(all="ignore"):
                 np.multiply(new, factor, out=total) if factor != 1 else np.copyto(total, new)
         else:
@@ -234,8 +248,10 @@ class GradientPreparer:
             raise InvalidArgument(text, "buffers are passed as buffers=" if self._buffers.keys() & set(given) else "")
 
     def buffers(self, values: Mapping[str, Any] | None) -> tuple[set[int], Flat | None]:
-        """Copy new values of buffers. Returns their positions, and the elements that follow the trained ones. Raises
-        InvalidArgument."""
+        """Copy new values of the model's buffers, or raise InvalidArgument.
+
+        Return the positions of the given buffers, and a flat array that covers all buffers.
+        """
         if not values:
             return set(), None
         layout = self._layout
@@ -251,10 +267,10 @@ class GradientPreparer:
             flat[place.start - layout.trained_elements : place.stop - layout.trained_elements] = array.reshape(-1)
         return {self._buffers[name] for name in values}, flat
 
-    # --- gathering
+    # --- copying into the flat buffer
 
     def _from_device(self, gradients: Mapping[str, Any], number: int) -> StagedGradient:
-        """Of CuPy arrays only: they are gathered and encoded on their device."""
+        """Flatten and encode CuPy arrays on their device."""
         outgoing = self._outgoing.get(number)
         if outgoing is None:
             backend = of_number(number).backend()
@@ -263,7 +279,7 @@ class GradientPreparer:
             outgoing.put_all(gradients)
             staged = outgoing.take()
         except errors.DeviceFailed:
-            del self._outgoing[number]  # and with it its memory: the next attempt allocates anew
+            del self._outgoing[number]  # Free the staging memory. The next attempt allocates it again.
             outgoing.close()
             raise
         return staged
@@ -284,7 +300,7 @@ class GradientPreparer:
             self._none_frozen(host)
             host = {**host, **self._zeros}
         try:
-            with np.errstate(all="ignore"):  # what float32 cannot hold is infinite, which is judged as such
+            with np.errstate(all="ignore"):  # Values that overflow float32 become infinite, and are checked later.
                 return layout.flatten(host, out=self._own() if into is None else into)
         except Refusal as refusal:
             raise to_error(refusal) from None
@@ -310,12 +326,14 @@ class GradientPreparer:
         part.clear_gaps(flat)
         return part, flat
 
-    # --- judging
+    # --- checking
 
     @property
     def codec(self) -> Codec:
-        """In which a device encodes gradients. That is float32 with a bound on the norm, which is computed from it, and
-        for a codec that no device knows."""
+        """The codec in which a device encodes gradients.
+
+        It is float32 if the host must compute the norm, or if devices do not support the handle's codec.
+        """
         unbounded = self._norms.clip is None and self._norms.reject is None
         return self._codec if unbounded and isinstance(self._codec, Codec) else Codec.FP32
 
@@ -360,7 +378,7 @@ class GradientPreparer:
         return self.by_policy(element, flat[element], step, hint)
 
     def by_policy(self, element: int, value: np.float32, step: int, hint: str) -> PushKind:
-        """Apply the model's policy to a gradient whose first value that is not finite is `value`, at `element`."""
+        """Apply the model's policy to a gradient whose first non-finite value is `value`, at index `element`."""
         policy = self._layout.spec.non_finite
         if policy is NonFinite.ALLOW:
             return PushKind.GRADIENT
@@ -401,7 +419,7 @@ class GradientPreparer:
         if clip is None or norm <= clip:
             return flat
         self.counts.clipped += 1
-        own = self._own()  # which may be `flat`
+        own = self._own()  # This may be the same array as `flat`.
         factor = self._factor = np.float32(clip / norm)
         with np.errstate(all="ignore"):
             for span in spans:
@@ -409,7 +427,7 @@ class GradientPreparer:
         return own
 
     def _longest(self, flat: Flat, part: Part | None) -> str:
-        """The tensor whose gradient has the greatest norm; one with a norm of NaN counts as greatest."""
+        """Return the name of the tensor with the largest gradient norm. NaN counts as the largest."""
         tensors = self._layout.spec.tensors
         wanted = {tensor.name for tensor in tensors} if part is None else set(part.names)
         norms = {
@@ -421,8 +439,10 @@ class GradientPreparer:
 
 
 def _norm(pieces: Iterable[Flat]) -> float:
-    """The Euclidean norm, summed in float64 by NumPy's own pairwise sum. Not by BLAS: its threads may add in any order,
-    and equal gradients would not give equal bits."""
+    """Return the Euclidean norm, using NumPy's pairwise sum in float64.
+
+    BLAS is avoided because its threads may add in any order, so equal gradients could get different norms.
+    """
     total = 0.0
     scratch = np.empty(PIECE_ELEMENTS, np.float64)
     with np.errstate(all="ignore"):

@@ -1,9 +1,14 @@
-"""The blocks of one step that belong to one group: what was sent, and what was acknowledged.
+"""Encodes one Raft group's blocks of a step into frames, and tracks which blocks are acknowledged.
 
-Invariants: a block is encoded once, when it is first sent, and the same bytes are sent again until the block is
-acknowledged (S12 encode-once); blocks are sent in ascending order, each once it is ready (S5 one-block-order); on a new
-stream exactly the unacknowledged blocks are sent again; an answer counts only if it is for this step and this group,
-and if its bytes have the checksum that it names. Must not know: streams, leaders, other groups.
+This module does no I/O. `stream.py` sends the frames and passes the responses back. The invariants are:
+
+- A block is encoded once, and every retry sends the same bytes (S12 encode-once).
+- Blocks are sent in ascending order, each as soon as it is ready (S5 one-block-order).
+- A new stream resends exactly the unacknowledged blocks.
+- A response counts only if it is for this step and this group, and its checksum is correct.
+
+For example, a group has blocks 0, 3 and 6, and its leader fails after acknowledging block 0. The stream to the new
+leader then sends the original bytes of block 3, followed by those of block 6.
 """
 
 from __future__ import annotations
@@ -30,7 +35,7 @@ from paramserver.worker.push.local_update import LocalStep
 
 
 class GroupStep:
-    """One group's `blocks` of one step."""
+    """The progress of one step in one Raft group."""
 
     def __init__(
         self,
@@ -53,19 +58,24 @@ class GroupStep:
         local: LocalStep | None = None,
         nearby: bool = False,
     ) -> None:
-        """gradient: (elements,) of the whole model, as `wire.layout` lays it out, as float32 or encoded in `codec`;
-            None for kinds without payload.
-        weights: (elements,), where the blocks at version step + 1 are put; None: no weights are sent back.
-        codec, weights_codec: in which gradients are sent and weights are received.
-        feedback: encodes in place of `codec` alone, where that leaves something out.
-        empty: blocks that this rank has no gradient for; they are sent without one.
-        ready: blocks that may be sent; the first one that is missing holds back all behind it. None: all may.
-        part, scalars: of a checkpoint: which array this is (0: the weights, n: the optimizer's n-th), and the numbers
-            that the optimizer keeps for each block (blocks, numbers).
-        acknowledged: called with each block that is acknowledged.
-        control: what is sent with the gradient, shared by all groups.
-        local: computes the new weights from returned sums, so that none are requested.
-        nearby: the engine pulls the weights from a follower on this machine, so none are requested."""
+        """Prepare to send `blocks`.
+
+        Args:
+            gradient: The flat gradient of the complete model, as float32 or in `codec`. It is None if `kind` has no
+                payload.
+            weights: The flat destination of the updated weights. If None, the servers send no weights.
+            codec: The encoding of the gradient.
+            weights_codec: The encoding of the received weights.
+            feedback: Encodes the gradient with error feedback, if `codec` is lossy.
+            empty: The blocks for which this rank has no gradient. They are sent without a payload.
+            ready: The blocks that may be sent, or None for all. A block that is not ready delays all later blocks.
+            part: Which array of a checkpoint is sent: 0 for the weights, or n for the optimizer's n-th array.
+            scalars: The optimizer's scalar state from a checkpoint, with one row per block.
+            acknowledged: Called with the number of each acknowledged block.
+            control: The data that accompanies the gradient. All groups share this object.
+            local: Computes the new weights from the returned sums. If it is given, no weights are requested.
+            nearby: Request no weights, because the engine pulls them from a follower on this machine.
+        """
         if isinstance(gradient, Encoded) and gradient.codec is not codec:
             raise ValueError(f"a gradient in {gradient.codec.name}, where {codec.name} is sent")
         self._local = local
@@ -86,21 +96,21 @@ class GroupStep:
         self._empty = empty
         self._ready = ready
         self._encoded: dict[int, tuple[PushCodec, memoryview, int]] = {}
-        """By block: codec, bytes and CRC of what was sent and is not acknowledged."""
+        """The codec, bytes and CRC of each block that was sent but is not yet acknowledged."""
         self._unacknowledged = set(blocks)
         self._missing: set[int] = set()
         self.duplicates = 0
-        """Number of blocks that the servers had applied before this push of them arrived."""
+        """The number of blocks that the servers had already updated when this push arrived."""
         self._cursor = 0
         """The position in `_blocks` of the next block to send."""
         self._control = control or StepControl(layout)
         self._released: tuple[int, float] | None = None
-        """The release that the current stream has sent."""
+        """The last release that the current stream sent. A release lets the leader apply the sums that it holds."""
 
     # --- sending
 
     def rewind(self) -> None:
-        """For a new stream, or after RESEND: begin again at the lowest unacknowledged block."""
+        """Restart at the lowest unacknowledged block. Call this for a new stream or after a RESEND response."""
         self._cursor, self._released = 0, None
 
     @property
@@ -108,7 +118,7 @@ class GroupStep:
         return self._control.release not in (None, self._released)
 
     def next_release(self) -> PushFrame | None:
-        """The step's release, if it is due and this stream has not sent it yet."""
+        """Return the frame that lets the leader apply its held sums, if it is due and this stream has not sent it."""
         release = self._control.release
         if release is None or not self.release_due:
             return None
@@ -118,7 +128,7 @@ class GroupStep:
         )
 
     def next_frame(self) -> PushFrame | None:
-        """The next block that this stream has not sent yet; None if there is none, or it is not ready."""
+        """Return the frame of the next unsent block, or None if no block is left or the next block is not ready."""
         while self._cursor < len(self._blocks):
             block = self._blocks[self._cursor]
             if self._ready is not None and block not in self._ready:
@@ -174,12 +184,14 @@ class GroupStep:
             payload=payload,
         )
 
-    # --- answers
+    # --- responses
 
     def handle_answer(self, frame: BlockFrame) -> bool:
-        """Handle an answer. Returns whether it acknowledged a block. Answers to other steps are ignored.
+        """Handle a response, and return whether it acknowledged a block. Responses to other steps are ignored.
 
-        Raises StepPassed when the block is beyond this step, ProtocolError for an answer that no correct server gives.
+        Raises:
+            StepPassed: The block has already had a later step.
+            ProtocolError: A correct server would not send this response.
         """
         if frame.step != self.step or frame.status in (BlockStatus.STREAM_OPEN, BlockStatus.RELEASED):
             return False
@@ -197,7 +209,7 @@ class GroupStep:
             self._check_version(frame)
         if frame.block not in self._unacknowledged:
             return False
-        # Copy first: an answer with damaged bytes must not acknowledge the block, which is then sent again.
+        # Copy the weights first. If they are corrupt, the block must stay unacknowledged so that it is sent again.
         frozen = self._control.selection.kept.get(frame.block, NO_CHECKSUM) != NO_CHECKSUM
         if self._local is not None and frozen:
             self._local.leave_out(frame.block)
@@ -235,7 +247,7 @@ class GroupStep:
                 f"expected {self.step + 1}",
             )
 
-    # --- what is left
+    # --- progress
 
     @property
     def complete(self) -> bool:
@@ -246,17 +258,17 @@ class GroupStep:
         return tuple(sorted(self._unacknowledged))
 
     def pulled(self) -> None:
-        """The weights of `without_weights` have arrived."""
+        """Record that the blocks in `without_weights` have been pulled."""
         self._missing.clear()
 
     @property
     def without_weights(self) -> tuple[int, ...]:
-        """Acknowledged blocks whose answer carried no weights: these have to be pulled."""
+        """The blocks that were acknowledged without weights and must be pulled."""
         return tuple(sorted(self._missing))
 
 
 def ranges(blocks: Iterable[int]) -> str:
-    """Blocks for people: '0-3, 7'."""
+    """Format block numbers for a message, such as '0-3, 7'."""
     parts: list[list[int]] = []
     for block in sorted(blocks):
         if parts and block == parts[-1][1] + 1:

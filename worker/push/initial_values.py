@@ -1,9 +1,11 @@
-"""Gives a new model its initial values, once, from the client that holds the initialization lease (M3
-initial-values-once).
+"""Uploads the initial values of a new model exactly once (M3 initial-values-once).
 
-Invariants: values are made and sent only while this client holds that lease; the model is opened only after every block
-was stored under the same lease epoch; nothing is sent to a model that is open, so a worker that restarts never resets
-it. Must not know: ranks, steps.
+A model is "open" once it has all its initial values. One client at a time holds the initialization lease, which is the
+right to upload them. Each grant of the lease has a new number, called its epoch. The invariants are:
+
+- A client computes and sends the values only while it holds the lease.
+- The model opens only after every block has been stored under the same epoch.
+- No initial values are sent to an open model, so a restarted worker never resets it.
 """
 
 from __future__ import annotations
@@ -40,10 +42,10 @@ from paramserver.worker.transport.refusals import LeaseGone, to_error
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 Initial: TypeAlias = "Mapping[str, Any] | Callable[[], Mapping[str, Any]]"
-"""Values by tensor name, or a function that returns them, which is called only if this client is to send them."""
+"""Values by tensor name, or a function that returns them. The function is called only if this client must send them."""
 
 OTHERS_BACKOFF = BackoffOptions(first_ms=20, most_ms=200)
-"""How often to look whether another client has finished sending initial values."""
+"""How often to check whether another client has finished sending initial values."""
 RENEWALS_A_LEASE = 4
 SMALLEST_LEASE_MS = 100
 
@@ -51,24 +53,27 @@ T = TypeVar("T")
 
 
 class RunInThread(Protocol):
-    """Runs a function that takes long, or belongs to the caller, without blocking the event loop."""
+    """Runs a slow or user-supplied function without blocking the event loop."""
 
     def __call__(self, function: Callable[[], T], /) -> Awaitable[T]: ...
 
 
 @dataclass(frozen=True, slots=True)
 class SentByCaller:
-    """Values that no single process holds. `send` stores all blocks under the lease epoch, or raises LeaseGone."""
+    """Initial values that are spread over several processes.
+
+    `send` must store all blocks under the given lease epoch, or raise LeaseGone.
+    """
 
     send: Callable[[Description, int], Awaitable[None]]
 
     def __call__(self) -> Mapping[str, Any]:
-        """It counts as a function, whose values are not checked in advance."""
+        """Make this object callable, so that the client does not try to check its values in advance."""
         raise TypeError("these initial values cannot be read")
 
 
 class Replaced(FailedPrecondition):
-    """The model was deleted, and another one of that name, with the spec `found`, took its place."""
+    """The model was deleted and replaced by a model of the same name, whose spec is `found`."""
 
     def __init__(self, name: str, found: ModelSpec) -> None:
         super().__init__(f"model {name!r} was deleted, and there is another one of that name", "open it again")
@@ -76,7 +81,7 @@ class Replaced(FailedPrecondition):
 
 
 class Initializer:
-    """Takes one model from created to open."""
+    """Uploads a new model's initial values, or waits for another client to do so."""
 
     def __init__(
         self,
@@ -95,14 +100,17 @@ class Initializer:
         self._catalogue = catalogue
         self._aside = aside
         self._values: Flat | None = None
-        """Kept once they are made, even if the lease is lost meanwhile."""
+        """The computed values, which are kept even if the lease is lost."""
         self.state = ""
-        """What it waits for, for error messages."""
+        """A description of the current activity, for timeout messages."""
         self._unsent_rows = rows
 
     async def run(self, model: Description, initial: Initial | None) -> Description:
-        """Return the model once it is open. Without `initial`, wait until another client has given it values. Goes on
-        until it is cancelled. Raises Replaced, what `initial` raises, and FailedPrecondition for dropped rows."""
+        """Return the model once it is open. Without `initial`, wait until another client has sent the values.
+
+        This call has no timeout, and propagates any error from `initial`. It raises Replaced if the model is recreated
+        with another spec, and FailedPrecondition if the initial table rows were not loaded.
+        """
         backoff = Backoff(OTHERS_BACKOFF)
         while not model.open:
             if initial is None:
@@ -129,15 +137,17 @@ class Initializer:
         return model
 
     async def _described(self, model: Description) -> Description:
-        """Look the model up by name, not by id: a checkpoint may have been loaded under that name meanwhile."""
+        """Look the model up by name instead of by ID, because a checkpoint may have been loaded under that name."""
         found = await self._catalogue.describe(model.spec.name)
         if found.spec != with_limits_of(found.spec, model.spec):
             raise Replaced(model.spec.name, found.spec)
         return found
 
     async def _fill(self, model: Description, initial: Initial) -> bool:
-        """Claim the initialization lease and, if it is granted, send the values. Returns whether it was granted. The
-        caller then looks whether the model is open: the lease may have been lost meanwhile, or the model deleted."""
+        """Claim the initialization lease, send the values if it is granted, and return whether it was granted.
+
+        The caller must still check that the model is open, because the lease may be lost or the model deleted.
+        """
         try:
             claim = await self._catalogue.claim_initialization(model)
         except NotFound as error:
@@ -168,8 +178,10 @@ class Initializer:
             self.state = error.cause
 
     async def _renew(self, model: Description, epoch: int) -> None:
-        """Renew the lease from the moment it is granted, since making the values may take long. Returns when the lease
-        is lost; `_send_and_open` learns of that by itself, from a server's refusal."""
+        """Renew the lease until it is lost. Renewal starts immediately, because computing the values may be slow.
+
+        `_send_and_open` detects a lost lease separately, when a server rejects its request.
+        """
         lease_ms = 0
         while True:
             try:
@@ -182,13 +194,15 @@ class Initializer:
 
 
 def _laid_out(initial: Initial, layout: Layout) -> Flat:
-    """Make the values and copy them into one flat array. Raises InvalidArgument, whose message says that it is about
-    initial values, and what `initial` raises."""
+    """Compute the initial values and copy them into one flat array.
+
+    Raises InvalidArgument for invalid values, and propagates any error from `initial`.
+    """
     values = initial() if callable(initial) else initial
     if isinstance(values, Mapping):
-        values = dict(values)  # once: it may read a file for each value
+        values = dict(values)  # Read each value only once, because the mapping may load it from a file.
     try:
-        with np.errstate(all="ignore"):  # what float32 cannot hold becomes infinite, and is refused by the servers
+        with np.errstate(all="ignore"):  # Values that overflow float32 become infinite, and the servers reject them.
             return layout.flatten(on_host(values, "initial"))
     except Refusal as refusal:
         raise InvalidArgument(f"initial: {refusal.message}", refusal.hint) from None
@@ -199,7 +213,7 @@ def _laid_out(initial: Initial, layout: Layout) -> Flat:
 
 
 class Sender:
-    """Sends every block to its group's leader, on one Initialize stream a group."""
+    """Sends every block to its group's leader, using one Initialize stream per group."""
 
     def __init__(
         self,
@@ -213,8 +227,10 @@ class Sender:
         stored: Callable[[int], None] = lambda _: None,
         blocks: range | None = None,
     ) -> None:
-        """part, scalars: of a checkpoint, as of `GroupStep`. stored: called with the size in bytes of each block that
-        was stored. blocks: send only these."""
+        """`part` and `scalars` are as in `GroupStep`. If `blocks` is given, only those blocks are sent.
+
+        `stored` is called with the size in bytes of each stored block.
+        """
         self._blocks = blocks
         self._catalogue = catalogue
         self._part = part
@@ -227,7 +243,7 @@ class Sender:
         self._stored: dict[int, asyncio.Future[None]] = {}
 
     def connect(self, network: Network, routes: Routes) -> None:
-        """Open the streams ahead of `send`. Whoever does not send then has to `close`."""
+        """Open the streams in advance. The caller must then call either `send` or `close`."""
         for shard in self._model.shards:
             self._pusher(network, routes, shard.group).start()
 
@@ -236,15 +252,15 @@ class Sender:
             await pusher.close()
         for one in self._stored.values():
             if one.done() and not one.cancelled():
-                one.exception()  # which asyncio would log otherwise
+                one.exception()  # Retrieve the exception, so that asyncio does not log it.
 
     @property
     def broken(self) -> bool:
-        """A stream that was opened ahead cannot be used."""
+        """Whether a stream that `connect` opened has failed."""
         return any(one.done() and one.exception() is not None for one in self._stored.values())
 
     async def send(self, network: Network, routes: Routes, values: Flat, layout: Layout) -> None:
-        """Returns when every block is stored. Raises FailedPrecondition when the lease is gone."""
+        """Send all blocks and wait until they are stored. Raises FailedPrecondition if the lease is lost."""
         await all_of(self._group(network, routes, values, layout, shard) for shard in self._model.shards)
 
     def _pusher(self, network: Network, routes: Routes, group: int) -> GroupPusher:
@@ -282,7 +298,7 @@ class Sender:
         finally:
             await pusher.close()
 
-    # --- push.Owner
+    # --- the `Owner` protocol of stream.py
 
     def hello(self, group: int) -> Hello:
         return Hello(
@@ -309,7 +325,7 @@ class Sender:
 
     @property
     def problems(self) -> list[str]:
-        """Why groups do not accept their blocks; empty when none refuses."""
+        """The reasons why groups are rejecting their blocks, if any are."""
         return [f"group {group}: {one.problem}" for group, one in sorted(self._pushers.items()) if one.problem]
 
     def failed(self, group: int, error: ParameterServerError) -> None:

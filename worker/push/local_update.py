@@ -1,9 +1,12 @@
-"""A worker's own copy of the weights and optimizer state, which it updates from the sums that the leaders return.
+"""Keeps a copy of the weights and optimizer state on the worker, and updates it from the gradient sums.
 
-With clipping, the new weights cannot exist before the last gradient, but each block's sum can. The leaders therefore
-return the sums during the backward pass, and the acknowledgments carry digests instead of weights. The worker runs the
-servers' update, and uses the result only if its digest is theirs (S20 checked-copies). Otherwise it pulls the block
-with its optimizer state. That one rule also covers a restart, a lost sum, and a sum that was computed again.
+With global clipping, the servers cannot compute new weights until the last gradient arrives. The sum of each block is
+available earlier, so the leaders return the sums during the backward pass. Their acknowledgements then carry a digest
+(a hash of the block's new state) instead of weights.
+
+The worker runs the same update as the servers, and uses the result only if the digests match (S20 checked-copies).
+Otherwise it pulls the block and its optimizer state. This check also handles a restart, a lost sum and a recomputed
+sum.
 
 `LocalCopy` and `LocalStep` are used on the client's event loop.
 """
@@ -39,7 +42,7 @@ log = logging.getLogger("paramserver")
 Array: TypeAlias = npt.NDArray[np.float32]
 
 PULLED_STEPS_MAX = 5
-"""After this many consecutive steps that needed a pull, the cause is not a restart or a failover."""
+"""Warn after this many consecutive steps needed a pull. A restart or a failover would not cause so many."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +58,11 @@ class BlockState:
 
 @dataclass(frozen=True, slots=True)
 class ReturnedSum:
-    """`values` is None if the step is skipped or no rank had a gradient. `absent`: bit n is set if no rank had a value
-    for the block's n-th tensor."""
+    """The gradient sum of one block.
+
+    `values` is None if the step is skipped or no rank had a gradient. Bit n of `absent` is set if no rank had a value
+    for the block's n-th tensor.
+    """
 
     values: Values | None
     divisor: int
@@ -65,7 +71,7 @@ class ReturnedSum:
 
 
 def check_local_update(spec: ModelSpec, local_update: object) -> None:
-    """Raises InvalidArgument."""
+    """Raise InvalidArgument unless `local_update` is a bool that the model's mode supports."""
     if not isinstance(local_update, bool):
         raise InvalidArgument(f"local_update {local_update!r}", "expected True or False")
     if local_update and spec.mode not in (Mode.FIXED, Mode.ELASTIC):
@@ -76,8 +82,10 @@ def check_local_update(spec: ModelSpec, local_update: object) -> None:
 
 
 def mean_gradients(layout: Layout, sums: Mapping[int, ReturnedSum]) -> Iterator[tuple[str, Array]]:
-    """The name and mean gradient of each tensor for which some rank had one, before clipping. Each array is overwritten
-    by the next. Yields nothing if a sum is missing or the step is skipped."""
+    """Yield the name and unclipped mean gradient of each tensor for which some rank sent a gradient.
+
+    Each array is overwritten by the next. Nothing is yielded if a sum is missing or the step is skipped.
+    """
     if any(block not in sums or sums[block].skipped for block in range(layout.trained_blocks)):
         return
     trained = [tensor for tensor in layout.spec.tensors if not tensor.buffer]
@@ -99,7 +107,7 @@ def mean_gradients(layout: Layout, sums: Mapping[int, ReturnedSum]) -> Iterator[
 
 
 class LocalCopy:
-    """Of one model handle. `puller` reads float32."""
+    """The local state of one model handle. `puller` must read float32."""
 
     def __init__(self, layout: Layout, puller: Puller) -> None:
         self.layout = layout
@@ -114,7 +122,7 @@ class LocalCopy:
 
 
 class LocalStep:
-    """The update of a `LocalCopy` by one step. The new weights are also written to `target`, rounded to `codec`."""
+    """Applies one step to a `LocalCopy`. It also writes the new weights to `target`, rounded to `codec`."""
 
     def __init__(
         self, copy: LocalCopy, step: int, plan: bytes, target: Values | HeldBlocks | None, codec: Codec
@@ -134,7 +142,7 @@ class LocalStep:
         """Set when every trained block has its sum, or was applied without returning one."""
 
     def summed(self, frame: BlockFrame) -> None:
-        """Keep a returned sum. It replaces one of an earlier view. Raises ChecksumMismatch."""
+        """Store a returned sum, replacing any earlier sum of that block. Raises ChecksumMismatch."""
         values = None
         if len(frame.payload):
             if crc32c(frame.payload) != frame.crc:
@@ -149,7 +157,7 @@ class LocalStep:
             self.returned.set()
 
     def sums(self) -> dict[int, ReturnedSum]:
-        """The sums that have been returned and not yet applied, by block."""
+        """Return the sums that have arrived but are not yet applied, by block."""
         return dict(self._sums)
 
     def leave_out(self, block: int) -> None:
@@ -169,7 +177,10 @@ class LocalStep:
         return self._accept(block, self._updated(block, before, total, frame))
 
     def _updated(self, block: int, before: BlockState, total: ReturnedSum, frame: BlockFrame) -> BlockState:
-        """The same operations as `Shard.update` and `Shard.pass_over`. The slots are overwritten."""
+        """Return the block's new state, computed as in `Shard.update` and `Shard.pass_over`.
+
+        The optimizer arrays of `before` are overwritten.
+        """
         layout, spec = self._layout, self._layout.spec
         if total.values is None or (frame.norm == SKIPPED and not layout.holds_buffers(block)):
             scalars = (frame.norm, *before.scalars[1:]) if spec.param_groups else before.scalars
@@ -203,8 +214,11 @@ class LocalStep:
         return True
 
     async def restore(self, missing: Collection[int]) -> list[int]:
-        """Pull these acknowledged blocks with their optimizer state. Returns those whose weights are still missing:
-        they were left out, or the other ranks of an elastic model have updated them again meanwhile."""
+        """Pull these acknowledged blocks with their optimizer state, and return the blocks that still lack weights.
+
+        A block still lacks weights if it was passed to `leave_out`, or if the other ranks of an elastic model have
+        already updated it again.
+        """
         layout, version = self._layout, self._step + 1
         blocks = [block for block in missing if block in self._unverified]
         self._pulled = bool(blocks)
@@ -225,7 +239,7 @@ class LocalStep:
         return left
 
     def finish(self) -> None:
-        """The step is done."""
+        """Finish the step, and warn if too many consecutive steps have needed a pull."""
         self._copy.pulled_steps = self._copy.pulled_steps + 1 if self._pulled else 0
         if self._copy.pulled_steps == PULLED_STEPS_MAX:
             log.warning(

@@ -1,7 +1,8 @@
-"""The buffers that a member sends with its contribution to a round (E9 round-buffers).
+"""Prepares the buffers that a worker sends with its contribution to a round (E9 round-buffers).
 
-The servers average each buffer over the members that send it. Only the first member of the roster sends its integer
-buffers, so these keep that member's values.
+Buffers are untrained tensors, such as batch normalization statistics. The servers average each buffer over the workers
+that send it. Integer buffers must not be averaged, so only the first worker on the round's roster (its list of
+participants) sends them.
 """
 
 from __future__ import annotations
@@ -25,14 +26,18 @@ INTEGER_MAX = 1 << 24
 
 @dataclass(frozen=True, slots=True)
 class Buffers:
-    """`flat`: the elements that follow the trained ones. `given`, `integers`: positions of tensors."""
+    """The values of a worker's buffers.
+
+    `flat` covers all buffers of the model. `given` has the positions of the tensors that the worker passed, and
+    `integers` has the positions of those with integer or boolean values.
+    """
 
     flat: Flat | None = None
     given: frozenset[int] = frozenset()
     integers: frozenset[int] = frozenset()
 
     def absent(self, layout: Layout, *, first: bool) -> set[int]:
-        """The positions of the buffers that this member does not send. `first`: it is the first of the roster."""
+        """Return the positions of the buffers that this worker omits. `first` is whether it is first on the roster."""
         sent = self.given if first else self.given - self.integers
         return {at for at, tensor in enumerate(layout.spec.tensors) if tensor.buffer and at not in sent}
 

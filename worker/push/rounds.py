@@ -1,9 +1,14 @@
-"""One member of a model that is trained in rounds (E2 roster-first, E6 late-members).
+"""The engine for a model that is trained in rounds, as in DiLoCo (E2 roster-first, E6 late-members).
 
-Owns the way of a contribution: say that this member is ready, until the round has a roster; on it, push; not on it,
-wait for the weights that the others made. Invariants: nothing is pushed before group 0 has decided the roster, nor
-under a roster without this member; the same contribution is sent again whenever the roster is made again; it is for the
-version that this member has seen, or for none. Must not know: what is contributed, how many local steps it took.
+A member is a worker that has joined the model. To contribute, it reports that it is ready until the metadata group
+(group 0) has chosen the round's roster, which is the list of members that take part. A member on the roster pushes its
+contribution. Any other member waits for the weights that the round produces.
+
+The invariants are:
+
+- A member pushes only after the roster is chosen, and only if it is on that roster.
+- If the roster changes, the member sends the same contribution again.
+- A contribution is applied only to the version of the weights that the member started from.
 """
 
 from __future__ import annotations
@@ -39,39 +44,40 @@ from paramserver.worker.types.consistency import ANY, Consistency
 from paramserver.worker.types.tensors import Tensors
 
 SAY_S_MAX = 0.5
-"""While a member contributes, it is heard of at least so often."""
+"""The longest interval between a contributing member's reports to the metadata group."""
 CUT_OFF_S = 3.0
-"""Longer than any election."""
+"""How long a leader must be unreachable before the member stops reporting ready. It exceeds any election."""
 ASK_MS = 1000
-"""How long group 0 may take to answer while a round has no roster."""
+"""How long the metadata group may delay its response while a round has no roster."""
 UNEVEN_S = 1.0
-"""Beside the grace: how long to wait for blocks that are one round behind the others."""
+"""How long to wait, in addition to the grace period, for blocks that are one round behind the others."""
 
 
 @dataclass(frozen=True, slots=True)
 class RoundOutcome:
-    """`step`: of the weights. `counted`: this member was on the roster."""
+    """The result of a round. `step` is the weights' version, and `counted` is whether this contribution counted."""
 
     step: int
     counted: bool
     members: dict[int, int]
-    """Who was, with their weights."""
+    """The weight of each member whose contribution counted."""
 
 
 class MemberEngine(Engine):
-    """`join()`, then `contribute()` again and again, then `close()`."""
+    """The engine of one member. Call `join()`, then `contribute()` for each round, then `close()`."""
 
     _changed: asyncio.Event
-    """The roster that this member contributes under may not be in effect any more."""
+    """Set when the roster that this member is pushing under may have been replaced."""
     _standing: RoundStatus | None = None
     _pushed: tuple[int, int] = -1, 0
-    """(round, place) of what was pushed last. A call that ended too early did not learn what became of it; the next one
-    does."""
+    """The round and rank of the last push. If that call ended early, the next call uses them to find out whether the
+    push counted.
+    """
 
-    # --- coming and going
+    # --- joining and leaving
 
     async def join(self) -> None:
-        """Take a free place. Raises ResourceExhausted when there is none."""
+        """Claim a free rank. Raises ResourceExhausted if there is none."""
         if self._lease is not None:
             raise FailedPrecondition("this handle has joined already", "leave() first")
         self._changed = asyncio.Event()
@@ -91,7 +97,7 @@ class MemberEngine(Engine):
 
     def _place_lost(self, error: ParameterServerError) -> None:
         if isinstance(error, RankTaken):
-            self._changed.set()  # this one stood still for longer than its lease; it takes another place
+            self._changed.set()  # This member stalled until its lease expired, so it must claim another rank.
         else:
             self._fail(error)
 
@@ -107,8 +113,10 @@ class MemberEngine(Engine):
     # --- weights
 
     async def pull_newest(self, tensors: Tensors, least: int = 0, consistency: Consistency = ANY) -> int:
-        """The newest version of all blocks, at least that one. Where some blocks are a round behind the others, and
-        stay there, the version that all have: the others keep it."""
+        """Pull the newest version of all blocks, which is at least `least`, and return that version.
+
+        If some blocks stay one round behind, pull their version instead. The other blocks still keep that version.
+        """
         patience_s = UNEVEN_S + self.model.spec.grace_ms / 1000
         while True:
             got = await self._puller.pull(PullTarget(None, least, consistency), tensors.flat)
@@ -124,7 +132,7 @@ class MemberEngine(Engine):
                         newest = lowest
                         await self._puller.pull(PullTarget(newest), tensors.flat)
             except Gone:
-                continue  # training has moved on
+                continue  # Training has advanced, and the servers no longer keep that version.
             self.step = self._seen = tensors.version = newest
             tensors.versions = (newest,) * len(got)
             return newest
@@ -140,9 +148,11 @@ class MemberEngine(Engine):
         patience_s: float = math.inf,
         buffers: Buffers = NO_BUFFERS,
     ) -> RoundOutcome:
-        """Contribute to the round of this member's weights. Returns when it has the weights of a later one. One that is
-        late waits so long to go in step with the others, and then goes on with the newest weights. Weight 0
-        takes part in the round without counting in it (E8 excluded-members)."""
+        """Contribute to the round of this member's weights, and return once it has the weights of a later round.
+
+        A late member waits up to `patience_s` to start a round together with the others, and then continues with the
+        newest weights. With weight 0, the member takes part but does not count in the mean (E8 excluded-members).
+        """
         self.check()
         step, place, before, least = self.step, self._held().rank, -1, 0
         clock = asyncio.get_running_loop()
@@ -168,8 +178,8 @@ class MemberEngine(Engine):
                     if await self._push(step, kind, gradient, tensors, view, weight, buffers):
                         return RoundOutcome(self.step, weight > 0, members_of(view))
                 elif view.weights and view.first_step >= step:
-                    # Late. It stands by, because the round may need it if members are lost, and until it can go in
-                    # step with the others.
+                    # This member is late. It keeps reporting ready, because the round may need it if other members
+                    # fail. It waits until it can start a round together with the others.
                     later = max(step + 1, standing.begin_with if clock.time() < patient_until_s else 0)
                     if after is None or later < least:
                         if after is not None:
@@ -179,10 +189,10 @@ class MemberEngine(Engine):
                     if after.done():
                         after.result()
                         members = await self._members_of_round(step, before)
-                        # It may have counted all the same, and been slow to hear of it.
+                        # The contribution may have counted even though this member did not see the acknowledgement.
                         return RoundOutcome(self.step, self._counted(step, members), members)
         except BaseException:
-            self.step = step  # the caller never saw later weights: made again, the contribution is for the same round
+            self.step = step  # The caller received no newer weights, so a repeated call contributes to the same round.
             raise
         finally:
             self._standing = None
@@ -222,7 +232,7 @@ class MemberEngine(Engine):
 
     @cached_property
     def _size_bytes(self) -> int:
-        """Of a contribution, as it is sent."""
+        """The encoded size of a contribution."""
         layout = self.layout
         return sum(
             payload_bytes(Codec.FP32 if layout.holds_buffers(block) else self.codec, layout.block_elements(block))
@@ -243,7 +253,7 @@ class MemberEngine(Engine):
         weight: int,
         buffers: Buffers,
     ) -> bool:
-        """Push under that roster. Returns whether the round has ended; otherwise the roster was made again."""
+        """Push under the roster in `view`. Return True if the round has ended, or False if the roster changed."""
         self._held().learn_view(view.number)
         self._changed.clear()
         self._pushers = {
@@ -276,8 +286,10 @@ class MemberEngine(Engine):
                 self._flight = None
 
     async def _keep_saying(self, step: int, weight: int, view: RankView) -> None:
-        """A member that is not heard of is taken off the roster. One that cannot reach a group's leader says no more,
-        so that the others need not wait for it."""
+        """Keep reporting ready, because a silent member is removed from the roster.
+
+        A member that cannot reach a group's leader stops reporting, so that the others do not wait for it.
+        """
         every_s, cut_off_s = min(SAY_S_MAX, max(0.1, self.model.spec.grace_ms / 4000)), 0.0
         while True:
             await asyncio.sleep(every_s)
@@ -290,7 +302,8 @@ class MemberEngine(Engine):
                 else:
                     _, now = await self._catalogue.renew(self.model, rank=lease.rank, lease_epoch=lease.lease_epoch)
             except LeaseGone:
-                self._changed.set()  # `contribute` takes a place again: this task may be cancelled half way
+                # Let `contribute` claim a rank again, because this task could be cancelled during the claim.
+                self._changed.set()
                 return
             except ParameterServerError:
                 continue
@@ -299,12 +312,12 @@ class MemberEngine(Engine):
 
     async def resolve(self, hello: Hello, refusal: Refusal) -> bool:
         if refusal.reason in (Reason.VIEW_CHANGED, Reason.STALE_LEASE, Reason.RANK_TAKEN):
-            self._changed.set()  # group 0 says what is true now
+            self._changed.set()  # `contribute` asks the metadata group for the current roster.
             return False
         return await super().resolve(hello, refusal)
 
     def why(self) -> str:
-        """Whom the round waits for."""
+        """Describe which members the round is waiting for."""
         standing = self._standing
         if standing is None:
             return super().why()
@@ -323,10 +336,13 @@ class MemberEngine(Engine):
 
 
 class _Displaced(Exception):
-    """This member stood still for longer than its lease, and another one has its place. What it has done is forgotten:
-    the list of rounds names members by their places, and says whose steps a round was made of (E7 listed-rounds)."""
+    """This member stalled until its lease expired, and another member now holds its rank.
+
+    Its local steps are discarded. The list of rounds identifies contributors by rank, so it would otherwise credit the
+    wrong member (E7 listed-rounds).
+    """
 
 
 def members_of(view: RankView) -> dict[int, int]:
-    """Who is on a roster, with their weights."""
+    """Return the weight of each member on a roster, by rank."""
     return {rank: weight for rank, weight in enumerate(view.weights) if weight}

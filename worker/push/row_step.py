@@ -1,4 +1,4 @@
-"""One group's share of a step of a model with tables: its dense blocks, followed by its part of the tables."""
+"""Extends `GroupStep` for models with embedding tables."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from paramserver.worker.push.group_step import GroupStep
 
 
 class RowStep(GroupStep):
-    """The part counts as the group's last block. It is sent once the step is submitted, in one or more frames."""
+    """Sends a Raft group's dense blocks, followed by the gradients of the table rows that the group stores.
+
+    The rows count as the group's last block. They are sent in one or more frames after the step is submitted.
+    """
 
     def __init__(self, number: int, **fields: Any) -> None:
         super().__init__(**fields)

@@ -1,10 +1,12 @@
-"""Keeps one PushPull (or Initialize) stream open to the leader of one group, whoever that is.
+"""Keeps one PushPull or Initialize stream open to the current leader of one Raft group.
 
-    find the leader -> open, hello -> send and receive -> broken, refused, or another leader -> find the leader ...
+`GroupPusher` finds the leader, opens a stream, and sends a hello frame that identifies the model and the rank. It then
+sends blocks and reads responses. It starts over if the stream breaks, the server rejects it, or the leader changes. It
+runs on the client's event loop, and keeps these invariants:
 
-Invariants: at most one stream is open; it carries one step at a time and begins with the lowest unacknowledged block; a
-leader of a later term is followed at once, without waiting for the old stream to break; between attempts at one address
-there is a jittered wait, which news of the group ends. Must not know: other groups, what a step is made of.
+- At most one stream is open. It carries one step at a time, starting with the lowest unacknowledged block.
+- The pusher switches to the leader of a later term immediately, without waiting for the old stream to break.
+- Retries at the same address use a jittered backoff. New routing information for the group ends the wait early.
 """
 
 from __future__ import annotations
@@ -26,25 +28,27 @@ from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 BACKOFF = BackoffOptions(first_ms=5, most_ms=200)
 BROKEN_S_MAX = 1.0
-"""When sending fails, the reason arrives on the receiving side. After this long the stream is given up without it."""
+"""How long to wait after a failed send for the receiving side of the stream to report the reason."""
 
 
 class Owner(Protocol):
-    """What a `GroupPusher` pushes for. Called on the event loop."""
+    """The object that a `GroupPusher` sends for and reports to. Its methods are called on the event loop."""
 
     def hello(self, group: int) -> Hello:
-        """The first frame of a stream opened now."""
+        """Return the first frame for a new stream."""
 
     def group_complete(self, group: int) -> None:
-        """Every block of the group's step is acknowledged."""
+        """Handle the acknowledgement of the group's last outstanding block."""
 
     async def resolve(self, hello: Hello, refusal: Refusal) -> bool:
-        """A server refused `hello` for its view, lease or placement: find out what is true now. Returns whether the
-        stream may be opened again at once; otherwise that is done after a wait. Raises ParameterServerError when trying
-        again cannot help."""
+        """Refresh the view, lease or placement after a server rejected `hello` as out of date.
+
+        Return True to reopen the stream immediately, or False to reopen it after a backoff. Raise ParameterServerError
+        if a retry cannot succeed.
+        """
 
     def failed(self, group: int, error: ParameterServerError) -> None:
-        """The step cannot be finished in this group, and the pusher has stopped."""
+        """Handle an error that prevents this group from finishing the step. The pusher has already stopped."""
 
 
 _TO_RESOLVE = frozenset(
@@ -62,7 +66,7 @@ _TO_RESOLVE = frozenset(
 
 
 class GroupPusher:
-    """`start()`, then `submit()` a step at a time, then `close()`."""
+    """Sends steps to one group's leader. Call `start()`, then `submit()` for each step, then `close()`."""
 
     def __init__(
         self,
@@ -90,7 +94,7 @@ class GroupPusher:
         self._problem = ""
         self._full = False
         self.holds = False
-        """Whether the leader of the open stream can hold sums. One of an older version cannot."""
+        """Whether the current leader can hold a sum until the ranks release it. Older servers cannot."""
 
     # --- for the owner
 
@@ -98,16 +102,16 @@ class GroupPusher:
         self._task = asyncio.create_task(self._run())
 
     def submit(self, step: GroupStep) -> None:
-        """Push this step's blocks. The step before must be complete."""
+        """Push this step's blocks. The previous step must be complete."""
         self._step = step
         self._wake.set()
 
     def drop(self) -> None:
-        """Push no more of the step. The owner reopens the stream before it submits another."""
+        """Stop pushing the current step. The owner must reopen the stream before it submits another step."""
         self._step = None
 
     def pause(self) -> None:
-        """Send nothing more until `resume()`: no call waits for the step any longer."""
+        """Stop sending until `resume()`, because no call is waiting for the step."""
         self._paused = True
 
     def resume(self) -> None:
@@ -115,32 +119,31 @@ class GroupPusher:
         self._wake.set()
 
     def nudge(self) -> None:
-        """More blocks of the step are ready to be sent."""
+        """Wake the writer, because more blocks are ready to be sent."""
         self._wake.set()
 
     def reopen(self) -> None:
-        """The hello has changed: close the stream and open another."""
+        """Replace the stream with a new one, because the hello frame has changed."""
         self._reopen.set()
 
     @property
     def step(self) -> GroupStep | None:
-        """The step that is not complete yet."""
+        """The step in progress, or None."""
         return self._step
 
     @property
     def answering(self) -> Route | None:
-        """The leader, once it has answered on the stream that is open."""
+        """The route to the leader, or None until the leader has responded on the open stream."""
         return self._answering
 
     @property
     def problem(self) -> str:
-        """Why the last stream ended; empty while the current one works."""
+        """The reason why the last stream ended. It is empty while the current stream works."""
         return self._problem
 
     @property
     def full(self) -> bool:
-        """The leader refused because its disk is full or it is at a limit. So the group has a leader, but it is asked
-        again only after a wait."""
+        """Whether the leader rejected the stream because it is busy or its disk is full."""
         return self._full
 
     async def close(self) -> None:
@@ -166,11 +169,11 @@ class GroupPusher:
                     await asyncio.sleep(self._backoff.next_s())
         except ParameterServerError as error:
             self._owner.failed(self.group, error)
-        except Exception as error:  # a bug in this client must end the step with a message, not leave it waiting
+        except Exception as error:  # A bug in this client must fail the step instead of leaving it waiting forever.
             self._owner.failed(self.group, ProtocolError(f"pushing to group {self.group}: {error!r}"))
 
     async def _seek(self) -> Route:
-        """The leader to try next. One that failed is tried again after a wait, which any news of the group ends."""
+        """Return the leader to try next. Retry a failed leader after a backoff, or sooner if the routes change."""
         while True:
             route = self._routes.get(self.group)
             if route is not None and not route.suspect:
@@ -198,7 +201,7 @@ class GroupPusher:
             await self._routes.wait_for_news(self.group, self._backoff.next_s(refusal.retry_after_ms))
 
     async def _stream(self, route: Route, hello: Hello) -> None:
-        """One stream, from hello to its end. Returns when the group has another leader or the hello has changed."""
+        """Run one stream until it ends, the group's leader changes, or the hello frame changes."""
         stream = self._network.push(route.address, self._method)
         self._resend = False
         reading = asyncio.create_task(self._read(stream, route, hello))
@@ -211,7 +214,7 @@ class GroupPusher:
             waiting: set[asyncio.Task[None]] = {reading, writing, *leaving}
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             if done == {writing} and writing.exception() is None:
-                # Sending met a broken stream. The reader is about to say why.
+                # The writer found the stream broken. Wait for the reader to report the reason.
                 done, _ = await asyncio.wait(waiting - done, return_when=asyncio.FIRST_COMPLETED, timeout=BROKEN_S_MAX)
             for task in done:
                 task.result()
