@@ -1,1 +1,11 @@
-"""The way of weights from replicas to training code."""
+"""Reads weights from the replicas and delivers them to training code.
+
+The modules are, in reading order:
+
+- `puller.py` requests blocks, and retries at other replicas.
+- `replicas.py` chooses the replica for each request.
+- `blocks.py` verifies and decodes each received block.
+- `destination.py` fills the caller's arrays once all blocks have arrived.
+- `newest.py` finds the newest complete version for a reader without a rank.
+- `parts.py` maps a subset of the tensors to their blocks.
+"""

@@ -1,7 +1,7 @@
-"""A block of weights as a server sent it, with an acknowledgement or a pull: checked, and put in its place.
+"""Verifies a block of weights from a server, and stores it in its destination.
 
-Invariants: bytes whose checksum is not the one that came with them are never used; weights come in the codec that was
-asked for and in no other. Must not know: streams, steps, which replica sent it.
+The block may come from a pull or from the acknowledgement of a push. It is used only if its checksum is correct and it
+has the requested codec.
 """
 
 from __future__ import annotations
@@ -18,20 +18,24 @@ from paramserver.worker.pull.destination import HeldBlocks
 
 
 class ChecksumMismatch(ProtocolError):
-    """The bytes of a block changed on the way. It is safe to ask for it again."""
+    """A block was corrupted in transit. It is safe to request the block again."""
 
     retryable = True
 
 
 def copy_block(frame: BlockFrame, layout: Layout, target: Values | HeldBlocks, codec: Codec = Codec.FP32) -> None:
-    """Check a block's bytes and decode them to the block's place in `target` (elements,). They must be in `codec`. An
-    encoded `target` gets the bytes as they came, and so does `HeldBlocks`, which only keeps a reference.
+    """Verify a block that must be in `codec`, and decode it into its position in the flat `target`.
 
-    Raises ChecksumMismatch for damaged bytes, ProtocolError for anything else that is wrong with them."""
+    An `Encoded` target receives the bytes without decoding. A `HeldBlocks` target keeps only a reference to them.
+
+    Raises:
+        ChecksumMismatch: The bytes are corrupt.
+        ProtocolError: The codec or the size is wrong.
+    """
     if layout.holds_buffers(frame.block):
         codec = Codec.FP32
     if frame.codec is not codec:
-        # Its weights would differ in bits from what other ranks compute with, and this rank after a restart.
+        # These weights would not be bit-identical to those that other ranks, or this rank after a restart, use.
         raise ProtocolError(
             f"block {frame.block} from a server: {frame.codec.name}, where {codec.name} was asked for",
             "is every server of a version that knows it?",
@@ -49,7 +53,7 @@ def copy_block(frame: BlockFrame, layout: Layout, target: Values | HeldBlocks, c
 def put_block(
     block: int, payload: memoryview | bytes, layout: Layout, target: Values | HeldBlocks, codec: Codec
 ) -> None:
-    """As `copy_block`, for bytes that need no checksum. Raises `Refusal` if their size is wrong."""
+    """Like `copy_block`, but without verifying a checksum. Raises `Refusal` if the size is wrong."""
     elements = layout.block_elements(block)
     if isinstance(target, HeldBlocks):
         target.blocks[block] = received(codec, payload, elements)

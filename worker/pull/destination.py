@@ -1,8 +1,8 @@
-"""Puts weights into arrays of the caller's: all of them, or none.
+"""Fills the caller's `out` arrays with either all of the weights or none of them.
 
-What a call receives for an `out` is kept by reference, as it came, and copied only when every block is there: a call
-that ends early has written nothing. This takes no further pass over the bytes, but while the call runs it takes the
-memory of one more model, encoded as it was sent. Must not know: streams, versions of the protocol, devices.
+Received blocks are kept by reference, and are copied into `out` only after the last block arrives. A call that fails or
+times out before then has written nothing. This needs no extra copy, but the call temporarily uses memory for one more
+model in its transfer encoding.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from paramserver.worker.concurrency.user_threads import to_its_end
 from paramserver.worker.types.tensors import NO_VERSION, Tensors
 
 BRIEF_ELEMENTS = 1 << 18
-"""Copying so many takes less time than starting a thread for it."""
+"""Copying this many elements is faster than starting a thread for the copy."""
 
 
 class Target(Protocol):
-    """Where weights are put as they are received, and their versions and age once all were."""
+    """The destination of received weights. The versions and the age are set after all blocks have arrived."""
 
     flat: Any
-    """Values | HeldBlocks"""
+    """The flat storage, which is either `Values` or `HeldBlocks`."""
     version: int
     versions: tuple[int, ...]
     clocks: tuple[int, ...]
@@ -42,7 +42,7 @@ class HeldBlocks:
 
 
 class HeldWeights:
-    """A `Target` that holds blocks back from `out` until `deliver()`, which any thread may call once all are there."""
+    """A `Target` that keeps blocks until `deliver()` copies them to `out`. Any thread may deliver them."""
 
     def __init__(self, layout: Layout, out: Tensors) -> None:
         self.flat = HeldBlocks()
@@ -70,12 +70,15 @@ class HeldWeights:
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """The last part of a call that was given an `out`: `make` copies the weights there, and returns the call's result.
-    `brief`: so quickly that it needs no thread of its own."""
+    """The final stage of a call with an `out` argument.
+
+    `make` copies the weights into `out` and returns the call's result. If `brief` is true, the copy is fast enough to
+    run on the event loop instead of in a thread.
+    """
 
     make: Callable[[Any], Tensors]
     brief: bool = False
 
     async def of(self, arrived: Target) -> Tensors:
-        """Copy. Neither a deadline nor Ctrl-C ends this halfway."""
+        """Copy the weights. Neither a timeout nor Ctrl-C interrupts the copy."""
         return self.make(arrived) if self.brief else await to_its_end(lambda: self.make(arrived))

@@ -1,4 +1,8 @@
-"""Pulls the newest version that all blocks of a model have, for a reader without a rank (S6 two-versions)."""
+"""Pulls the newest version that all blocks of a model have, for a reader without a rank (S6 two-versions).
+
+During a step, some blocks may be at version 8 while others are still at version 7. The reader then waits for the
+remaining blocks to reach version 8. If the step stalls, it reads version 7, which all blocks still keep.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +17,16 @@ from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
 from paramserver.worker.types.consistency import ANY, NEWEST
 
 STALL_S = 2.0
-"""If the rest of a step makes no progress for this long, the reader gets the last complete step."""
+"""If a partly applied step makes no progress for this long, the reader gets the last complete version."""
 
 
 class NewestPuller:
-    """For one model handle."""
+    """Pulls the newest complete version for one model handle."""
 
     def __init__(self, puller: Puller) -> None:
         self._puller = puller
         self._unfinished = 0
-        """The version whose step was last found stalled; 0 once it is complete."""
+        """The version whose step was last found to be stalled, or 0 if the last step completed."""
 
     async def pull(
         self, target: Values | HeldBlocks, least: int, newer_than: int | None, blocks: Collection[int] | None
@@ -54,7 +58,7 @@ class NewestPuller:
                     return None
                 return await self._puller.pull(PullTarget(newest - 1), target, blocks)
             except Gone:
-                continue  # training has moved on, and that version is no longer kept
+                continue  # Training has advanced, and the servers no longer keep that version.
 
     async def _until_stalled(self, behind: dict[int, int], newest: int) -> None:
         """Return when some of these blocks stay below `newest` and none of them advances."""

@@ -1,7 +1,7 @@
-"""Some tensors of a model: which blocks hold them, and what else is in these blocks.
+"""Maps a subset of a model's tensors to the blocks that contain them.
 
-Blocks are always sent whole. So some tensors are sent as the blocks that hold them; whatever else is in these blocks is
-zero in a gradient and ignored in weights. Must not know: what is sent, servers.
+Blocks are always sent in full, so they may also cover tensors that the caller did not name. Those elements are set to
+zero in a gradient and ignored in weights.
 """
 
 from __future__ import annotations
@@ -17,8 +17,14 @@ from paramserver.worker.errors import InvalidArgument
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """`names`: in the model's order. `spans`: the slices of the flat space that `blocks` cover, ascending. `gaps`: the
-    slices within them that belong to other tensors."""
+    """A subset of a model's tensors.
+
+    Attributes:
+        names: The names of the tensors, in the model's order.
+        blocks: The blocks that contain these tensors.
+        spans: The slices of the flat buffer that those blocks cover, in ascending order.
+        gaps: The slices within `spans` that belong to other tensors.
+    """
 
     names: tuple[str, ...]
     blocks: frozenset[int]
@@ -33,7 +39,7 @@ class Part:
 
 
 class Parts:
-    """Parts of one model. The last one is kept, for calls that name the same tensors each time."""
+    """Builds `Part` objects for one model. It caches the last result, because calls often name the same tensors."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
@@ -41,7 +47,7 @@ class Parts:
         self._last: tuple[frozenset[str], Part] | None = None
 
     def of(self, names: Iterable[str]) -> Part:
-        """Raises InvalidArgument if there is no name, or one that the model does not have."""
+        """Return the subset with these names. Raises InvalidArgument if `names` is empty or has an unknown name."""
         if isinstance(names, str):
             raise InvalidArgument(f"tensors {names!r}", "expected a list of names, not one string")
         wanted = frozenset(names)
@@ -82,7 +88,7 @@ class Parts:
 
 
 def _joined(pieces: Iterable[slice]) -> list[slice]:
-    """Ascending slices, with adjacent ones merged."""
+    """Merge the adjacent slices of an ascending sequence."""
     joined: list[slice] = []
     for piece in pieces:
         if joined and joined[-1].stop == piece.start:

@@ -1,12 +1,13 @@
-"""Pulls blocks of a model, at a version, from any replica that has them (R1 versioned-pulls).
+"""Pulls a version of a model's blocks from any replicas that have it (R1 versioned-pulls).
 
-A pull is cut into pieces of some blocks each. A piece asks one replica after the other, in the order that `replicas`
-chooses, until it is complete. Pieces are pulled side by side, so that every replica that can serve does its share.
+A pull is split into pieces of several blocks each. The pieces are requested concurrently, which spreads the load over
+the replicas. Each piece tries one replica after another, in the order that `replicas.py` chooses, until it is complete.
+The code runs on the client's event loop, and keeps these invariants:
 
-Invariants: a pull of a version gives exactly that version of every block; when a replica breaks off, the blocks that it
-sent are kept and only the others are asked for elsewhere; a replica that is behind, slow, gone or without the version
-costs a retry elsewhere and no more; a pull ends with Gone only when every reachable replica said so. Must not know:
-steps.
+- A pull of a specific version returns exactly that version of every block.
+- If a replica fails partway, the blocks that it sent are kept, and only the rest are requested again.
+- A replica that is behind, slow, down or missing the version only causes a retry at another replica.
+- A pull raises Gone only after every reachable replica has reported that it no longer keeps the version.
 """
 
 from __future__ import annotations
@@ -42,57 +43,66 @@ from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Backoff, BackoffOp
 from paramserver.worker.types.consistency import ANY, Consistency
 
 ATTEMPT_TIMEOUT_S = 5.0
-"""Of one call to one replica, which may have to wait there for a version that is being computed."""
+"""The timeout of one request to one replica, including any wait for a version that is still being computed."""
 SILENCE_S = 1.0
-"""How long a replica may send nothing before the next one is asked. It is less, as `ReplicaChooser.silence_s` says,
-while there are others that were not asked yet."""
+"""How long a replica may be silent before the pull tries another. While some replicas are still untried, the pull uses
+`ReplicaChooser.silence_s` instead, which is normally shorter.
+"""
 WAIT_S = 5.0
-"""The same after a server said that a patient pull has to wait, which it says again every second."""
+"""How long a replica may be silent after it told a low-priority pull to wait. It repeats that message every second."""
 PIECE_BYTES = 32 << 20
-"""Size of a piece, as fp32: large enough that the call costs little beside it, small enough that all replicas get a
-share of a large model. Groups share a smaller one out."""
+"""The size of a piece in float32. It is large enough to amortize the cost of a request, and small enough to spread a
+large model over all replicas. A smaller model is still spread over its Raft groups.
+"""
 PIECE_BLOCKS_MAX = 1024
-"""Servers refuse pulls that name more than 16,384."""
+"""The maximum number of blocks in a piece. Servers reject pulls that name more than 16,384 blocks."""
 LANE_BYTES = 1 << 20
-"""A pull of so many bytes, as fp32, is worth a connection of its own (`wire.lanes`)."""
+"""A request of at least this many float32 bytes uses a data connection (see `net/lanes.py`) instead of gRPC."""
 PIECES_A_REPLICA = 2
-"""Pieces that one pull requests at a time from each replica of a group: one is sent while another is requested."""
+"""The number of concurrent pieces per replica in one pull. One piece is sent while the next is requested."""
 PIECES_MAX = 64
-"""Pieces that one pull requests at a time in all; but always at least one of each group."""
+"""The total number of concurrent pieces in one pull. Each Raft group always gets at least one."""
 BACKOFF = BackoffOptions(first_ms=5, most_ms=100)
 
 
 @dataclass(frozen=True, slots=True)
 class PullTarget:
-    """What a pull asks for: exactly `version`, or at least `min_version` and as new as `consistency` says.
-    `newer_than`: weights only of blocks above that version; not with `version`."""
+    """The version that a pull requests.
+
+    The pull reads either exactly `version`, or a version that satisfies `min_version` and `consistency`. In the second
+    case, `newer_than` skips the weights of blocks that are not above that version. A pinned version is a version that
+    the servers retain until a checkpoint has been saved.
+    """
 
     version: int | None = None
     min_version: int = 0
     consistency: Consistency = ANY
     newer_than: int | None = None
     part: int = 0
-    """Of a pinned version: 0 for the weights, n for the optimizer's n-th array."""
+    """Which array of a pinned version to read: 0 for the weights, or n for the optimizer's n-th array."""
     pinned: bool = False
-    """The servers keep this version for this pull: a replica that does not have it yet will have it soon."""
+    """Whether the version is pinned. If so, a replica that lacks it will have it soon."""
     numbers: int = 0
-    """Of a pinned version: how many numbers of the optimizer come with each block."""
+    """How many optimizer scalars must accompany each block of a pinned version."""
     patient: bool = False
-    """It is large, and servers let everything else go first. It takes as long as it does."""
+    """Whether this is a large, low-priority pull. Servers serve other requests first, so it may wait a long time."""
     min_clocks: tuple[int, ...] = ()
-    """In an asynchronous model: by rank, how many pushes each block must contain."""
+    """In an asynchronous model, the number of pushes from each rank that every block must contain."""
     pin: int = 0
-    """In an asynchronous model: the number of the pin whose state is read."""
+    """In an asynchronous model, the ID of the pin to read."""
     current: bool = False
-    """Read `part` and the optimizer's numbers without a pin. The caller must verify them with a digest."""
+    """Read `part` and the optimizer's scalars without a pin. The caller must verify them with a digest."""
 
     def fits(self, version: int) -> bool:
         return version == self.version if self.version is not None else version >= self.min_version
 
 
 class PulledBlock(NamedTuple):
-    """What was received of one block. `age_ms`: of a pull with `consistency`, how old it was at most when its replica
-    read it. `fresh`: its weights were sent; they are not for a block that is not above `PullTarget.newer_than`."""
+    """The metadata of one received block.
+
+    After a pull with `consistency`, `age_ms` is the block's maximum age when the replica read it. `fresh` is False if
+    the replica sent no weights because the block is not above `PullTarget.newer_than`.
+    """
 
     version: int
     age_ms: int = 0
@@ -104,7 +114,7 @@ class PulledBlock(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Order:
-    """One pull: what it asks for, where the weights are put, and which blocks were received."""
+    """The state of one pull: its request, its destination, and the blocks received so far."""
 
     want: PullTarget
     target: Values | HeldBlocks
@@ -112,7 +122,7 @@ class _Order:
 
 
 class Puller:
-    """For one model. `replicas`: what all pulls of the client share."""
+    """Pulls the blocks of one model. All pullers of a client share one `ReplicaChooser`."""
 
     def __init__(
         self,
@@ -127,9 +137,13 @@ class Puller:
         arrived: Callable[[int], None] = lambda _: None,
         unknown: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """codec: in which weights are sent. arrived: called with the size of each block that was received, as fp32.
-        unknown: called when a replica does not know the model; if no such model exists it raises the error that the
-        pull ends with."""
+        """Create a puller.
+
+        Args:
+            codec: The encoding in which the servers send weights.
+            arrived: Called with the float32 size of each received block.
+            unknown: Called when a replica does not know the model. It must raise an error if the model does not exist.
+        """
         self._unknown = unknown
         self._network = network
         self._cluster = cluster
@@ -140,18 +154,21 @@ class Puller:
         self._arrived = arrived
         self._replicas = replicas or ReplicaChooser(now_s=lambda: asyncio.get_running_loop().time())
         self.problems: dict[int, str] = {}
-        """Group -> why the last attempt failed, until one succeeds."""
+        """The reason for the last failed attempt in each Raft group. An entry is removed on success."""
 
     async def pull(
         self, want: PullTarget, target: Values | HeldBlocks, blocks: Iterable[int] | None = None
     ) -> dict[int, PulledBlock]:
-        """Fill `target` (elements,) with all blocks, or only `blocks`. Returns what was received, by block. It has no
-        time limit of its own: the caller cancels it."""
+        """Fill the flat `target` with all blocks, or only `blocks`, and return the metadata of each block.
+
+        This call has no timeout, so the caller must cancel it if necessary.
+        """
         wanted = None if blocks is None else set(blocks)
         order = _Order(want, target, {})
         shards = []
         for part, shard in enumerate(self._model().shards):
-            # A model that has only tables takes its version from their parts, which are blocks without elements.
+            # A model with only tables has no dense blocks. Each shard's table rows report their version as an empty
+            # block.
             here = shard.numbers if self._layout.blocks else (part,)
             missing = [one for one in here if wanted is None or one in wanted]
             if missing:
@@ -167,11 +184,11 @@ class Puller:
     async def states(
         self, blocks: Iterable[int] | None = None, consistency: Consistency = ANY
     ) -> dict[int, PulledBlock]:
-        """As `versions`, with all that is known of each block."""
+        """Like `versions`, but return all the metadata of each block."""
         return await self.pull(PullTarget(consistency=consistency, newer_than=STEP_MAX - 1), np.empty(0, FLOAT), blocks)
 
     async def part_states(self, want: PullTarget) -> dict[int, PulledBlock]:
-        """Pull the parts of the model's tables, which are blocks without elements, for their versions and clocks."""
+        """Return the version and clocks of each shard's table rows, which the servers report as an empty block."""
         order, model = _Order(want, np.empty(0, FLOAT), {}), self._model()
         shards = model.shards[: model.parts]
         await all_of(self._piece(shard, {self._layout.blocks + part}, order) for part, shard in enumerate(shards))
@@ -195,7 +212,7 @@ class Puller:
         gone: dict[str, Refusal] = {}
         asked: set[str] = set()
         unconfirmed: set[str] = set()
-        # How long each replica that refused wants to be left alone; the next round begins after the shortest time.
+        # The retry delays that replicas requested. The next round of attempts begins after the shortest delay.
         later_ms: list[int] = []
         first_round = True
         while missing:
@@ -218,7 +235,7 @@ class Puller:
             leader = route.address if route is not None and not route.suspect else ""
             address = self._replicas.choose(waiting, leader=leader)
             if pause_s := self._replicas.pause_s(address):
-                await asyncio.sleep(backoff.next_s(pause_s * 1000))  # there is no other replica left to ask
+                await asyncio.sleep(backoff.next_s(pause_s * 1000))  # No other replica is left to try.
             asked.add(address)
             hurry = first_round and len(waiting) > 1
             silence_s = self._replicas.silence_s if hurry else max(SILENCE_S, self._replicas.silence_s)
@@ -235,7 +252,7 @@ class Puller:
                 if refusal.reason is Reason.GONE:
                     if not order.want.pinned:
                         gone[address] = refusal
-                    continue  # it works, but is past that version, or has not heard of the pin yet
+                    continue  # The replica is healthy, but it is past that version or has not received the pin yet.
                 if not transient(refusal) and refusal.reason not in _ELSEWHERE:
                     raise to_error(refusal) from None
                 if refusal.reason is Reason.NOT_FOUND and self._unknown is not None:
@@ -248,13 +265,12 @@ class Puller:
             else:
                 self._replicas.note_success(address)
                 return
-            # Ask another one at once, unless this client has retried too often lately: servers are busy enough then.
+            # Try another replica immediately, unless this client has used up its retry budget.
             if wait_s := self._routes.retries.wait_s():
                 await asyncio.sleep(wait_s)
 
     def _candidates(self, group: int, asked: set[str]) -> list[str]:
-        """Replicas that were not asked in this round. Those without a connection are among them only if no replica has
-        one; a connection is made as soon as they are back."""
+        """Return the replicas not yet tried in this round. Unreachable replicas count only if none is reachable."""
         members = self._cluster.addresses(group)
         reachable = [one for one in members if self._network.reachable(one)]
         return [one for one in reachable or members if one not in asked]
@@ -318,7 +334,7 @@ class Puller:
         return request
 
     def _take(self, frame: BlockFrame, missing: set[int], want: PullTarget, target: Values | HeldBlocks) -> bool:
-        """Check a block and put its weights into `target`. Returns whether it came with weights."""
+        """Verify a block and store its weights in `target`. Return whether the frame contained weights."""
         if frame.block not in missing:
             raise ProtocolError(f"a server sent block {frame.block}, which was not asked for")
         if len(frame.scalars) < want.numbers:
@@ -341,8 +357,8 @@ class Puller:
 
 
 class _Silent(Exception):
-    """A replica sent nothing for longer than it may."""
+    """A replica was silent for longer than its limit."""
 
 
 _ELSEWHERE = frozenset({Reason.NOT_FOUND})
-"""Final when group 0 says it. A replica that does not know the model may only be behind, so another one is asked."""
+"""These errors are final only if the metadata group confirms them, because a replica may just be behind."""

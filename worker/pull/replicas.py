@@ -1,9 +1,10 @@
-"""Chooses the replica that a pull asks. Any will do: all that have a version have the same bits of it.
+"""Chooses the replica that serves each pull request.
 
-Owns, for all pulls of a client, how many bytes are outstanding at each server, and which servers failed lately.
-Invariants: a server that failed lately is asked only when all others of the group failed too, or were asked already;
-how long it is avoided is bounded; equal servers take turns, so the choice depends on earlier requests and on nothing
-else. Must not know: blocks, gRPC. Used on the client's event loop only.
+Any replica gives the right result, because all copies of a version are bit-identical. One `ReplicaChooser` serves all
+pulls of a client, on the client's event loop. It tracks the outstanding bytes and recent failures of each server.
+
+A server that failed recently is avoided for a limited time, unless the group's other servers have also failed or were
+already tried. Equally good servers take turns, so the choice involves no randomness.
 """
 
 from __future__ import annotations
@@ -18,42 +19,46 @@ from paramserver.worker.errors import InvalidArgument
 
 SILENCE_FIRST_S = 0.25
 SILENCE_MOST_S = 2.0
-"""How long a server may send nothing before another one is asked: doubled each time one was too slow, a tenth shorter
-each time one was not. So a single server that hangs is given up soon, and a cluster that is slow as a whole is not
-asked for everything twice."""
+"""The limits on how long a server may be silent before the pull tries another.
+
+The timeout doubles each time it expires, and shrinks by 10% after each success. The client therefore abandons one hung
+server quickly, but does not duplicate every request when the entire cluster is slow.
+"""
 REST_FIRST_S = 0.1
 REST_MOST_S = 2.0
-"""How long a server is avoided after a failure; doubled with each further one until a pull from it succeeds."""
+"""The limits on how long a failed server is avoided. The time doubles with each consecutive failure."""
 
 
 class PullPolicy(StrEnum):
-    """How to choose among the replicas that did not fail lately."""
+    """How to choose among the replicas that have not failed recently."""
 
     LEAST_OUTSTANDING = "least_outstanding"
-    """One on this machine, or any if there is none; among these the one with the fewest bytes still to send to this
-    client, so that fast ones get more."""
+    """Prefer replicas on this machine, and then the replica with the fewest bytes left to send to this client."""
     ROUND_ROBIN = "round_robin"
-    """The one that was asked longest ago."""
+    """Choose the least recently used replica."""
     NEAREST = "nearest"
-    """One in this client's zone, or any if there is none; among these the one with the fewest bytes still to send."""
+    """Prefer replicas in this client's zone, and then choose as `LEAST_OUTSTANDING` does."""
     LEADER = "leader"
-    """The group's leader: for comparisons, and for readers that want a new version as early as possible."""
+    """Choose the group's leader, which is the first replica to have a new version."""
 
 
 @dataclass(slots=True)
 class _Server:
     outstanding: int = 0
     turn: int = 0
-    """The number of the choice that picked it last; 0: never."""
+    """The sequence number of the last choice that picked this server, or 0 if none has."""
     failures: int = 0
     rests_until_s: float = 0.0
     not_before_s: float = 0.0
-    """When it asked to be called again, after it had refused for a limit."""
+    """The earliest time for another request, if the server rejected a request and asked for a delay."""
 
 
 class ReplicaChooser:
-    """`zone`: this client's. `zones()`: address -> zone, of servers that have one. `now_s`: a monotonic clock.
-    `first`: which of equal servers is asked first, so that clients that start together do not all ask the same one."""
+    """Chooses replicas according to a `PullPolicy`.
+
+    `zone` is this client's zone, and `zones()` maps server addresses to their zones. `now_s` is a monotonic clock.
+    `first` breaks the initial tie, so that clients that start together do not all choose the same server.
+    """
 
     def __init__(
         self,
@@ -76,7 +81,7 @@ class ReplicaChooser:
         self._servers: dict[str, _Server] = {}
 
     def choose(self, candidates: Sequence[str], *, leader: str = "") -> str:
-        """Choose one of the addresses, of which there must be at least one. `leader`: the group's, if known."""
+        """Choose an address from the non-empty `candidates`. `leader` is the group's leader, if it is known."""
         now_s = self._now_s()
         well = [one for one in candidates if self._of(one).rests_until_s <= now_s]
         if not well:
@@ -101,18 +106,18 @@ class ReplicaChooser:
         return min(well, key=lambda one: (self._of(one).outstanding, self._of(one).turn, order[one]))
 
     def has_local_follower(self, candidates: Iterable[str], leader: str) -> bool:
-        """Whether a pull would ask a healthy replica on this machine, while the leader is on another."""
+        """Return whether a pull would use a healthy replica on this machine while the leader is elsewhere."""
         if leader in self.on_this_host or self.policy in (PullPolicy.ROUND_ROBIN, PullPolicy.LEADER):
             return False
         return any(one in self.on_this_host and self._of(one).rests_until_s <= self._now_s() for one in candidates)
 
-    # --- what became of requests
+    # --- request outcomes
 
     def count_requested(self, address: str, bytes_: int) -> None:
         self._of(address).outstanding += bytes_
 
     def count_arrived(self, address: str, bytes_: int) -> None:
-        """So many of the requested bytes were received, or will not be."""
+        """Record that this many requested bytes have arrived or were abandoned."""
         self._of(address).outstanding -= bytes_
 
     def note_success(self, address: str) -> None:
@@ -121,7 +126,7 @@ class ReplicaChooser:
         self._silence_s = max(SILENCE_FIRST_S, self._silence_s * 0.9)
 
     def note_silence(self, address: str) -> None:
-        """It sent nothing for `silence_s`."""
+        """Record that the server sent nothing for `silence_s`."""
         self._silence_s = min(SILENCE_MOST_S, self._silence_s * 2)
         self.note_failure(address)
 
@@ -131,7 +136,7 @@ class ReplicaChooser:
         return self._silence_s
 
     def note_failure(self, address: str, at_least_s: float = 0.0) -> None:
-        """It refused, broke off, or was silent: avoid it for a while, and at least for as long as it asked for."""
+        """Record a failed request, and avoid the server for a while. `at_least_s` is the delay that it requested."""
         server = self._of(address)
         rest_s = min(REST_MOST_S, max(at_least_s, REST_FIRST_S * 2.0**server.failures))
         server.failures = min(server.failures + 1, 16)
@@ -139,20 +144,20 @@ class ReplicaChooser:
         server.not_before_s = self._now_s() + at_least_s
 
     def pause_s(self, address: str) -> float:
-        """For how much longer it asked not to be called."""
+        """Return the remaining seconds of the delay that the server requested."""
         return max(0.0, self._of(address).not_before_s - self._now_s())
 
     def outstanding(self, address: str) -> int:
-        """Bytes requested from it that were not received yet."""
+        """Return the number of bytes that were requested from the server and have not arrived."""
         return self._of(address).outstanding
 
     def _of(self, address: str) -> _Server:
-        # Bounded by the number of servers that the cluster ever had.
+        # The dictionary has at most one entry for each server that the cluster has ever had.
         return self._servers.setdefault(address, _Server())
 
 
 def checked_policy(policy: str, zone: str) -> PullPolicy:
-    """Raises InvalidArgument."""
+    """Return the named policy. Raises InvalidArgument if the policy or the zone is invalid."""
     if zone and (problems := list(zone_problems("zone", zone))):
         raise InvalidArgument(listed(problems))
     try:
