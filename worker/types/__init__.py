@@ -1,1 +1,5 @@
-"""The values that training code passes to the client and receives from it."""
+"""The values that training code passes to the client and receives from it.
+
+`spec.py` describes a model, with help from `param_groups.py` and `table_spec.py`. `tensors.py` has the results of pulls
+and pushes. `consistency.py` has the consistency levels for reads.
+"""

@@ -1,9 +1,7 @@
-"""How new the weights of a pull must be, where no exact version is asked for.
+"""The consistency levels, which set how recent the weights must be when a pull names no exact version.
 
-    model.pull(consistency=paramserver.LINEARIZABLE)
-    model.pull(consistency=paramserver.bounded(250))
-
-Must not know: how servers find out.
+model.pull(consistency=paramserver.LINEARIZABLE)
+model.pull(consistency=paramserver.bounded(250))
 """
 
 from __future__ import annotations
@@ -13,17 +11,22 @@ from dataclasses import dataclass
 from paramserver.worker.errors import InvalidArgument
 
 BOUNDED_MS_MAX = 86_400_000
-"""A day. A longer bound is a mistake: with `min_version=0` any committed state will do."""
+"""One day. A caller that accepts any committed state should pass `min_version=0` instead of a longer limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Consistency:
-    """Made by `LINEARIZABLE` and `bounded`. With 0 no bound on age; `linearizable` needs none."""
+    """A consistency level for reads. Use `LINEARIZABLE` or `bounded` instead of creating this class directly.
+
+    Attributes:
+        linearizable: Whether the read must include every update that was acknowledged before the call.
+        bounded_ms: The maximum age of the result in milliseconds, or 0 for no limit.
+    """
 
     linearizable: bool = False
     bounded_ms: int = 0
     optional: bool = False
-    """If no replica can confirm its state, any committed state is accepted."""
+    """Whether to accept any committed state if no replica can confirm that it is up to date."""
 
 
 ANY = Consistency()

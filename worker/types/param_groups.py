@@ -1,4 +1,4 @@
-"""Parameter groups and per-step hyperparameters, from the form in which callers write them."""
+"""Validates the caller's parameter groups and per-step hyperparameters, and converts them to optimizer specs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.errors import InvalidArgument
 
 ParamGroups: TypeAlias = Sequence[Mapping[str, Any] | OptimizerSpec]
-"""For each group, `{"params": [names], hyperparameter: value, ...}`; or optimizers that `TensorSpec.group` selects."""
+"""One entry per group. Either all are `{"params": [names], hyperparameter: value, ...}`, or all are optimizers that
+`TensorSpec.group` refers to by index.
+"""
 Hyperparameters: TypeAlias = Mapping[str, Any] | Sequence[Mapping[str, Any] | OptimizerSpec]
 """`{hyperparameter: value}` for all groups, or one such mapping per group."""
 
@@ -63,7 +65,7 @@ def _names(field: str, names: Any, known: Collection[str]) -> list[str]:
 
 
 def overridden(optimizer: OptimizerSpec, values: Mapping[str, Any] | OptimizerSpec, field: str) -> OptimizerSpec:
-    """The optimizer with some hyperparameters replaced. `lr` stands for `learning_rate`. Raises InvalidArgument."""
+    """Return the optimizer with some hyperparameters replaced. `lr` means `learning_rate`. Raises InvalidArgument."""
     if isinstance(values, OptimizerSpec) and type(values) is type(optimizer):
         return values
     if not isinstance(values, Mapping):
@@ -80,7 +82,7 @@ def overridden(optimizer: OptimizerSpec, values: Mapping[str, Any] | OptimizerSp
 
 
 def plan_of(spec: ModelSpec, base: StepPlan, hyperparameters: Hyperparameters | None) -> StepPlan:
-    """The plan of one step. Raises InvalidArgument, which names each hyperparameter that is not valid."""
+    """Return `base` with the hyperparameters for one step. Raises InvalidArgument, which lists any invalid ones."""
     if base.max_grad_norm is not None and spec.mode.asynchronous:
         raise InvalidArgument(
             f"max_grad_norm clips the mean gradient of all ranks, but model {spec.name!r} is asynchronous and has none",
@@ -108,7 +110,7 @@ def plan_of(spec: ModelSpec, base: StepPlan, hyperparameters: Hyperparameters | 
 
 
 def checked_norm(max_grad_norm: object) -> float | None:
-    """Raises InvalidArgument."""
+    """Return `max_grad_norm` as a float or None. Raises InvalidArgument if it is not a positive number."""
     if max_grad_norm is None:
         return None
     if isinstance(max_grad_norm, bool) or not isinstance(max_grad_norm, Real) or not float(max_grad_norm) > 0:

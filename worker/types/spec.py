@@ -1,10 +1,9 @@
-"""Describes the model that training code wants: a `Spec`, which has no name yet, and its mode.
+"""Defines `Spec`, which describes a model without naming it, and the training modes.
 
     spec = paramserver.Spec({"w": (64, 10), "b": (10,)}, paramserver.adam(1e-3), ranks=2)
     model = client.model("mine", spec, rank=0, initial=zeros)
 
-Invariants: every `Spec` that exists is valid, under any valid name, and may be used several times; specs that describe
-the same are equal. Must not know: servers.
+A `Spec` is validated when it is created, and can be used for any number of models. Specs compare by value.
 """
 
 from __future__ import annotations
@@ -40,12 +39,17 @@ from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.types.param_groups import ParamGroups, grouped
 
 Shapes: TypeAlias = "Mapping[str, Sequence[int] | Any] | Sequence[TensorSpec]"
-"""name -> shape, or name -> array of that shape, in the model's order; or TensorSpecs."""
+"""A mapping from names to shapes or arrays, in the model's order, or a sequence of `TensorSpec` objects."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bsp:
-    """Bulk-synchronous: a step ends when every rank has pushed it. Made by `bsp()`."""
+    """The bulk-synchronous training mode, as returned by `bsp()`.
+
+    Attributes:
+        elastic: Whether workers may join and leave.
+        min_workers: In elastic training, the minimum number of claimed ranks for a step.
+    """
 
     elastic: bool = False
     min_workers: int = 1
@@ -78,7 +82,12 @@ def bsp(*, elastic: bool = False, min_workers: int = 1) -> Bsp:
 
 @dataclass(frozen=True, slots=True)
 class Rounds:
-    """Members take many local steps, and contribute what came of them. Made by `rounds()`."""
+    """The training mode for DiLoCo and local SGD, as returned by `rounds()`.
+
+    Attributes:
+        min_workers: The minimum number of members in a round.
+        grace_ms: Milliseconds that a round waits for stragglers once `min_workers` are ready.
+    """
 
     min_workers: int = 1
     grace_ms: int = 1000
@@ -108,7 +117,11 @@ def rounds(*, min_workers: int = 1, grace: float = 1.0) -> Rounds:
 
 @dataclass(frozen=True, slots=True)
 class Asynchronous:
-    """Each push is applied on its own. Made by `asp()`, which has no `staleness`, and by `ssp()`."""
+    """A training mode that applies each push separately, as returned by `asp()` and `ssp()`.
+
+    Attributes:
+        staleness: How many steps a rank may be ahead of the slowest rank, or None for no limit.
+    """
 
     staleness: int | None = None
 
@@ -149,7 +162,7 @@ Mode: TypeAlias = Bsp | Rounds | Asynchronous
 
 
 def check_min_workers(value: object) -> None:
-    """Raises InvalidArgument."""
+    """Raise InvalidArgument unless `value` is a valid number of workers."""
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= RANKS_MAX:
         raise InvalidArgument(f"min_workers {value!r}", f"expected 1 to {RANKS_MAX}")
 
@@ -305,19 +318,22 @@ class Spec:
 
 
 def _with_usual_blocks(model: ModelSpec) -> ModelSpec:
-    """The spec with the default block size, halved until a block holds no more tensors than groups allow."""
+    """Return the spec with the default block size.
+
+    With parameter groups, the size is halved until no block contains more than `BLOCK_TENSORS_MAX` tensors.
+    """
     try:
         usual = usual_block_bytes(model.parameters, grouped=bool(model.param_groups))
         model = replace(model, block_bytes=BLOCK_BYTES_MAX if model.tables else usual)
     except TypeError:
-        return model  # a shape is not made of numbers, which validation reports
+        return model  # A shape is not numeric. Validation reports that later.
     while model.param_groups and model.block_bytes > BLOCK_BYTES_MIN and model.block_tensors() > BLOCK_TENSORS_MAX:
         model = replace(model, block_bytes=model.block_bytes // 2)
     return model
 
 
 def check_name(field: str, name: object) -> None:
-    """Check the name of a model or tensor (bad input: bad names). Raises InvalidArgument."""
+    """Raise InvalidArgument unless `name` is a valid name for a model or tensor."""
     if not isinstance(name, str):
         raise InvalidArgument(f"{field} {name!r}", "expected a string")
     if problems := list(name_problems(field, name)):
@@ -325,7 +341,7 @@ def check_name(field: str, name: object) -> None:
 
 
 def check_trained(model: ModelSpec) -> None:
-    """Raises InvalidArgument for a published name: its own model holds a placeholder, not the weights."""
+    """Raise InvalidArgument if the name belongs to published weights, whose model is only a placeholder."""
     if model.mode is Kind.PUBLISHED:
         raise InvalidArgument(
             f"{model.name!r} is a name of published weights, not of a model that is trained",
@@ -334,13 +350,13 @@ def check_trained(model: ModelSpec) -> None:
 
 
 def check_mode(mode: object) -> None:
-    """Raises InvalidArgument for anything but None and a mode."""
+    """Raise InvalidArgument unless `mode` is a training mode or None."""
     if mode is not None and not isinstance(mode, Mode):
         raise InvalidArgument(f"mode {mode!r}", "expected paramserver.bsp(), asp(), ssp() or rounds()")
 
 
 def _mode_fields(mode: Mode | None) -> tuple[Kind, int, int]:
-    """As `ModelSpec` has them: the mode, the least number of workers, the grace."""
+    """Return the `mode`, `min_workers` and `grace_ms` fields of a `ModelSpec`."""
     if isinstance(mode, Asynchronous):
         return Kind.ASP if mode.staleness is None else Kind.SSP, 1, 0
     if isinstance(mode, Rounds):
@@ -349,7 +365,7 @@ def _mode_fields(mode: Mode | None) -> tuple[Kind, int, int]:
 
 
 def mode_of(model: ModelSpec) -> Mode:
-    """The mode of an existing model."""
+    """Return the training mode of an existing model."""
     if model.mode.asynchronous:
         return Asynchronous(model.staleness if model.mode is Kind.SSP else None)
     if model.mode is Kind.ROUNDS:
@@ -358,7 +374,7 @@ def mode_of(model: ModelSpec) -> Mode:
 
 
 def codec_of(field: str, value: str | Codec) -> Codec:
-    """The codec of that name. Raises InvalidArgument, which lists the valid ones."""
+    """Return the named codec. Raises InvalidArgument, which lists the valid names."""
     try:
         return codec_named(value, field)
     except ValueError as error:
@@ -367,7 +383,7 @@ def codec_of(field: str, value: str | Codec) -> Codec:
 
 
 def gradient_codec_of(field: str, value: str | Codec | GradientCodec) -> Codec | GradientCodec:
-    """The codec of that name, for gradients. Raises InvalidArgument, which lists the valid ones."""
+    """Return the named gradient codec, which may be lossy. Raises InvalidArgument, which lists the valid names."""
     try:
         return gradient_codec_named(value, field)
     except ValueError as error:
@@ -376,7 +392,7 @@ def gradient_codec_of(field: str, value: str | Codec | GradientCodec) -> Codec |
 
 
 def _named(problem: Problem, model: ModelSpec) -> Problem:
-    """The problem, with a tensor's name in place of its position in the list."""
+    """Return the problem with the tensor's position replaced by its name."""
     found = re.fullmatch(r"tensors\[(\d+)\]\.(\w+)", problem.field)
     if not found:
         return problem
@@ -408,7 +424,7 @@ def _tables(tables: Mapping[str, TableSpec] | None) -> tuple[TableSpec, ...]:
 
 
 def check_no_tables(model: ModelSpec, feature: str) -> None:
-    """Raises InvalidArgument if the model has tables, which the feature would leave out."""
+    """Raise InvalidArgument if the model has tables, because `feature` does not support them."""
     if model.tables:
         names = listed((repr(table.name) for table in model.tables), ", ")
         raise InvalidArgument(f"model {model.name!r} has tables ({names}), and {feature} does not support tables")

@@ -1,4 +1,4 @@
-"""Describes an embedding table that training code wants."""
+"""Defines `table()`, which describes an embedding table for a new model."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Named arrays that share one flat buffer: what `pull` and `push_pull` return, and what gradients may be written into.
+"""Defines the results of pulls and pushes.
 
-Invariant: the arrays are views of `flat`; nothing is copied between them. Must not know: servers.
+`Tensors` holds weights or gradients as named arrays. The arrays are views of one flat buffer, so the client can send
+and receive them without another copy.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from paramserver.numerics.types import FLOAT, Flat
 
 Array = npt.NDArray[np.float32]
 NO_VERSION = -1
-"""The version of values that are a mixture, because copying them failed half-way."""
+"""Marks values that mix two versions because a copy failed partway."""
 
 
 class Tensors(dict[str, Array]):
@@ -50,8 +51,10 @@ class Tensors(dict[str, Array]):
 
 
 class StagedWeights(Tensors):
-    """Weights in host memory that are decoded elsewhere, such as on a device: `flat` may be encoded, and then there are
-    no arrays."""
+    """Weights in host memory that are decoded elsewhere, such as on a GPU.
+
+    If `flat` holds encoded values, the dictionary contains no arrays.
+    """
 
     __slots__ = ()
 
