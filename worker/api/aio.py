@@ -1,17 +1,17 @@
-"""The client for code that runs on asyncio: the same names and parameters, awaited. A test compares them.
+"""The asyncio client. It has the same names and parameters as the blocking client.
 
     async with aio.connect("127.0.0.1:7101") as client:
         model = await client.model("demo", {"w": (10,)}, optimizer=paramserver.sgd(0.1), rank=0, initial=zeros)
         weights = await model.pull()
         weights = await model.push_pull(gradients, step=model.step)
 
-The client's own thread does the work, so any event loop may await it. Gradients are read, checked and copied, and
-arrays are made, on the calling thread, as they are without asyncio.
+The client's own thread does the work, so any event loop can await its calls. The calling thread checks and copies
+gradients and allocates arrays, as it does in the blocking client.
 
-Cancellation: a call that is cancelled ends when nothing of it runs any more, so the caller may use its buffers again. A
-step is different. When `push` or `push_pull` is cancelled after the step has begun, the step is paused, as it is when
-its time is up: `await model.wait()` goes on with it, nothing is lost and nothing is applied twice. Until it is done its
-gradient buffer must not change. Must not know: streams, steps.
+A cancelled call returns only after its work has stopped, so you can reuse its buffers. Steps are the exception. If you
+cancel `push` or `push_pull` after the step has begun, the step pauses, as it does after a timeout. Call `await
+model.wait()` to continue it. The gradient is then applied exactly once. Do not change the gradient buffer until the
+step is done.
 """
 
 from __future__ import annotations
@@ -253,7 +253,7 @@ class Client:
         return await settled(self._client._start_describe(name, timeout))
 
     async def fragments(self, name: str, *, timeout: float | None = None) -> list[Description]:
-        """Describe the models that a name stands for.
+        """Describe the fragments of a DiLoCo run, or a single model.
 
         It takes the same arguments and raises the same errors as [`paramserver.Client.fragments`][].
         """
@@ -468,7 +468,7 @@ class Model:
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
     ) -> Tensors:
-        """Push an array of each tensor's shape, and return the updated weights.
+        """Push this rank's gradient, an array of each tensor's shape, and return the updated weights.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.push_pull`][].
         """
@@ -538,16 +538,16 @@ class Model:
 
     @property
     def grad_norm(self) -> float | None:
-        """The norm of the last step's mean gradient, as `paramserver.Model.grad_norm`."""
+        """The norm of the last step's mean gradient. See `paramserver.Model.grad_norm`."""
         return self._model.grad_norm
 
     @property
     def skipped(self) -> bool:
-        """Whether the last step was skipped on all ranks, as `paramserver.Model.skipped`."""
+        """Whether the last step was skipped on all ranks. See `paramserver.Model.skipped`."""
         return self._model.skipped
 
     def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:
-        """Add an array of each tensor's shape to a local sum.
+        """Add a gradient, an array of each tensor's shape, to a local sum for gradient accumulation.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.accumulate`][].
         """
@@ -561,7 +561,7 @@ class Model:
         self._model.discard()
 
     async def wait(self, timeout: float | None = None) -> Tensors:
-        """Continue a step that was cancelled or timed out, and return an array of each tensor's shape.
+        """Continue a cancelled or timed-out step, and return the new weights as an array of each tensor's shape.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.wait`][].
         """
@@ -712,7 +712,7 @@ class Handover:
 
 
 async def _in_thread(function: Callable[[], None]) -> None:
-    """Run it on another thread. It has ended when this returns, even if this was cancelled."""
+    """Run `function` on another thread, and wait for it to finish even if this call is cancelled."""
     running = asyncio.ensure_future(asyncio.to_thread(function))
     try:
         await asyncio.wait([running])

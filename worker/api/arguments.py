@@ -1,7 +1,6 @@
-"""Checks the arguments of `connect` and of the methods of clients and models, before anything is sent.
+"""Checks the arguments of `connect` and of client and model methods, before anything is sent.
 
-Invariant: a wrong one raises InvalidArgument, which names the argument, what was received and what was expected. Must
-not know: clients, servers.
+An invalid argument raises InvalidArgument. The message names the argument, the received value and the expected value.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ Rank: TypeAlias = int | Literal["any"]
 
 
 def parse_servers(servers: str | Sequence[str]) -> tuple[str, ...]:
-    """The addresses in "host:port,host:port". Raises InvalidArgument, which names the first that is not valid."""
+    """Return the addresses in "host:port,host:port". Raises InvalidArgument for the first invalid address."""
     parts = servers.split(",") if isinstance(servers, str) else list(servers)
     addresses = tuple(dict.fromkeys(part.strip() for part in parts if part.strip()))
     if not 1 <= len(addresses) <= SERVERS_MAX:
@@ -39,15 +38,17 @@ def parse_servers(servers: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def given_fields(**fields: Any) -> dict[str, Any]:
-    """Those that are not None."""
+    """Return the keyword arguments that are not None."""
     return {field: value for field, value in fields.items() if value is not None}
 
 
 def spec_asked_for(
     name: str, tensors: Shapes | Spec | None, given: dict[str, Any], initial: Initial | None
 ) -> Spec | None:
-    """The spec that the arguments of `Client.model` describe; None: the model must exist. Raises InvalidArgument, which
-    names problems of the name together with the others."""
+    """Return the spec that the arguments of `Client.model` describe, or None if they refer to an existing model.
+
+    Raises InvalidArgument. If both the name and the spec are invalid, the message reports both.
+    """
     try:
         spec = _spec_of(name, tensors, given, initial)
     except InvalidArgument as error:
@@ -69,7 +70,7 @@ def _spec_of(name: str, tensors: Shapes | Spec | None, given: dict[str, Any], in
         return tensors
     tables = given.get("tables")
     if tables and not tensors:
-        # The model's optimizer then updates nothing, but its rate is what `set_learning_rate` changes.
+        # The model's optimizer has no tensors to update, but `set_learning_rate` still changes its rate.
         first = next(iter(tables.values())) if isinstance(tables, Mapping) else None
         rate = first.optimizer.learning_rate if isinstance(first, TableSpec) else 0.0
         return Spec({}, **{"optimizer": sgd(rate), **given})
@@ -83,7 +84,7 @@ def _spec_of(name: str, tensors: Shapes | Spec | None, given: dict[str, Any], in
 
 
 def check_rank(rank: object, model: ModelSpec | None) -> None:
-    """Check a rank of that model, or of one that is not known yet. Raises InvalidArgument."""
+    """Raise InvalidArgument unless the rank is valid. `model` is None if its spec is not known yet."""
     ranks = RANKS_MAX if model is None else model.ranks
     if model is not None and model.mode is Mode.ROUNDS:
         raise InvalidArgument(
@@ -101,7 +102,7 @@ def check_rank(rank: object, model: ModelSpec | None) -> None:
 
 
 def check_version(field: str, value: object) -> None:
-    """Check a version or a step. Raises InvalidArgument."""
+    """Raise InvalidArgument unless `value` is a valid version or step number."""
     if isinstance(value, bool) or not isinstance(value, int):
         raise InvalidArgument(f"{field} {value!r}", f"expected a whole number from 0 to {VERSION_MAX}, as a Python int")
     if not 0 <= value <= VERSION_MAX:

@@ -1,11 +1,13 @@
-"""The front door: `connect()` and the `Client` it gives.
+"""The entry point of the library: `connect()` and the `Client` that it returns.
 
     with paramserver.connect("127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103") as client:
         model = client.model("demo", {"w": (10,)}, optimizer=paramserver.sgd(0.1), rank=0, initial={"w": zeros})
 
-Owns the session, and what all models of a client share: channels, routes, group 0, and the thread that their calls run
-on (`calls.py`). What a method `x()` waits for is begun by `_start_x()`, which returns a future: `aio.py` awaits the
-same ones. Invariant: `close()` closes the models before the connection. Must not know: steps, blocks.
+A client owns the session, which is its identity on the servers. It also owns the resources that its models share: the
+connections, the routes to the leaders, access to the metadata group, and the thread that runs all calls.
+
+Each blocking method `x()` waits for the future that `_start_x()` returns, and `aio.py` awaits the same future.
+`close()` closes the models before it closes the connections.
 """
 
 from __future__ import annotations
@@ -136,7 +138,7 @@ def client_of(
     tls: Tls | None,
     network: Callable[[], Network],
 ) -> Client:
-    """A client that has not connected yet. Raises InvalidArgument."""
+    """Create a client that has not connected yet. Raises InvalidArgument."""
     if network is GrpcNetwork:
         network = partial(GrpcNetwork, transport_from_environment(transport), certificates_to_show(tls))
     addresses = parse_servers(servers)
@@ -243,7 +245,7 @@ class Client(ClientLocks, ModelAdmin):
             zones=lambda: self._cluster.zones,
             first=int.from_bytes(session.client[:4]),
         )
-        # A name may take long to resolve, and the result only makes pulls faster, so nothing waits for it.
+        # Resolving host names can be slow, and the result only speeds up pulls, so it runs in the background.
         threading.Thread(target=self._find_local_servers, name="paramserver-hosts", daemon=True).start()
         self._catalogue = Catalogue(self._network, self._cluster, self._routes, session, self.name)
         self._creator = ModelCreator(self._catalogue, self._servers)
@@ -251,7 +253,7 @@ class Client(ClientLocks, ModelAdmin):
     def _find_local_servers(self) -> None:
         self._replicas.on_this_host = on_this_host(self.nodes.values())
 
-    # --- what it knows of the cluster
+    # --- cluster information
 
     @property
     def timeout(self) -> float:
@@ -429,7 +431,7 @@ class Client(ClientLocks, ModelAdmin):
             given = {"param_groups": (), **given}
         spec = spec_asked_for(name, tensors, given, initial)
         if spec is not None and spec.named(name).mode.asynchronous:
-            plan_of(spec.named(name), plan, None)  # before a model is created
+            plan_of(spec.named(name), plan, None)  # Reject invalid arguments before the model is created.
         if spec is not None:
             check_local_update(spec.named(name), local_update)
         if spec is not None and not spec.tensors and initial is None:
@@ -466,7 +468,8 @@ class Client(ClientLocks, ModelAdmin):
                 described = await initializer.run(described, None)
             if rank != "any" or self._file is None:
                 return await opened(described)
-            async with self._opening.setdefault(described.model, asyncio.Lock()):  # One handle regains the stored rank.
+            # The lock lets only one handle regain the rank that the session file records.
+            async with self._opening.setdefault(described.model, asyncio.Lock()):
                 return await opened(described)
 
         async def opened(described: Description) -> Model:
@@ -490,7 +493,7 @@ class Client(ClientLocks, ModelAdmin):
                 if self._file is not None and model.rank is not None:
                     await asyncio.to_thread(self._file.note, name, model.rank)
             except asyncio.CancelledError:
-                # The caller never gets this handle. The rank stays with this session, which may claim it again at once.
+                # The caller never receives this handle. The session keeps the rank and can claim it again immediately.
                 await handle.engine.close(release=False)
                 raise
             with self._lock:
@@ -505,13 +508,13 @@ class Client(ClientLocks, ModelAdmin):
         return self._calls.start(work(), timeout, f"model {name!r}", why)
 
     def _rank_before(self, name: str) -> int | None:
-        """The rank that this session had in an earlier process, as far as its file tells."""
+        """Return the rank that the session file records for this model, unless the model is already open."""
         same = composed(name)
         with self._lock:
             is_open = any(composed(one.name) == same for one in self._models)
         return None if self._file is None or is_open else self._file.rank_in(name)
 
-    # --- the end
+    # --- closing
 
     def close(self, *, release: bool = True) -> None:
         """Close all models and the connection. Steps in flight raise `OutcomeUnknown`.
@@ -537,11 +540,12 @@ class Client(ClientLocks, ModelAdmin):
         if release:
             self._release_locks()
         for model in models:
-            release = components(model).handle.close(release) and release  # only one model waits for dead servers
+            # After one model times out, the others do not wait for the servers.
+            release = components(model).handle.close(release) and release
         try:
             outcome(self._calls.thread.submit(self._shut()), CLOSE_TIMEOUT_S)
         except (ParameterServerError, TimeoutError):
-            pass  # nothing more can be done; what is still open closes with the process
+            pass  # Any connection that is still open closes when the process exits.
         self._calls.thread.stop()
         if self._file is not None:
             self._file.close()

@@ -1,10 +1,10 @@
-"""The processes that act together as one worker (E10 one-group-one-worker).
+"""Coordinates several processes, such as a DDP group, that act as one worker (E10 one-group-one-worker).
 
-Everything that depends on the servers or on time is decided in the first process or collected from all of them. So all
-processes take the same path through the code and make the same collective calls.
+Any decision that depends on the servers or on time is either made by the first process or collected from all processes.
+All processes therefore take the same path through the code and make the same collective calls.
 
-A collective call has a timeout of its own, after which NCCL ends the process. A process that the others wait for
-therefore reports regularly that it is still working, so that no single call lasts long.
+NCCL kills a process if a collective call exceeds its timeout. To keep each call short, a busy process sends regular
+keepalive messages while the others wait for it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _WORKING = b"-"
 
 
 class WorkerGroup:
-    """A single process. Subclasses for several processes implement `_broadcast`, `_all_gather` and `_meet`."""
+    """A group of one process. Subclasses for larger groups implement `_broadcast`, `_all_gather` and `_meet`."""
 
     size = 1
     index = 0
@@ -37,8 +37,10 @@ class WorkerGroup:
         return self.index == 0
 
     def decide(self, function: Callable[[], T]) -> T:
-        """Call the function in the first process, and return its result or raise its error in all. The result must be
-        plain data."""
+        """Call `function` in the first process, and return its result or raise its error in every process.
+
+        The result must be a value that `plain_data.dumps` can serialize.
+        """
         if self.size == 1:
             return function()
         outcome, error = _with_keepalive(function, self._broadcast) if self.leads else (b"", None)
@@ -83,7 +85,7 @@ class WorkerGroup:
         return [data]
 
     def _meet(self, what: str, data: bytes, timeout: float | None) -> list[bytes]:
-        """As `_all_gather`, but safe if another process is busy with other collective calls."""
+        """Like `_all_gather`, but safe to call while another process is making different collective calls."""
         return [data]
 
 

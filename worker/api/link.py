@@ -1,15 +1,14 @@
-"""Connects a model handle with a device: weights are copied there, and gradients back.
+"""Copies a model's weights to a GPU, and its gradients back to the host.
 
     link = Link(model)
     weights = link.pull()
     while model.step < steps:
-        ... link.put("w2", gradient) as soon as it is there, then "w1" ...
+        ...  # call link.put(name, gradient) as each gradient is computed
         link.push_pull().result()
         weights = link.load()
 
-Works the same with NumPy and CuPy. Invariants: gradients that are being sent are not overwritten, so none can be put
-while a step is in flight; if the device fails during a step, nothing of the step is sent. Must not know: streams,
-kernels.
+The same code works with NumPy and CuPy. No gradient can be put while a step is in flight, because it would overwrite
+memory that is being sent. If the device fails before the gradients reach the host, nothing is sent.
 """
 
 from __future__ import annotations
@@ -145,7 +144,7 @@ class Link:
             raise
 
     def __setitem__(self, name: str, gradient: Any) -> None:
-        """`put`, for code that writes gradients into a dictionary."""
+        """Call `put`. This supports code that writes gradients into a dictionary."""
         self.put(name, gradient)
 
     def push_pull(
@@ -172,8 +171,8 @@ class Link:
             if gradients is not None:
                 self._begin()
                 self._outgoing.put_all(gradients)
-            # This waits for all work of the device, also for the last `load`, which reads the memory that the step's
-            # weights are received into.
+            # This waits for all work on the device. That includes the last `load`, which reads the memory that this
+            # step's weights will overwrite.
             staged = self._outgoing.take()
         except InvalidArgument:
             if gradients is not None:
@@ -188,7 +187,7 @@ class Link:
         try:
             future = model.push_pull(cast(Any, staged), step=step, timeout=timeout, out=landed)
         except BaseException:
-            landed.version, landed.versions = before  # nothing was sent, so nothing will come
+            landed.version, landed.versions = before  # Nothing was sent, so the old weights stay valid.
             raise
         if self._scale is not None:
             self._scale.update(model.counts.skipped > skipped)
@@ -215,10 +214,10 @@ class Link:
         """
         self._outgoing.discard()
 
-    # --- parts
+    # --- helpers
 
     def _begin(self) -> None:
-        self._steps.check()  # for each gradient, because a process that forked must not touch the device
+        self._steps.check()  # Check for every gradient, because a forked process must not use the device.
         if not self._outgoing.begun:
             self._rest()
             self._outgoing.factor = 1.0 / self.loss_scale

@@ -1,4 +1,7 @@
-"""`Client.lock` and `Client.barrier`: checks their arguments, and runs `cluster/locks.py` on the client's thread."""
+"""Implements `Client.lock` and `Client.barrier`.
+
+This module checks the arguments, and then runs the protocol in `cluster/locks.py` on the client's thread.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ log = logging.getLogger("paramserver")
 
 
 class _Lock:
-    """What the blocking lock and the asyncio lock share."""
+    """The base class of the blocking lock and the asyncio lock."""
 
     def __init__(self, client: ClientLocks, name: str, lease: float | None, timeout: float | None) -> None:
         client._calls.check()
@@ -101,7 +104,10 @@ class _Lock:
             )
 
     def _patience(self, blocking: bool, timeout: float | None) -> float | None:
-        """How long `acquire` waits before it returns False. None: the timeout of `Client.lock` applies, and raises."""
+        """Return how many seconds `acquire` waits before it returns False.
+
+        None means that the timeout of `Client.lock` applies instead, and that exceeding it raises an error.
+        """
         if not isinstance(blocking, int) or blocking not in (0, 1):
             raise InvalidArgument(f"lock {self.name!r}: blocking={blocking!r}", "pass seconds as timeout=")
         if not blocking and timeout not in (None, -1):
@@ -126,13 +132,13 @@ class _Lock:
             self._client._remember(claim)
             await claim.granted()
 
-        # Only a response can tell that the lock is not free, so the servers get the client's timeout in addition.
+        # Only the servers can report that the lock is taken, so add the client's timeout for their response.
         timeout = self._timeout if patience_s is None else patience_s + self._calls.timeout_s
         timeout = min(timeout, TIMEOUT_S_MAX) if timeout else None
         return self._calls.start(work(), timeout, f"acquiring lock {self.name!r}", claim.why)
 
     def _waits_again(self, claim: Claim, patience_s: float | None, error: DeadlineExceeded) -> bool:
-        """True if the wait is unlimited, and False if `acquire` is to return False. Otherwise it raises the error."""
+        """Handle a timeout. Return True to keep waiting, return False to give up, or raise `error`."""
         if (self._timeout if patience_s is None else patience_s) == math.inf:
             return True
         if patience_s is not None and claim.busy:
@@ -147,7 +153,7 @@ class _Lock:
         self._in_use.release()
 
     def _start_release(self) -> tuple[Future[None] | None, LockLost | None]:
-        """The release in progress, and the error to raise afterwards."""
+        """Start releasing the lock. Return the future of the release, and the error to raise afterwards, if any."""
         claim, lost = self._claim, None
         if claim is None or not self._calls.own_process:
             return None, None
@@ -286,7 +292,7 @@ class ClientLocks:
     _catalogue: Catalogue
     _claims: frozenset[Claim] = frozenset()
     _repeated: frozenset[str] = frozenset()
-    """Barriers for which this client has logged that they had already passed."""
+    """The barriers for which this client has already logged the "already passed" warning."""
 
     def lock(self, name: str, *, lease: float | None = None, timeout: float | None = None) -> Lock:
         """Return a distributed lock. Acquire it with `with` or `Lock.acquire`.
@@ -350,7 +356,7 @@ class ClientLocks:
         return self._calls.start(work(), timeout, f"step {step} of barrier {name!r}", party.why)
 
     def _remember(self, claim: Claim) -> None:
-        """On the client's thread."""
+        """Track a claim so that closing the client releases it. This runs on the client's thread."""
         self._claims = frozenset([claim, *(one for one in self._claims if one.task and not one.task.done())])
 
     def _release_locks(self) -> None:

@@ -1,6 +1,7 @@
-"""`Model`, the public handle to a model on the servers. It documents the calls and delegates them to its components.
+"""Defines `Model`, the public handle to a model on the servers.
 
-The adapters use the public methods and the step interface that `steps_of` returns, but no private member.
+`Model` documents each call and delegates it to a component in one of the `model_*.py` modules. Framework adapters use
+its public methods and the interface that `steps_of` returns, but never its private members.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def components(model: Model) -> Components:
 
 
 def steps_of(model: Model) -> ModelSteps:
-    """The step interface, for framework adapters."""
+    """Return the model's step interface, which framework adapters use."""
     return model._steps
 
 
@@ -76,7 +77,7 @@ class Model:
     def _engine(self) -> Engine:
         return self._handle.engine
 
-    # --- what it is
+    # --- properties
 
     @property
     def spec(self) -> ModelSpec:
@@ -178,25 +179,27 @@ class Model:
     ) -> Tensors | None:
         """Read the weights.
 
-        By default all blocks have the same version: `step` for a handle with a rank, and otherwise the newest that all
-        blocks have. Without a quorum, or with `if_newer_than`, a replica that is behind may answer with an older one.
-        With `min_version` or `consistency`, each block is read separately, so versions may differ by one during
+        By default, all blocks have the same version. A handle with a rank reads version `step`. Any other handle reads
+        the newest version that all blocks have. That read may return an older version if the cluster has no quorum or
+        if you pass `if_newer_than`.
+
+        With `min_version` or `consistency`, each block is read separately. Versions may then differ by one during
         training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
 
-        In asynchronous training, each block is read as it is now, and includes all steps of this handle's rank.
-        `version` is rejected, and `if_newer_than` returns None unless all blocks have a higher version.
+        In asynchronous training, each block is read in its current state, which includes all steps of this handle's
+        rank. You cannot pass `version`, and `if_newer_than` returns None unless all blocks have a higher version.
 
         Args:
             tensors: The names of the tensors to read. The default is all. Only their blocks are sent.
-            version: Read exactly this version, and wait for it if necessary. The servers keep the last two versions. It
-                excludes `min_version`, `consistency` and `if_newer_than`.
+            version: Read exactly this version, and wait for it if necessary. The servers keep the last two versions.
+                You cannot combine it with `min_version`, `consistency` or `if_newer_than`.
             min_version: Read at least this version of every block.
             consistency: `LINEARIZABLE` or `bounded(age_ms)`. Without a quorum, the call retries until it times out.
             if_newer_than: Return None unless some block has a higher version. This check costs a few bytes per block.
             timeout: Seconds. The default is the client's timeout.
-            out: A `Tensors` with the same names to fill and return, or your own float arrays by name (NumPy, CuPy or
-                DLPack) to fill in addition to the result. It changes only after all weights have arrived, which needs
-                memory for one more copy of the model.
+            out: Arrays to fill with the weights. A `Tensors` with the same names is filled and returned. Your own float
+                arrays by name (NumPy, CuPy or DLPack) are filled in addition to the result. `out` changes only after
+                all weights have arrived, which needs memory for one more copy of the model.
 
         Returns:
             A float32 array of each tensor's shape, by name.
@@ -476,23 +479,23 @@ class Model:
     def gather(self, value: Any, *, step: int, key: str = "", timeout: float | None = None) -> Gathered:
         """Exchange a small value with the other ranks, such as a loss or the decision to stop early.
 
-        Every rank must make the same call between the same two steps, and every rank receives the same list. A rank
-        that is restarted and repeats the call receives the stored list. If a rank is restarted past the call before it
-        sent its value, the others receive a list without that value; `DistributedOptimizer.track` prevents this.
+        Every rank must make the same call between the same two steps, and every rank receives the same list. A
+        restarted rank that repeats the call receives the stored list. If a rank fails before sending its value and then
+        resumes after the call, the list lacks its value. `DistributedOptimizer.track` prevents this.
 
         Args:
-            value: at most 64 KiB of numbers, strings, lists, dictionaries, NumPy arrays or PyTorch tensors.
-            step: the step of the training loop that the value belongs to.
-            key: distinguishes several calls for a step that has not been pushed yet.
-            timeout: seconds; None uses the client's.
+            value: At most 64 KiB of numbers, strings, lists, dictionaries, NumPy arrays or PyTorch tensors.
+            step: The step of the training loop that the value belongs to.
+            key: A name that distinguishes several calls for a step that has not been pushed yet.
+            timeout: Seconds. The default is the client's timeout.
 
         Returns:
             A list of the values in the order of the ranks. Its attribute `ranks` lists those ranks.
 
         Raises:
-            InvalidArgument: the value is too large or has an unsupported type.
-            FailedPrecondition: the handle holds no rank, a key is needed, or a server is too old.
-            DeadlineExceeded: a rank did not make the call. The error names it.
+            InvalidArgument: The value is too large or has an unsupported type.
+            FailedPrecondition: The handle holds no rank, a key is needed, or a server is too old.
+            DeadlineExceeded: A rank did not make the call. The message names that rank.
         """
         return self._calls.result(self._gathers.start(value, step, key, timeout))
 
@@ -517,7 +520,7 @@ class Model:
         """Become a member of a model with `mode=paramserver.rounds()`.
 
         Args:
-            timeout: Seconds to wait. None uses the client's timeout.
+            timeout: Seconds. The default is the client's timeout.
 
         Returns:
             The newest weights, from which the local steps start.
@@ -526,7 +529,7 @@ class Model:
             FailedPrecondition: The model is not trained in rounds, or this handle has already joined.
             ResourceExhausted: The model already has the maximum number of members.
             Unavailable: No server responds.
-            DeadlineExceeded: The call did not finish in time.
+            DeadlineExceeded: The call timed out.
         """
         return self._calls.result(self._rounds.join(timeout))
 
@@ -545,22 +548,22 @@ class Model:
         `NonFinite.SKIP`, a contribution that contains NaN or infinity excludes only this member from the round.
 
         Args:
-            delta: For every trained tensor, the weights before the local steps minus the weights after them. The
-                arrays are copied, unless they come from `buffer()`.
+            delta: For every trained tensor, the weights before the local steps minus the weights after them. The arrays
+                are copied, unless they come from `buffer()`.
             weight: The weight in the mean, an integer from 1 to 2^24. It is usually the number of local steps.
-            of_round: The round that the caller expects. Another round than `self.round` is an error.
-            timeout: Seconds to wait; None uses the client's timeout. Allow more than the duration of a round, because
-                a late member waits for the next round to begin. After a timeout you can repeat the call.
-            buffers: The current values of the model's buffers. The servers average float arrays with the same weights,
-                and take integer and boolean arrays from the member with the lowest number.
+            of_round: If given, it must equal `self.round`.
+            timeout: Seconds. The default is the client's timeout. Allow more than the duration of a round, because a
+                late member waits for the next round to begin. After a timeout you can repeat the call.
+            buffers: The current values of the model's buffers. The servers take the weighted mean of float arrays. They
+                take integer and boolean arrays from the member with the lowest number.
 
         Returns:
-            A future that is done when the weights after the round have arrived. If the round began without this
-                member, the contribution changes nothing, `counted` is False, and the weights are the newest ones.
+            A future that completes when the updated weights have arrived. If the round began without this member, the
+            contribution changes nothing, `counted` is False, and the weights are the newest ones.
 
         Raises:
-            InvalidArgument: A tensor or `weight` is not valid.
-            FailedPrecondition: The handle has not joined, the round is another one, or a contribution is in flight.
+            InvalidArgument: A tensor or `weight` is invalid.
+            FailedPrecondition: The handle has not joined, `of_round` is wrong, or a contribution is in flight.
             NonFinite: The contribution is not finite, and the model's policy is to reject it.
             NormTooLarge: The contribution exceeds `reject_norm`.
         """
@@ -570,12 +573,12 @@ class Model:
         """Stop being a member, so that rounds no longer wait for this handle. It can `join` again.
 
         Args:
-            timeout: Seconds to wait. None uses the client's timeout.
+            timeout: Seconds. The default is the client's timeout.
 
         Raises:
             FailedPrecondition: A contribution is in flight.
             Unavailable: No server responds.
-            DeadlineExceeded: The call did not finish in time.
+            DeadlineExceeded: The call timed out.
         """
         self._calls.result(self._rounds.leave(timeout))
 

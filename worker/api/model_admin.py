@@ -1,8 +1,7 @@
-"""The methods of `Client` that list, describe, save, load and delete whole models.
+"""The methods of `Client` that list, describe, save, load and delete models.
 
-Owns what these calls check, their budgets, and when files are read and written. Invariants: a file is checked in full
-before anything is asked of a server; it appears whole or not at all. Must not know: how pins and leases are kept, what
-is in a file (`checkpoint/`).
+A load verifies the complete file before it contacts a server. A save replaces the file atomically. The file format and
+the transfer of a checkpoint are implemented in `checkpoint/`.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from paramserver.worker.types.spec import check_name
 
 
 class ModelAdmin:
-    """The part of `Client` that deals with whole models."""
+    """The base class that provides these methods to `Client`."""
 
     _calls: Calls
     _network: Network
@@ -91,14 +90,17 @@ class ModelAdmin:
         return self._calls.start(work, timeout, f"model {name!r}", lambda: self._catalogue.problem)
 
     def fragments(self, name: str, *, timeout: float | None = None) -> list[Description]:
-        """Describe the models that a name stands for: the fragments of a DiLoCo run in order, or else the one model.
+        """Describe the fragments of a DiLoCo run, each of which is stored as a separate model.
 
         Args:
-            name: The name of the run or model.
-            timeout: Seconds to wait. None uses the client's timeout.
+            name: The name of the run, or of an ordinary model.
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            The fragments in order. For an ordinary model, the list contains only that model.
 
         Raises:
-            NotFound: There is neither such a model nor such a run.
+            NotFound: No model or run has this name.
         """
         return self._calls.result(self._start_fragments(name, timeout))
 
@@ -209,7 +211,7 @@ class ModelAdmin:
         timeout: float,
         progress: Progress | None,
     ) -> Future[Saved]:
-        """Save a version that is pinned already, with the learning rates of `model`."""
+        """Save a version that the servers already retain under `pin`, with the learning rates of `model`."""
         saver = self._saver()
         saver.directory = Path(os.path.expanduser(path)).parent
 
@@ -326,7 +328,7 @@ class ModelAdmin:
         return self._calls.start(work(), timeout, f"loading {str(place)!r}", loader.why)
 
     async def _targets(self, name: str, fragments: list[Checkpoint]) -> list[str]:
-        """The models to load into. Raises SpecMismatch, before anything is loaded, if fragments do not match."""
+        """Return the names of the models to load into. Raises SpecMismatch if the existing fragments differ."""
         targets = [fragment_name(name, index) for index in range(len(fragments))] if len(fragments) > 1 else [name]
         with contextlib.suppress(NotFound):
             there = [one.spec for one in await models_behind(self._catalogue, name)]
@@ -341,7 +343,7 @@ class ModelAdmin:
         return targets
 
     def _start_replace(self, checkpoint: Checkpoint, timeout: float | None) -> Future[Description]:
-        """Load a checkpoint that is in memory, in place of the model of its name."""
+        """Load an in-memory checkpoint, replacing the model of the same name."""
         loader = Loader(network=self._network, cluster=self._cluster, routes=self._routes, catalogue=self._catalogue)
         name = checkpoint.spec.name
         work = loader.run(checkpoint, name, lambda _done, _total: None)
@@ -410,7 +412,7 @@ class ModelAdmin:
 def _read(path: Path) -> tuple[list[Checkpoint], int]:
     fragments = files.read_all(path)
     checkpoint = fragments[0]
-    if checkpoint.spec.mode is Mode.PUBLISHED:  # loaded, it would take the place of all versions
+    if checkpoint.spec.mode is Mode.PUBLISHED:  # Loading this file would replace all published versions.
         raise CheckpointError(
             f"{str(path)!r} was saved of the published name {checkpoint.spec.name!r}, and holds none of its weights",
             "paramserver weights mirror and paramserver backup create write those to files",

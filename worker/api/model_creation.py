@@ -1,12 +1,13 @@
-"""Opens a model by name and spec: creates it if there is none, and sees to it that it gets its initial values.
+"""Opens a model by name and spec. If the model does not exist, creates it and uploads its initial values.
 
-A model may be left without values because the client that was to send them failed. It must not keep its name from a
-model of another spec. A client that wants to create one takes the initialization lease, so that no other client can be
-sending values, deletes the empty model, and creates its own. That one has another id, so that values still on their way
-to the first never reach it. The same goes for a name whose publisher left without a version.
+A model stays empty if the client that was sending its values fails. An empty model must not block its name, so a client
+with a different spec may replace it. That client first takes the initialization lease (the exclusive right to send
+initial values). It then deletes the empty model and creates its own. The new model has a different ID, so delayed
+values for the old model cannot reach it. A name for published weights can be reused in the same way if its publisher
+left without publishing a version.
 
-Invariants: everything that can be checked without computing a value is checked before a model is created; a model that
-has values, or is being given them, is never deleted. Must not know: ranks, steps.
+Every check that does not need to compute the initial values runs before a model is created. This module never deletes a
+model that has values or is receiving them.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ from paramserver.worker.push.initial_values import Initial, Initializer, Replace
 from paramserver.worker.types.spec import Spec
 
 LOOK_S = 0.5
-"""How often to look whether the client that is sending values still renews its lease."""
+"""How often to check whether the client that is sending values still renews its lease."""
 
 
 def start_over(name: str, servers: Iterable[str]) -> str:
-    """The end of a hint, for whoever needs the model no more."""
+    """Return the part of an error hint that explains how to delete the model."""
     return f"to start over: {_delete_command(name, servers)}"
 
 
@@ -48,13 +49,13 @@ def _delete_command(name: str, servers: Iterable[str]) -> str:
 
 
 class ModelCreator:
-    """Of one client. `servers`: as its user named them."""
+    """Creates the models of one client. `servers` has the addresses that the user passed, for use in hints."""
 
     def __init__(self, catalogue: Catalogue, servers: Iterable[str]) -> None:
         self._catalogue = catalogue
         self._servers = servers
         self._filling: dict[str, asyncio.Lock] = {}
-        """By name. All calls of a client share its initialization lease, so only one at a time may send values."""
+        """One lock per model name. A client's calls share its lease, so only one of them may send values at a time."""
 
     async def opened(
         self,
@@ -64,8 +65,11 @@ class ModelCreator:
         initializer: Initializer,
         judged: Callable[[Layout], None],
     ) -> Description:
-        """The model of that name and spec, open. `judged` checks the caller's other arguments against the layout: it
-        raises InvalidArgument before anything is created. Also raises SpecMismatch, and what `initial` raises."""
+        """Return the model with this name and spec, once it has its initial values.
+
+        `judged` checks the caller's other arguments against the layout, and raises InvalidArgument before anything is
+        created. This method also raises SpecMismatch, and propagates any error from `initial`.
+        """
         asked = spec.named(name)
         try:
             judged(Layout(asked))
@@ -82,7 +86,7 @@ class ModelCreator:
                     try:
                         return await initializer.run(described, initial)
                     except Replaced:
-                        continue  # it may be empty, or deleted again: begin anew
+                        continue  # The replacement may also be empty or deleted, so start again.
             try:
                 return await initializer.run(described, None)
             except Replaced as replaced:
@@ -90,8 +94,10 @@ class ModelCreator:
                 raise SpecMismatch(cause, "open it with that spec", found=replaced.found, asked=asked) from None
 
     async def frees(self, name: str, asked: ModelSpec | None = None) -> bool:
-        """Free the name for another spec. Returns whether that was possible: there is no model of that name, or it was
-        empty and could be deleted. A model of the spec `asked`, which another client has just created, stays."""
+        """Try to free the name for another spec, by deleting an empty model. Return whether the name can be used.
+
+        If another client has just created a model with the spec `asked`, keep that model and return True.
+        """
         try:
             found = await self._catalogue.describe(name)
         except NotFound:
@@ -103,7 +109,7 @@ class ModelCreator:
         return not found.open and not await self._removed(found)
 
     async def _refuse_unless_open(self, name: str, problem: InvalidArgument) -> None:
-        """Raise `problem`, which is about initial values, unless the model is open already and does not need them."""
+        """Raise `problem`, an error in the initial values, unless the model already has its values."""
         try:
             found = await self._catalogue.describe(name)
         except NotFound:
@@ -119,13 +125,13 @@ class ModelCreator:
                 try:
                     found = await self._catalogue.describe(asked.name)
                 except NotFound:
-                    continue  # it was deleted meanwhile
-                asked = replace(asked, name=found.spec.name)  # its accents may be written in another way
+                    continue  # The model was deleted in the meantime.
+                asked = replace(asked, name=found.spec.name)  # The stored name may use another Unicode normalization.
                 if spec.any_blocks and found.spec == replace(asked, block_bytes=found.spec.block_bytes):
                     return found
                 if spec.any_blocks and asked.tables and found.open and asked.block_bytes != found.spec.block_bytes:
                     asked = replace(asked, block_bytes=found.spec.block_bytes)
-                    continue  # the servers accept another max_rows
+                    continue  # Try again, because the servers accept a different max_rows.
                 if found.spec.mode is Mode.PUBLISHED:
                     if await self._removed_unpublished(found):
                         continue
@@ -141,8 +147,7 @@ class ModelCreator:
                 raise SpecMismatch(mismatch.cause, hint, found=found.spec, asked=asked) from None
 
     async def _removed(self, found: Description) -> str:
-        """Delete an empty model to make room for another spec. Returns why that is not possible; empty if it was
-        done."""
+        """Delete an empty model to free its name. Return "" on success, or else the reason for the failure."""
         ends_ms: float = math.inf
         try:
             while not (claim := await self._catalogue.claim_initialization(found)).granted:
@@ -153,7 +158,7 @@ class ModelCreator:
                 ends_ms = claim.lease_ends_ms
                 await asyncio.sleep(min(LOOK_S, ends_ms / 1000))
         except (NotFound, FailedPrecondition):
-            return ""  # another client did it
+            return ""  # Another client has already removed the model.
         try:
             await self._catalogue.delete(found, force=False)
         except NotFound:
@@ -163,16 +168,16 @@ class ModelCreator:
         return ""
 
     async def _removed_unpublished(self, found: Description) -> bool:
-        """Delete a published name that has neither a version nor a publisher. Returns whether it is gone."""
+        """Delete a name for published weights if it has no version and no publisher. Return whether it is gone."""
         if not found.open:
             return not await self._removed(found)
         if found.published or found.ranks[0].held or SEPARATOR in found.spec.name:
             return False
         with contextlib.suppress(NotFound):
             await self._catalogue.describe(part_name(found.spec.name, 0))
-            return False  # its parts may have versions, and go only with it
+            return False  # The name's part models may have versions, and must be deleted together with it.
         try:
-            with contextlib.suppress(NotFound):  # another client did it
+            with contextlib.suppress(NotFound):  # Another client may have deleted it first.
                 await self._catalogue.delete(found, force=False, unpublished=True)
         except FailedPrecondition:
             return False
@@ -184,7 +189,7 @@ def _check(spec: ModelSpec, initial: Mapping[str, Any]) -> None:
     if not isinstance(initial, Mapping):
         raise InvalidArgument(f"initial: {type(initial).__name__}", "expected a mapping of tensor names to arrays")
     if not isinstance(initial, dict):
-        return  # a mapping that may read a file for each value, which is to happen only once
+        return  # This mapping may load each value from a file, which should happen only once.
     shapes = {tensor.name: tensor.shape for tensor in spec.tensors}
     unknown = (name for name in initial if name not in shapes)
     problems = [f"tensor {name!r}: expected a tensor of the model, received an unknown one" for name in unknown]
@@ -198,15 +203,17 @@ def _check(spec: ModelSpec, initial: Mapping[str, Any]) -> None:
 
 
 def _of_array(value: Any, shape: tuple[int, ...]) -> str | None:
-    """What is wrong with a value, if anything. For arrays of other libraries only the shape is checked here; their type
-    is when they are read."""
+    """Describe the problem with an initial value, or return None if it is valid.
+
+    For arrays of libraries other than NumPy, only the shape is checked here. The type is checked when they are read.
+    """
     kind = type(value).__name__
     if not hasattr(value, "shape"):
         if hasattr(value, "__dlpack__"):
             return None
         try:
             value = np.asarray(value)
-        except ValueError:  # lists of different lengths
+        except ValueError:  # The nested lists have different lengths.
             return f"expected an array of floats, received {kind}"
         if value.dtype == object:
             return f"expected an array of floats, received {kind}"

@@ -31,7 +31,7 @@ class Gathers:
         self._handle = handle
         self._steps = steps
         self._gathers: Counter[tuple[int, int, str]] = Counter()
-        """By position, step and key: the gathers that this handle has finished since it last pushed."""
+        """The number of finished gathers since this handle last pushed, by position, step and key."""
 
     def start(self, value: Any, step: int, key: str, timeout: float | None) -> Future[Gathered]:
         self._handle.check()
@@ -51,7 +51,7 @@ class Gathers:
         call = position, step, key
         earlier = self._gathers[call]
         if earlier and step >= position:
-            # A restarted rank may resume between the two calls, and could not tell which of them it is making.
+            # A restarted rank could resume between the two calls, and would not know which call it is making.
             raise FailedPrecondition(
                 f"gather() was already called for step {step}, which has not been pushed yet",
                 "give each call a key= of its own",
@@ -68,5 +68,5 @@ class Gathers:
 
 
 def gather_once(steps: ModelSteps, value: Any, step: int, key: str, timeout: float | None) -> Gathered:
-    """As `Model.gather`, for a caller that never uses a key twice for one step."""
+    """Like `Model.gather`, for a caller that never uses the same key twice in one step."""
     return steps.result(Gathers(steps._handle, steps).start(value, step, key, timeout))

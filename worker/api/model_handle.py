@@ -1,4 +1,4 @@
-"""What the components of an open model share: its engine, the client's thread, and whether it is closed.
+"""Holds the state that the components of a `Model` share, such as its engine and the client's thread.
 
 Every call raises Closed after `close`, and Forked in a forked child process.
 """
@@ -36,7 +36,7 @@ class Handle:
         self.calls = calls
         self.admin = admin
         self.plan = plan
-        """What every step of this handle sends besides its hyperparameters."""
+        """The settings that every step sends in addition to its hyperparameters."""
         self.closed = False
 
     async def open(
@@ -49,7 +49,7 @@ class Handle:
         frozen: Collection[str],
         **parts: Any,
     ) -> None:
-        """`before`: the rank that this session had in an earlier process."""
+        """Create the engine and claim `rank`. `before` is the rank that this session held in an earlier process."""
         plan_of(described.spec, self.plan, None)
         self._opened_with = {"norms": norms, "frozen": frozen, **parts}
         mode = described.spec.mode
@@ -63,7 +63,7 @@ class Handle:
             await self.engine.claim_any(before)
 
     def reopen(self, described: Description, timeout: float | None) -> None:
-        """Continue with the same rank in the generation that has replaced this handle's."""
+        """Keep the same rank, and switch to the model generation that a loaded checkpoint has created."""
         rank = self.engine.rank
 
         async def work() -> None:
@@ -102,7 +102,7 @@ class Handle:
         return self.admin._start_save(self.name, path, step, timeout, progress, weights_only)
 
     def close(self, release: bool) -> bool:
-        """Returns False if no server responded in time. The lease then expires."""
+        """Close the handle. Return False if no server responded in time, in which case the lease expires later."""
         self.closed = True
         try:
             closing = self.calls.start(self.engine.close(release), CLOSE_TIMEOUT_S, f"closing {self.name!r}")

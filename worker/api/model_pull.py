@@ -27,7 +27,7 @@ class Pulls:
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
         self._spreads: dict[int, Spread] = {}
-        """By the number of the device that weights are copied to."""
+        """The object that copies weights to each GPU, by device number."""
 
     def start(
         self,
@@ -73,8 +73,10 @@ class Pulls:
         return self._handle.calls.start(work(), timeout, f"pull of {self._handle.name!r}", engine.why)
 
     def target(self, out: Mapping[str, Any] | None, part: Part | None) -> tuple[Any, Delivery | None]:
-        """The `Target` that receives the weights, and how they get from there into the caller's `out`. No `Delivery`:
-        the target itself is returned, because it is new or because the caller decodes it (`StagedWeights`)."""
+        """Return the `Target` that receives the weights, and the `Delivery` that then copies them into `out`.
+
+        The delivery is None if the caller gets the target itself. That happens if `out` is None or a `StagedWeights`.
+        """
         layout = self._handle.engine.layout
         names = None if part is None else part.names
         if out is None:
@@ -96,7 +98,7 @@ class Pulls:
         return Tensors(layout, names=names), Delivery(destination.filled, brief=brief)
 
     def _spread(self, number: int) -> Spread:
-        """What copies weights to arrays on that device."""
+        """Return the object that copies weights into arrays on the given device."""
         from paramserver.worker.device import of_number
         from paramserver.worker.device.spread import Spread
 

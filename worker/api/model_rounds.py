@@ -25,7 +25,7 @@ from paramserver.worker.types.tensors import Contributed, Tensors
 log = logging.getLogger("paramserver")
 
 WAITS_SHARE = 0.8
-"""Of a contribution's time: how long one that is late may wait for the others."""
+"""The fraction of a contribution's timeout that a late member may spend waiting for the others."""
 
 
 class ModelRounds:
@@ -48,10 +48,11 @@ class ModelRounds:
         )
 
     def pull_newest(self, timeout: float | None) -> Tensors:
-        """Catch up with the other members: the next contribution is for the round of the weights that this returns."""
+        """Return the newest weights, and make their round the one that this member contributes to next."""
         member = self._member_engine()
         weights = Tensors(member.layout)
-        work = member.pull_newest(weights, consistency=LINEARIZABLE)  # a lagging replica would undo a round
+        # A read from a lagging replica would undo a round.
+        work = member.pull_newest(weights, consistency=LINEARIZABLE)
         self._handle.calls.result(self._handle.calls.start(work, timeout, f"pull of {self._handle.name!r}", member.why))
         return weights
 
@@ -72,7 +73,7 @@ class ModelRounds:
             return self._send(*prepare_round(self._handle.preparer, delta, buffers, current), weight, timeout)
 
     def sit_out(self, timeout: float | None) -> Future[Contributed]:
-        """Take part in the round as an excluded member, after the caller has found values that are not finite."""
+        """Take part in the round without a contribution, because the caller's values are not finite."""
         with self._steps.lock:
             self._open_round(None)
             return self._send(PreparedGradient(PushKind.SKIP, None, None), NO_BUFFERS, 1, timeout)
@@ -87,12 +88,12 @@ class ModelRounds:
         )
 
     def lacks_members(self) -> bool:
-        """Whether too few members are left for the next round to begin."""
+        """Return whether too few members are left for the next round to begin."""
         found = self._handle.admin.describe(self._handle.name)
         return sum(rank.held for rank in found.ranks) < found.spec.min_workers and not self._handle.engine.in_flight
 
     def _open_round(self, expected: int | None) -> int:
-        """The round that this handle may contribute to now. Raises FailedPrecondition if there is none."""
+        """Return the round that this handle may contribute to now. Raises FailedPrecondition if there is none."""
         member = self._member_engine()
         if member.rank is None:
             raise FailedPrecondition(f"this handle is no member of model {self._handle.name!r}", "join() first")

@@ -1,8 +1,8 @@
-"""The part of the step interface that stores values which all ranks have. Each rank uploads only its share.
+"""Uploads values that are identical on all ranks, with each rank sending only its share of the blocks.
 
-The model's optimizer is `Replace` and its reduction is SUM. One rank sends each block, and the others send an empty
-contribution. The ranks put a digest of all values into the step's plan, so ranks that disagree store nothing (S14
-one-plan).
+The values are stored in a model with the optimizer `Replace` and the reduction SUM. For each block, one rank sends the
+values and the other ranks send an empty contribution. Every rank also sends a digest of all the values, so nothing is
+stored if the ranks disagree (S14 one-plan).
 """
 
 from __future__ import annotations
@@ -29,15 +29,17 @@ class Shares:
         self.in_flight = False
 
     def own_blocks(self) -> list[int]:
-        """Consecutive blocks are in different groups, so this spreads every rank over all groups."""
+        """Return the blocks that this rank uploads. They are chosen so that each rank uses all Raft groups."""
         engine = self._handle.engine
         groups, ranks = len(engine.model.shards), engine.model.spec.ranks
         blocks = range(engine.layout.trained_blocks)
         return [block for block in blocks if sum(divmod(block, groups)) % ranks == engine.rank]
 
     def start(self, values: Flat, blocks: Collection[int], digest: str, buffers: Mapping[str, Any]) -> None:
-        """Begin to upload these blocks of `values`, which must not change until `wait` has returned. A block or buffer
-        that no rank sends keeps its values."""
+        """Start uploading these blocks of `values`, which must not change until `wait` returns.
+
+        If no rank sends a block or a buffer, it keeps its previous values.
+        """
         handle, step = self._handle, self.version
         handle.check()
         engine, layout = handle.engine, handle.engine.layout

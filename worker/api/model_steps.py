@@ -1,12 +1,11 @@
-"""The step interface: how `Model` and the framework adapters push steps.
+"""The interface through which `Model` and the framework adapters push steps.
 
-`ModelSteps` checks the arguments of a step and knows which step is in flight; there is at most one. A gradient is
-pushed complete with `push_pull`, or tensor by tensor through the `Handover` that `begin` returns. Both give its blocks
-to the engine (`push/engine.py`).
+`ModelSteps` checks the arguments of a step and ensures that at most one step is in flight. `push_pull` takes a complete
+gradient. `begin` returns a `Handover`, which takes the gradient tensor by tensor. Both pass the gradient to the engine
+(`push/engine.py`), which sends it from the client's event loop.
 
-A gradient is copied, unless it is a buffer of `Model.buffer`, which must not change until the step is done. If the
-complete gradient must be checked before its first block is sent (S10 whole-gradient-decisions), a `Handover` sends
-nothing before `finish`.
+A gradient is copied unless it comes from `Model.buffer`. Such a buffer must not change until the step is done. If a
+check needs the complete gradient, a `Handover` sends nothing before `finish` (S10 whole-gradient-decisions).
 """
 
 from __future__ import annotations
@@ -55,12 +54,18 @@ T = TypeVar("T")
 log = logging.getLogger("paramserver")
 
 observers: list[Callable[[str, ModelSteps, int], None]] = []
-"""Each receives the events of all training loops: "step" begins, a tracked loader has a "fetch", the "epoch" of that
-number begins, the loop up to that number has its "end", and "push"."""
+"""Callbacks that receive the events of all training loops, as `(event, steps, number)`.
+
+- "step": A step begins.
+- "fetch": A tracked data loader fetches a batch.
+- "epoch": Epoch `number` begins.
+- "end": The loop over `number` steps ends.
+- "push": A gradient is pushed.
+"""
 
 
 def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str = "step") -> str:
-    """The warning for a training that is started again after it has ended."""
+    """Return the warning for a script that is restarted after its training has finished."""
     return (
         f"nothing to train: model {name!r} is at {unit} {step} of {until} already. "
         f"To continue, request more {unit}s; {start_over(name, servers)}"
@@ -68,7 +73,7 @@ def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str
 
 
 class SelectedWeights(StagedWeights):
-    """An `out` that keeps the weights from step to step, so that a step transfers only what `selection` names."""
+    """An `out` argument that keeps its weights between steps, so a step transfers only what `selection` requests."""
 
     __slots__ = ("selection",)
 
@@ -79,7 +84,7 @@ class SelectedWeights(StagedWeights):
 
 @dataclass(slots=True)
 class WorkerSteps:
-    """The progress of an optimizer that runs on the workers. The model on the servers follows it."""
+    """The progress of an optimizer that runs on the workers and uploads its results to the servers."""
 
     step: int
     settle: Callable[[int | None], None]
@@ -100,7 +105,7 @@ class ModelSteps:
         self.pushed = 0
         """One more than the last step that was submitted."""
         self.between_steps: Callable[[], None] | None = None
-        """Called by `until` before it yields a step, and before it ends."""
+        """Called by `until` before it yields each step, and before it returns."""
         self.when_finished: Callable[[], None] | None = None
         """Called if a loop has no step left when it begins. It may raise."""
         self.on_worker: WorkerSteps | None = None
@@ -109,7 +114,7 @@ class ModelSteps:
         self._given: Tensors | None = None
         self._selected: Codec | None = None
         self._delivery: Delivery | None = None
-        """How the weights after the step in flight get into the caller's `out`."""
+        """Copies the updated weights of the step in flight into the caller's `out`."""
 
     # --- the state of the handle
 
@@ -124,7 +129,7 @@ class ModelSteps:
 
     @property
     def preparer(self) -> GradientPreparer:
-        """Knows which tensors are frozen, and whether blocks may be sent before the gradient is complete."""
+        """The object that copies and checks this handle's gradients, and knows which tensors are frozen."""
         return self._handle.preparer
 
     @property
@@ -167,18 +172,18 @@ class ModelSteps:
         return self.pending is not None and (not self.pending._job.done() or self._handle.engine.in_flight)
 
     def check(self) -> None:
-        """Raises Closed, Forked."""
+        """Raise Closed if the handle is closed, or Forked in a forked child process."""
         self._handle.check()
 
     def check_idle(self) -> None:
-        """Raises FailedPrecondition if a step is open or in flight."""
+        """Raise FailedPrecondition if a step is open or in flight."""
         if self._handover is not None:
             raise FailedPrecondition(f"step {self.step} was begun but not finished", "finish() it first")
         if self.in_flight:
             raise FailedPrecondition(f"step {self.step} is still in flight", "wait() for it first")
 
     def settle(self, version: int | None = None) -> None:
-        """Called before the script reads the model from the servers, possibly a certain version."""
+        """Wait for a worker-side optimizer's upload, before the script reads the model or its `version`."""
         if self.on_worker is not None:
             self.on_worker.settle(version)
 
@@ -233,7 +238,10 @@ class ModelSteps:
         buffers: Mapping[str, Any] | None,
         table_rates: Mapping[str, float] | None = None,
     ) -> Future[Tensors]:
-        """`kind`: SKIP skips the step on all ranks; with EMPTY only the other ranks contribute."""
+        """Push a step without a gradient.
+
+        If `kind` is SKIP, all ranks skip the step. If it is EMPTY, the step uses the other ranks' gradients.
+        """
         nothing = PreparedGradient(kind, None, self._handle.preparer.trained)
         return self._push_pull(lambda _: nothing, None, timeout, out, hyperparameters, buffers, table_rates)
 
@@ -312,7 +320,7 @@ class ModelSteps:
         *,
         hold: bool = False,
     ) -> Future[Handover]:
-        """`hold`: nothing is applied before `finish`, and until then `withdraw` takes the step back."""
+        """Begin a step. With `hold`, the servers apply nothing before `finish`, so `withdraw` can still cancel it."""
         self._handle.check()
         with self.lock:
             current = self._ready(step)
@@ -350,7 +358,7 @@ class ModelSteps:
                 rows = opened._rows.payloads(self.description)
                 self._handle.calls.thread.call_soon(
                     functools.partial(opened._end, rows)
-                )  # also if the future is cancelled at once
+                )  # This runs even if the future is cancelled immediately.
             else:
                 taken = self._handle.preparer.prepare(
                     opened._arrays(), partial=bool(opened.missing), step=opened.step, rows=opened._rows
@@ -360,8 +368,10 @@ class ModelSteps:
             return future
 
     def mean_gradients(self, opened: Handover, timeout: float | None) -> Iterator[tuple[str, Array]]:
-        """Send the rest of a held step, to which no tensor may be put afterwards, and wait for the returned sums.
-        Yields what `local_update.mean_gradients` yields."""
+        """Send the rest of a step that began with `hold`, and return each tensor's mean gradient over all ranks.
+
+        No tensor may be put afterwards. `local_update.mean_gradients` describes the result.
+        """
         handle, what = self._handle, f"the gradients of step {opened.step} of {self._handle.name!r}"
         with opened._lock:
             opened._close_missing()
@@ -373,7 +383,7 @@ class ModelSteps:
         return mean_gradients(self.layout, self.result(handle.calls.start(work(), timeout, what, handle.engine.why)))
 
     def withdraw(self, timeout: float | None) -> None:
-        """Take back a step that was begun with a hold and is not finished."""
+        """Cancel an unfinished step that began with `hold`."""
         what = f"withdrawing step {self._handle.engine.step} of {self._handle.name!r}"
         self._handle.calls.result(
             self._handle.calls.start(self._handle.engine.withdraw(), timeout, what, self._handle.engine.why)
@@ -400,29 +410,34 @@ class ModelSteps:
             return self._handle.preparer.accumulated
 
     def select(self, codec: Codec | None) -> None:
-        """Prepare for steps whose `out` is a `SelectedWeights`. They receive weights in `codec`; None uses the
-        handle's. Pull the weights between this call and the next step."""
+        """Prepare for steps whose `out` is a `SelectedWeights`.
+
+        Those steps receive weights in `codec`, or in the handle's codec if it is None. The caller must pull the weights
+        before the next step.
+        """
         engine = self._handle.engine
         self._selected = codec or engine.weights_codec
         self.result(self._handle.calls.start(engine.select(self._selected), None, "selecting blocks"))
 
     def result(self, future: Future[T]) -> T:
-        """Wait for a call. Unlike `Future.result`, an interruption ends the call."""
+        """Wait for a call's result. Unlike `Future.result`, this cancels the call if the wait is interrupted."""
         return self._handle.calls.result(future)
 
     # --- resuming after a restart
 
     def seek(self, step: int) -> None:
-        """Make `step` the next one. If all blocks have just had it, pushing it only fetches its result."""
+        """Make `step` the next step. If the servers have just applied it, pushing it only fetches its result."""
         self._handle.engine.step = step
 
     def announce(self, tracked: str) -> None:
-        """Name the tracked objects in every step, so that ranks that track others are rejected."""
+        """Send the names of the tracked objects with every step, so that the servers reject ranks that disagree."""
         self._handle.plan = replace(self._handle.plan, tracked=tracked)
 
     def get_record(self, step: int, key: str, rank: int, timeout: float | None) -> tuple[Record | None, list[Record]]:
-        """The newest record of that key and rank up to `step`. With an empty key, also the same of every key and rank,
-        without values."""
+        """Return the newest record for this key and rank at or before `step`, and a list of records.
+
+        If `key` is empty, the list has the newest such record of every key and rank, without its value.
+        """
         values = self._handle.engine.values
         return self.result(self._handle.calls.start(values.get(step, key, rank), timeout, f"{key} state", values.why))
 
@@ -439,14 +454,14 @@ class ModelSteps:
         return self.result(self._handle.admin._start_replace(checkpoint, timeout))
 
     def reopen(self, described: Description, timeout: float | None) -> None:
-        """Continue with the same rank in the generation that has replaced this handle's."""
+        """Keep the same rank, and switch to the model generation that a loaded checkpoint has created."""
         self._handle.reopen(described, timeout)
         if self._selected is not None:
             self.select(self._selected)
         self.pending = self._handover = None
         self.pushed = 0
 
-    # --- parts
+    # --- helpers
 
     def _prepare(
         self, gradients: Mapping[str, Any] | None, rows: Rows | None, partial: bool, step: int
@@ -462,14 +477,15 @@ class ModelSteps:
         *,
         hold: bool = False,
     ) -> StepControl:
-        """Raises InvalidArgument."""
+        """Build the data that accompanies a step's gradient. Raises InvalidArgument."""
         engine, plan = self._handle.engine, self._handle.plan
         if table_rates is not None:
             plan = replace(plan, table_rates=checked_rates(engine.model.spec, table_rates))
         control = StepControl(engine.layout, plan_of(engine.model.spec, plan, hyperparameters), hold=hold)
         if isinstance(out, SelectedWeights):
             control.selection = out.selection
-        elif engine.step_codec is not engine.weights_codec:  # this caller expects weights that are not rounded
+        # This caller expects the handle's usual precision, so pull every block.
+        elif engine.step_codec is not engine.weights_codec:
             control.selection.kept = dict.fromkeys(range(engine.layout.blocks), NO_CHECKSUM)
         return control
 
@@ -481,7 +497,7 @@ class ModelSteps:
         control: StepControl,
         buffers: tuple[set[int], Flat | None],
     ) -> Callable[[], object]:
-        """The function that begins a step whose gradient is complete. It must be called on the event loop."""
+        """Submit a complete gradient, and return a function that begins the step. Call it on the event loop."""
         engine, empty = self._handle.engine, self._empty(taken.part)
         absent = () if taken.part is None else taken.part.others - buffers[0]
         control.submit(absent, buffers[1], taken.rows.payloads(engine.model))
@@ -495,7 +511,7 @@ class ModelSteps:
         )
 
     def _ready(self, step: int | None) -> int:
-        """The step that may be pushed now. Raises FailedPrecondition if none may."""
+        """Return the step that may be pushed now. Raises FailedPrecondition if the handle cannot push."""
         current = self._handle.engine.step
         if step is not None:
             check_version("step", step)
@@ -567,10 +583,10 @@ class Handover:
         self._finished = False
         for name in preparer.frozen:
             del self._missing[name]
-        # The blocks of buffers stay open until `finish`, which is given their values.
+        # The blocks that hold buffers are not sent until `finish`, which receives the buffers' values.
         frozen = [self._places[name] for name in preparer.frozen if self._places[name].start < layout.trained_elements]
         self._ready = {block for place in frozen for block in self._pieces.add(place, zeros=True)}
-        self._empty = set(self._ready)  # so far only blocks in which every tensor is frozen
+        self._empty = set(self._ready)  # At this point, these are the blocks that hold only frozen tensors.
         for place in frozen:
             buffer.flat[place] = 0
 
@@ -661,7 +677,7 @@ class Handover:
             self.buffer.flat[max(place.start, bounds.start) : min(place.stop, bounds.stop)] = 0
 
     def _arrays(self) -> Mapping[str, Any]:
-        """The tensors that were put, as `push_pull` takes them."""
+        """Return the tensors that were put, in the form that `push_pull` accepts."""
         if not self._missing and not self._preparer.frozen:
             return self.buffer
         return {
@@ -710,7 +726,7 @@ class Handover:
             raise InvalidArgument(f"tensor {name!r}: expected shape {view.shape}, received shape {array.shape}")
         if array.dtype.kind != "f":
             raise InvalidArgument(f"tensor {name!r}: expected floats, received {array.dtype}")
-        with np.errstate(all="ignore"):  # what float32 cannot hold is infinite, which is judged as such
+        with np.errstate(all="ignore"):  # Values that overflow float32 become infinite, and are checked later.
             np.copyto(view, array, casting="same_kind")
 
 

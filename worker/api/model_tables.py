@@ -1,4 +1,4 @@
-"""`Model.tables`: the handles through which training code and readers look up rows."""
+"""Implements `Model.tables`, which looks up the rows of embedding tables."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class TableRows(dict[str, Any]):
     def __init__(self, rows: Mapping[str, Any], version: int, age_ms: int = 0) -> None:
         super().__init__(rows)
         self.version = version
-        """The number of steps that all of these rows have had. In asynchronous training it is a minimum."""
+        """The number of steps applied to all of these rows. In asynchronous training, it is a lower limit."""
         self.age_ms = age_ms
         """After a lookup with `consistency`, the maximum age of the rows when they were read, in milliseconds."""
 
@@ -179,7 +179,7 @@ class Tables(Mapping[str, Table]):
 
 
 class _Lookup:
-    """One call. The keys are checked and copied on the caller's thread. `want` None: the default version."""
+    """One lookup. It checks and copies the keys on the caller's thread. If `want` is None, it uses the defaults."""
 
     def __init__(self, model: Handle, keys: Mapping[str, Any], want: PullTarget | None) -> None:
         model.check()
@@ -205,7 +205,7 @@ class _Lookup:
         return await self._engine.read_rows(self._hashes, self._want)
 
     def expanded(self, found: LookupResult) -> TableRows:
-        """Keys that were given as `Distinct` get one row per distinct key."""
+        """Arrange the rows like the caller's keys. Keys that were passed as `Distinct` get one row per distinct key."""
         rows = {
             name: like(given, keys.expand(found.rows[at]).reshape(shape)) if shape else found.rows[at]
             for name, (at, given, keys, shape) in self._asked.items()

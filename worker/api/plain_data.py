@@ -1,7 +1,8 @@
-"""Serializes plain data without pickle: the values of `gather`, and tracked state.
+"""Serializes the values of `gather` and tracked training state without using pickle.
 
-The bytes are a u32 length, that much JSON, and the raw contents of all arrays. A JSON list is a tagged value, with the
-tag first. Decoding creates only the types listed here and runs no code from the data.
+The format is a 32-bit length, a JSON document of that length, and then the raw contents of all arrays. The first
+element of each JSON list is a type tag, so the tuple (1, 2) is stored as ["tuple", 1, 2]. Decoding creates only the
+types that this module lists, and never runs code from the data.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ def dumps(value: Any, name: str, limit: int, *, devices: bool = False) -> bytes:
     """Serialize a value.
 
     Args:
-        name: what the value is called in errors.
-        limit: the largest size in bytes.
-        devices: also store the device of each tensor that is not on the CPU.
+        name: The name of the value in error messages.
+        limit: The maximum size in bytes.
+        devices: Also store the device of each tensor that is not on the CPU.
 
     Raises:
-        InvalidArgument: a part of the value has an unsupported type, or the result is larger than the limit.
+        InvalidArgument: A part of the value has an unsupported type, or the result exceeds the limit.
     """
     writer = _Writer(name, limit, devices)
     text = json.dumps(writer.encoded(value, name, 0), separators=(",", ":")).encode()
@@ -44,10 +45,10 @@ def dumps(value: Any, name: str, limit: int, *, devices: bool = False) -> bytes:
 
 
 def loads(data: bytes, place: Callable[[str], str] | None = None) -> Any:
-    """The value that `dumps` serialized. Raises InvalidArgument for other bytes.
+    """Return the value that `dumps` serialized. Raises InvalidArgument if the data is malformed.
 
     Args:
-        place: returns the device for a tensor that was stored with the given one. None leaves all tensors on the CPU.
+        place: Maps a tensor's stored device to the device to load it on. If None, all tensors stay on the CPU.
     """
     try:
         end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
@@ -59,7 +60,7 @@ def loads(data: bytes, place: Callable[[str], str] | None = None) -> Any:
 
 
 def copy(value: Any) -> Any:
-    """A deep copy of plain data, with tensors on the same devices."""
+    """Return a deep copy of plain data, with tensors on the same devices."""
     return loads(dumps(value, "the value", sys.maxsize, devices=True), str)
 
 
@@ -72,7 +73,7 @@ class _Writer:
         self.blobs: list[bytes] = []
 
     def reserve(self, size: int) -> list[int]:
-        """The offset and the size of the next blob. Raises InvalidArgument before a large array is copied."""
+        """Reserve space for the next blob, and return its offset and size. Raises InvalidArgument at the limit."""
         if self._size + size > self._limit:
             cause = f"{self._name} takes at least {self._size + size} bytes, and the limit is {self._limit}"
             raise InvalidArgument(cause, "keep large values elsewhere, such as in a buffer of the module")

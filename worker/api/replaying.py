@@ -1,7 +1,7 @@
-"""Makes a model's weights again from the list of its rounds (E7 listed-rounds).
+"""Recomputes a model's weights from the list of its rounds, without any server (E7 listed-rounds).
 
-Owns the arithmetic of a round as servers do it, with the parts that they do it with. Invariant: the same contributions
-and the same list give the same bits, without any server. Must not know: clients, how contributions are computed.
+The replay uses the same summation and optimizer code as the servers. The same contributions and the same list therefore
+give bit-identical weights.
 """
 
 from __future__ import annotations
@@ -94,13 +94,13 @@ def replay(
                     given[member.member] = _sent(layout, sent, contribution(weights, member.member), number)
             parts = [(found, member.weight) for member in members if (found := given[member.member]) is not None]
             if not parts or len(parts) < len(members):
-                continue  # on older servers, one that skips makes all skip
+                continue  # On older servers, the round is skipped if any member skips it.
             count = sum(member.weight for member in members) if model.reduction is Reduction.MEAN else 1
             for block in sorted(had):
                 if layout.holds_buffers(block):
                     _average_buffers(layout, block, parts, after)
                     continue
-                # An excluded member keeps its place in the tree, which decides how the others are paired.
+                # An excluded member keeps its leaf in the summation tree, which determines the order of the additions.
                 values = (weighted(found.blocks[block], weight) for found, weight in parts)
                 tree = TreeSum(len(one.members))
                 for leaf, member in enumerate(one.members):
@@ -129,7 +129,7 @@ def replay(
 
 
 def _listed(rounds: Iterable[Round | Mapping[str, Any]], layout: Layout) -> Iterator[Round]:
-    """Also as JSON has them."""
+    """Validate and yield the rounds, which may be `Round` objects or their JSON form."""
     for one in rounds:
         try:
             found = one if isinstance(one, Round) else _from_json(one)
@@ -162,7 +162,7 @@ class _Sent(NamedTuple):
 
 
 def _sent(layout: Layout, codec: Codec, contributed: Mapping[str, Any], number: int) -> _Sent | None:
-    """None: the member skipped the round."""
+    """Return a contribution as the servers would receive it, or None if the member skipped the round."""
     names = {tensor.name for tensor in layout.spec.tensors if tensor.buffer}
     delta = {name: values for name, values in contributed.items() if name not in names} if names else contributed
     buffers = {name: contributed[name] for name in names if name in contributed}

@@ -1,8 +1,9 @@
-"""Tells a restart from a new run that reuses a model's name, such as the next fold or the next trial of a sweep.
+"""Distinguishes a restart from a new run that reuses a model's name, such as the next trial of a sweep.
 
-After its first new step, each rank stores some facts about itself with the model: its command line, and what its
-adapter knows about its settings and data. A process that finds a trained model compares its own facts with these.
-Initial weights alone prove nothing, because many scripts do not seed them. `docs/guide/resuming.md` lists the rules.
+After its first new step, each rank stores some facts about itself on the servers. The facts are its command line, and
+the settings and data that its framework adapter reports. A process that opens a trained model compares its own facts
+with the stored facts. Comparing the initial weights is not enough, because many scripts do not seed them.
+`docs/guide/resuming.md` lists the rules.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ REOPENED = "this process has opened it before, and would now replace a new model
 
 _NEWEST = 1 << 62
 _WORKERS_KEPT = 16
-"""Per rank: the facts of this many different workers, if any worker may take any rank."""
+"""If workers do not have fixed ranks, each rank stores the facts of up to this many workers."""
 _SHOWN_CHARACTERS_MAX = 40
 _HIDDEN = "#"
 
@@ -52,7 +53,7 @@ class _Opening(NamedTuple):
 
 
 class _Openings(threading.local):
-    """The models that this thread has opened. Threads are separate, because each may be a worker."""
+    """The models that this thread has opened. The list is per thread, because each thread may be a worker."""
 
     def __init__(self) -> None:
         self.first: dict[tuple[str, str, int | None], _Opening] = {}
@@ -73,13 +74,16 @@ def reject(name: str, reason: str) -> NoReturn:
 
 
 def command_line() -> Facts:
-    """The arguments of the user's script. Those of an installed program, such as a notebook's kernel or a worker of
-    Ray, describe the process and not the run, and are left out."""
+    """Return a hash of the arguments of the user's script.
+
+    Return no facts for an installed program, such as a notebook kernel or a Ray worker, because its arguments do not
+    describe the run.
+    """
     script = getattr(sys.modules["__main__"], "__file__", None)
     installed = [*site.getsitepackages(), site.getusersitepackages(), sysconfig.get_path("scripts")]
     if script is None or any(Path(script).resolve().is_relative_to(Path(one).resolve()) for one in installed):
         return {}
-    return {COMMAND: _hidden(repr(sys.argv[1:]).encode())}  # arguments may contain secrets
+    return {COMMAND: _hidden(repr(sys.argv[1:]).encode())}  # The arguments may contain secrets.
 
 
 def _hidden(value: bytes) -> str:
@@ -104,13 +108,13 @@ class RunIdentity:
         timeout: float | None,
         position: Callable[[], int] | None = None,
     ) -> None:
-        """Read what is stored about the run.
+        """Read the stored facts of the run.
 
         Args:
-            hyperparameters: Those that the script starts with, by the names that an error shows.
+            hyperparameters: The script's initial hyperparameters, by the names to show in errors.
             initial: A digest of the weights that the script had before it opened the model.
-            is_current: Returns whether these were the run's newest weights, so that the script inherits nothing.
-            position: Returns the run's step or round, if that is not `model.step`.
+            is_current: Returns whether those weights equal the run's newest weights.
+            position: Returns the run's step or round. The default returns `model.step`.
         """
         self._model, self._steps, self._timeout = model, steps_of(model), timeout
         self._initial, self._is_current = initial, is_current
@@ -145,23 +149,23 @@ class RunIdentity:
 
     @property
     def reopened(self) -> bool:
-        """Whether this thread had opened the run before, and its new model has now been replaced."""
+        """Whether this thread opened the run before, and has now replaced fresh weights with the trained ones."""
         return self._earlier is not None and not self._is_current()
 
     def _remember(self) -> None:
         _openings.first[self._key] = self._earlier or _Opening(self._model_id, self._initial, weakref.ref(self._model))
 
-    # --- further facts of the adapter
+    # --- facts from the adapter
 
     def note(self, facts: Mapping[str, object]) -> None:
         """Add facts that may change when a run is continued. Only `check_finished` and `check_unaware` use them."""
         self._facts |= {label: _fact(value) for label, value in facts.items()}
 
     def expect(self, facts: Mapping[str, object]) -> None:
-        """Add facts that differ in a restart only if the script does not seed them, such as its data.
+        """Add facts, such as the training data, that a restart changes only if the script is not seeded.
 
         Raises:
-            FailedPrecondition: They differ, and the command line or the process shows that this is not a restart.
+            FailedPrecondition: The facts differ, and the command line differs too or this thread opened the run before.
         """
         self.note(facts)
         if self._active and self._fixed and (found := self._differences(*facts)) and not self._is_current():
@@ -172,27 +176,28 @@ class RunIdentity:
     # --- checks
 
     def require_hyperparameters(self) -> None:
-        """Resuming is about to overwrite the hyperparameters. Raises FailedPrecondition if they differ."""
+        """Raise FailedPrecondition if resuming would overwrite hyperparameters that the script has changed."""
         if self._active and self._fixed and not self._is_current():
             if found := self._differences(*self._hyperparameters):
                 reject(self._model.name, found)
 
     def check_finished(self) -> None:
-        """The script has no step left to train. Raises FailedPrecondition unless it is the one that made the run."""
+        """Handle a script with no steps left. Raise FailedPrecondition unless the same script created the run."""
         if not self._active:
             return
         if found := self._differences(*self._facts):
             reject(self._model.name, f"it has no step left to train, and {found}")
-        # The same data, settings and initial weights are the same run. Without the data, this may be another fold.
+        # Equal data, settings and initial weights identify the same run. If the data is unknown, this may be another
+        # cross-validation fold.
         repeats = self._earlier is not None and self._earlier.initial == self._initial and DATA in self._facts
         if not repeats and self.reopened:
             reject(self._model.name, REOPENED)
 
     def check_unaware(self) -> None:
-        """The script trains without regard to the run's step, so it may not know that it resumes.
+        """Check a script that ignores the run's current step, and therefore may not know that it is resuming.
 
         Raises:
-            FailedPrecondition: It is not a restart of the script that made the run.
+            FailedPrecondition: This is not a restart of the script that created the run.
         """
         if not self._active:
             return
@@ -201,12 +206,12 @@ class RunIdentity:
             reject(self._model.name, REOPENED)
         labels = [
             one for one in self._facts if self._fixed or one != COMMAND
-        ]  # a new worker may have its own arguments
+        ]  # A new elastic worker may have its own arguments.
         if not self._joins_others and (found := self._differences(*labels)):
             reject(self._model.name, found)
 
     def _differences(self, *labels: str) -> str:
-        """Describes how these facts differ from those of the most similar stored worker. Empty if they do not."""
+        """Describe how these facts differ from the most similar stored worker's facts. Return "" if they match."""
 
         def compare(stored: Facts) -> list[str]:
             pairs = ((one, stored[one], self._facts[one]) for one in labels if one in stored and one in self._facts)
@@ -227,7 +232,7 @@ class RunIdentity:
                 return self._read_rank(self._model.rank or 0)
             _, index = self._steps.get_record(_NEWEST, "", 0, self._timeout)
             return [facts for one in index if one.key == RUN_KEY for facts in self._read_rank(one.rank)]
-        except FailedPrecondition:  # an older server keeps no records
+        except FailedPrecondition:  # Older servers do not store records.
             return []
 
     def _read_rank(self, rank: int) -> list[Facts]:
@@ -235,11 +240,11 @@ class RunIdentity:
         return [] if record is None else list(json.loads(record.value))
 
     def stepped(self) -> None:
-        """Store the facts after the first new step. This raises nothing, because the step is complete."""
+        """Store the facts after the first new step. Server errors are only logged, because the step is complete."""
         if self._recorded or self._position() <= self._opened_at:
             return
         self._recorded = True
-        self._remember()  # loading weights before the first step replaces the model
+        self._remember()  # Loading weights before the first step gives the model a new ID.
         if self._facts in self._stored:
             return
         try:
@@ -251,7 +256,7 @@ class RunIdentity:
 
 
 def identify_by_weights(client: Client, model: Model, initial: Mapping[str, Any], timeout: float | None) -> RunIdentity:
-    """The identity of a run whose initial weights come from an explicit seed, as in JAX.
+    """Return the identity of a run whose initial weights come from an explicit seed, as in JAX.
 
     Raises:
         FailedPrecondition: The model belongs to another run. The handle is then closed.
