@@ -1,7 +1,18 @@
-"""What training code runs, reached as `paramserver.connect`.
+"""The client library that training code uses through `paramserver.connect`.
 
-`connect()` gives a `Client`, `Client.model()` a `Model` with `pull`, `push`, `push_pull` and `wait`; `errors` is the
-tree of what they raise. Names are looked up on first use, so importing this package costs nothing.
+`connect()` returns a `Client`. `Client.model()` returns a `Model`, which has `pull`, `push`, `push_pull` and `wait`.
+The exceptions are in `errors`. Each name is imported on first use, so importing this package is fast.
+
+The packages are, in reading order:
+
+- `api/` has the public objects, and `types/` has their arguments and results.
+- `push/` sends gradients, and `pull/` reads weights.
+- `cluster/` finds the leaders and holds leases, and `transport/` manages the connections.
+- `concurrency/` runs the client's event loop on a background thread.
+- `adapters/` integrates PyTorch, JAX and other frameworks.
+
+`GroupStep._frame` in `push/group_step.py` encodes a gradient to bytes. `Lane.send` in `paramserver/net/lanes.py` writes
+those bytes to the socket. `push/__init__.py` lists the calls that lead to both functions.
 """
 
 import os
@@ -27,9 +38,9 @@ if TYPE_CHECKING:
     from paramserver.worker.types.spec import Spec, asp, bsp, rounds, ssp
     from paramserver.worker.types.tensors import Contributed, Pushed, Tensors
 
-# Read when grpc is imported, which something in this package does first. With it, gRPC's handlers run in every process
-# that is forked from one that trains, such as the workers of a torch DataLoader, and these hang or crash. A client
-# never survives a fork either way: its calls say so (errors.Forked).
+# gRPC reads this variable when it is first imported. With fork support enabled, gRPC's fork handlers run in every child
+# of a training process, such as the workers of a torch DataLoader, and make those children hang or crash. A client
+# cannot be used after a fork with either setting, and its calls raise errors.Forked.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 _HOMES = {

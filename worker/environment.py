@@ -1,7 +1,7 @@
-"""What a launcher tells a worker through the environment: `connect()` without servers reads it.
+"""Reads the environment variables that configure a worker.
 
-Invariant: servers and session are not read when the caller named servers. `paramserver launch` sets these; so may
-anybody else.
+`paramserver launch` sets these variables, and any other launcher may set them too. If the caller passes servers to
+`connect()`, the variables for the servers and the session file are ignored.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ LAUNCH = "PARAMSERVER_LAUNCH"
 """Identifies one run of `paramserver launch`. It is equal for all ranks, and stays the same when a rank restarts."""
 TRANSPORT = "PARAMSERVER_TRANSPORT"
 TRANSPORTS = AUTO, GRPC = "auto", "grpc"
-"""How gradients and weights travel: on connections of their own where servers offer them, or always over gRPC."""
+"""With "auto", gradients and weights use data connections if the servers offer them. With "grpc", they use gRPC."""
 RANK = ("PARAMSERVER_RANK", "RANK")
 RANKS = ("PARAMSERVER_RANKS", "WORLD_SIZE")
-"""Our own name, which comes first, and torchrun's."""
+"""In each pair, the paramserver variable takes precedence over the torchrun variable."""
 LOCAL_RANK = "LOCAL_RANK"
-"""The number of this process among those of its machine. The name is torchrun's, whose users choose a GPU by it."""
+"""The index of this process on its machine. The name comes from torchrun, and scripts use it to choose a GPU."""
 
 Place = TypeVar("Place")
 
@@ -33,8 +33,10 @@ Place = TypeVar("Place")
 def from_environment(
     servers: str | Sequence[str] | None, session_file: Place, environment: Mapping[str, str] = os.environ
 ) -> tuple[str | Sequence[str], Place | str]:
-    """The servers and the session file to use. With `servers` None both come from the environment, but for a session
-    file that was given. Raises InvalidArgument."""
+    """Return the servers and the session file to use, or raise InvalidArgument.
+
+    If `servers` is None, both come from the environment. An explicit `session_file` always takes precedence.
+    """
     if servers is not None:
         return servers, session_file
     found = environment.get(SERVERS, "")
@@ -47,7 +49,7 @@ def from_environment(
 
 
 def transport_from_environment(transport: str | None, environment: Mapping[str, str] = os.environ) -> str:
-    """What was given, else the environment, else `AUTO`. Raises InvalidArgument."""
+    """Return the transport from the argument, the environment or the default `AUTO`. Raises InvalidArgument."""
     found = transport if transport is not None else environment.get(TRANSPORT) or AUTO
     if found not in TRANSPORTS:
         name = "transport" if transport is not None else TRANSPORT
@@ -56,8 +58,11 @@ def transport_from_environment(transport: str | None, environment: Mapping[str, 
 
 
 def certificates_to_show(given: tls.Tls | None, environment: Mapping[str, str] = os.environ) -> tls.Certificates | None:
-    """What was given, else the environment's; None: plain text. An access token may be in the environment although the
-    files were given. Raises InvalidArgument for files that are no use."""
+    """Load the TLS certificates from the argument or else the environment. Return None for plain text.
+
+    The access token may come from the environment even if the certificates do not. Raises InvalidArgument if the files
+    or the token are invalid.
+    """
     try:
         if given is not None:
             token = given.access_token or environment.get(tls.ACCESS_TOKEN, "")
@@ -72,8 +77,10 @@ def certificates_to_show(given: tls.Tls | None, environment: Mapping[str, str] =
 def rank_from_environment(
     rank: int | None, ranks: int | None, environment: Mapping[str, str] = os.environ
 ) -> tuple[int, int]:
-    """Which rank this process is, and how many there are: what was given, else the environment, else 0 of 1. Raises
-    InvalidArgument."""
+    """Return this process's rank and the number of ranks, or raise InvalidArgument.
+
+    Each value comes from the argument or else the environment. The default is rank 0 of 1.
+    """
     found = []
     for given, names, otherwise in ((rank, RANK, 0), (ranks, RANKS, 1)):
         name = next((one for one in names if environment.get(one)), None)
@@ -87,6 +94,6 @@ def rank_from_environment(
 
 
 def local_rank_from_environment(environment: Mapping[str, str] = os.environ) -> int | None:
-    """The number of this process among those of its machine; None if no launcher set it."""
+    """Return the index of this process on its machine, or None if no launcher set it."""
     found = environment.get(LOCAL_RANK, "")
     return int(found) if found.isascii() and found.isdigit() else None

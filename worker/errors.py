@@ -1,4 +1,4 @@
-"""The errors of `paramserver.errors`, for the client's own modules."""
+"""Re-exports the exceptions of `paramserver.errors` for the client's modules."""
 
 from paramserver.errors import Cancelled as Cancelled
 from paramserver.errors import CheckpointError as CheckpointError
