@@ -1,13 +1,23 @@
-"""Sums the gradients of one model at a group's leader: takes, holds back or answers each contribution, and proposes
-each complete sum.
+"""Collects one model's gradients at a group's leader, and proposes each complete sum to the log.
 
-Owns, for each block of the shard, the version last reported by the listener, and its round: the ranks that contributed
-to (block, step), the streams that wait for the answer, and whether the sum was proposed. Invariants: the command of a
-round stands in the log once, and again only after apply refused it during a hold; a rank counts once in a round; open
-rounds lie in the window [lo, lo + n) of all (step, block) pairs in ascending order, where lo is the lowest pair not yet
-proposed (S5 one-block-order). So open sums are bounded, and the pair that everybody waits for always fits. Updates are
-not exactly-once because of this code: a round that was dropped is summed anew although its command may be in the log,
-and apply decides which counts. Must not know: leadership (`leader.py` drops and revives it), threads, bytes.
+A contribution is one rank's gradient for one block and step. The aggregator accepts, delays or rejects each
+contribution. In this module, a "round" is the `BlockSum` that collects the contributions to one block and step. A
+"view" records which worker holds each rank. This code runs on the event loop. `leader.py` resets it when leadership
+changes.
+
+Invariants:
+
+- A rank counts at most once in each sum.
+- Each sum is logged once. The exception is a sum that the state machine rejected during a hold, which blocks updates
+  until a change of the learning rate arrives.
+- Open sums stay within a window of (step, block) pairs that starts at the lowest pair not yet proposed (S5
+  one-block-order). This limits memory. The lowest pair always fits, so the window cannot deadlock.
+
+For example, take 10 blocks and a window of 4. If block 2 of step 7 is the lowest pair not yet proposed, blocks 2 to 5
+are accepted. A frame for block 6 waits on its stream until the sum of block 2 is complete.
+
+This module does not guarantee exactly-once updates. A dropped sum is computed again even if its command is already in
+the log. The state machine applies the first command and ignores the second.
 """
 
 from __future__ import annotations
@@ -37,11 +47,11 @@ from paramserver.server.shard.streams import RankStream, StreamState
 from paramserver.wire.frames import BlockStatus, Hello, PushFrame, PushKind
 
 OF_OLD_STATE = frozenset({Reason.FAR_AHEAD, Reason.OUT_OF_ORDER})
-"""Refusals that may mean this leader is out of date. It confirms its leadership before it sends them."""
+"""Errors that an outdated leader could raise by mistake. The leader confirms its leadership before it sends them."""
 
 
 class GradientAggregator(PushResponder):
-    """Of one model. `window`: how many blocks may have open sums."""
+    """Sums the gradients of one model. At most `window` blocks may have an open sum at a time."""
 
     def __init__(self, shard: Shard, leader: AggregatorHost, *, window: int) -> None:
         super().__init__(shard, leader)
@@ -52,18 +62,21 @@ class GradientAggregator(PushResponder):
         self._lowest = 0
         self._retry: list[tuple[BlockSum, SumCommand]] = []
         self._held: list[BlockSum] = []
-        """Rounds whose command apply refused because of a hold."""
+        """The sums whose command the state machine rejected because of a hold."""
         self._releases = Releases()
         self._released = ReleasedSums(shard.info.create, leader, self._refused)
         self._passed = PushPositions()
         self._codecs: Counter[Codec] = Counter()
-        """How many of `streams` want their weights in each codec."""
+        """The number of open streams that request weights in each codec."""
         self.streams: dict[int, RankStream] = {}
         """The newest stream of each rank."""
         self.resync()
 
     def resync(self) -> None:
-        """Drop every round, and take versions and view from the state machine, which may be ahead of the reports."""
+        """Drop all sums, and reload the versions and the view from the state machine.
+
+        The state machine may be ahead of the results that `applied` has received.
+        """
         self._catch_up(self.shard.info)
         self.drop()
 
@@ -73,12 +86,12 @@ class GradientAggregator(PushResponder):
             self._versions[index] = max(self._versions[index], block.version)
 
     def drop(self) -> None:
-        """Forget every open round and release, because the streams end."""
+        """Discard all open sums and all releases. The caller is ending the streams."""
         self._releases.clear()
         self._drop_rounds()
 
     def _drop_rounds(self) -> None:
-        """The window starts again at the lowest block not yet applied."""
+        """Discard all sums, and move the window back to the lowest block that is not yet applied."""
         for round_ in self._rounds:
             if round_ is not None:
                 if not round_.proposed or round_.summed is not None:
@@ -96,7 +109,7 @@ class GradientAggregator(PushResponder):
     # --- contributions -----------------------------------------------------------------------------------------------
 
     def join(self, stream: RankStream) -> None:
-        """Open a stream that was accepted; an older one of the same rank ends."""
+        """Open an accepted stream, and end any older stream of the same rank."""
         older = self.streams.get(stream.rank)
         self.streams[stream.rank] = stream
         if older is not None:
@@ -116,8 +129,10 @@ class GradientAggregator(PushResponder):
             self._drop_incomplete()
 
     def _drop_incomplete(self) -> None:
-        """When the model's last push stream has closed, free its incomplete sums: other models of this node need the
-        space. A worker that reconnects sends everything again that was not acknowledged."""
+        """Free the incomplete sums if the model has no push stream left, because other models need the memory.
+
+        A worker that reconnects resends all unacknowledged blocks.
+        """
         if self.streams:
             return
         for round_ in self._rounds:
@@ -129,13 +144,13 @@ class GradientAggregator(PushResponder):
         self._rewind()
 
     def _want(self, stream: RankStream, change: int) -> None:
-        """Tell apply in which codecs the open streams want their weights."""
+        """Update the set of codecs in which the apply thread encodes new weights. `change` is 1 or -1."""
         if stream.hello.want_weights and stream.hello.weights_codec is not Codec.FP32:
             self._codecs[stream.hello.weights_codec] += change
             self.shard.wanted = frozenset(+self._codecs)
 
     def try_held(self, stream: RankStream, *, confirmed: bool = False) -> None:
-        """Take, answer or refuse the frame that the stream holds, if there is one and its turn has come."""
+        """Process the stream's pending frame, if it has one. The frame stays pending if it must still wait."""
         if stream.held is None or stream.state is not StreamState.OPEN:
             return
         frame, admitted = stream.held
@@ -155,7 +170,7 @@ class GradientAggregator(PushResponder):
                 return
             self._leader.count(f"pushes_refused_{refusal.reason.value.lower()}")
             if refusal.reason is Reason.CONFLICT:
-                self.end_all(refusal)  # the ranks disagree, so none of them can finish the step
+                self.end_all(refusal)  # The ranks disagree, so none of them can finish the step.
             self._leader.end(stream, refusal)
             return
         if settled:
@@ -163,7 +178,10 @@ class GradientAggregator(PushResponder):
             self._leader.effects.post(admitted)
 
     def _confirm_leadership(self, stream: RankStream, frame: PushFrame) -> None:
-        """Either the rank made a mistake, or another leader has moved on with it. Ask the group which."""
+        """Confirm leadership with the group before rejecting `frame`.
+
+        Either the rank made a mistake, or the rank has advanced under a newer leader.
+        """
         if stream.doubted is frame:
             return
         stream.doubted = frame
@@ -184,7 +202,7 @@ class GradientAggregator(PushResponder):
             self.try_held(stream)
 
     def _judge(self, stream: RankStream, frame: PushFrame) -> bool:
-        """True: the frame was taken or answered. False: it has to wait. Raises `Refusal`."""
+        """Return True if the frame was accepted or answered, and False if it must wait. Raises `Refusal`."""
         index = self._checked(frame)
         if frame.kind is PushKind.RELEASE:
             return self._release(stream, frame)
@@ -196,12 +214,12 @@ class GradientAggregator(PushResponder):
         elif step > version + 1:
             raise self._far_ahead(frame, version)
         elif step == version + 1:
-            return False  # the rank saw that version on another replica, and it will arrive here (S2 judge-after-no-op)
+            # The rank read this version from another replica, so it will be applied here too (S2 judge-after-no-op).
+            return False
         else:
             round_ = self._rounds[index]
             if round_ is not None and stream in round_.waiting:
-                # The first frame will get the only answer; a worker that counts answers would wait for a second one for
-                # ever.
+                # A block gets only one response per stream. A worker that expects a second response would wait forever.
                 raise invalid("block", "each block of a step once on a stream", f"block {frame.block} again")
             if round_ is not None and (round_.proposed or round_.contributors >> stream.rank & 1):
                 self._leader.count("pushes_repeated")
@@ -209,7 +227,8 @@ class GradientAggregator(PushResponder):
                 self._report_sum(round_, [stream])
             elif round_ is not None and round_.contributors and round_.plan != frame.plan:
                 if round_.carried and all(outlives_views(one.hello, self.info) for one in self.streams.values()):
-                    # The other plan may be that of a job that has died. Only ranks that send it again are in conflict.
+                    # The sum's plan (its hyperparameters) may come from a job that has died. Ask all ranks to resend,
+                    # and report a conflict only if their plans still differ.
                     self._start_over(self.info, self._all_ranks)
                     return False
                 other = round_.contributors.bit_length() - 1
@@ -222,8 +241,9 @@ class GradientAggregator(PushResponder):
                 self._take(stream, frame, index, wants)
         stream.position = (step, index)
         if frame.block == 0 and self._may_skip_gathers(stream.rank, step):
-            # A rank can still gather for a step that it sends early. It sends a resumed step early only to get the
-            # sums back, and unless it tracks its state, it may have restarted past such a gather.
+            # Record which gathers this rank has passed. Normally, a rank may push a step early and still join that
+            # step's gathers. A restarted rank pushes its resumed step early only to get the sums back. Unless it tracks
+            # its state, it may have restarted after those gathers, so it counts as having passed them.
             exact = frame.hold and bool(decode_plan(frame.plan, self.info.create.spec).tracked)
             resumed = step == stream.hello.resumed_step and not exact
             self._passed.note(stream.rank, (step + 1, 0) if resumed else (step, step))
@@ -231,15 +251,18 @@ class GradientAggregator(PushResponder):
         return True
 
     def _may_skip_gathers(self, rank: int, position: int) -> bool:
-        """Whether the rank can be at this position without having joined every earlier gather."""
+        """Return whether the rank can reach `position` without having joined every earlier gather."""
         stream = self.streams.get(rank)
         resumed = stream is not None and stream.hello.resumed_step == position
         return resumed or self.info.create.spec.mode is Mode.ELASTIC
 
     def past(self, order: tuple[int, int]) -> int:
-        """The ranks that will never join that gather, as a bit mask (S18 gathers-are-final)."""
+        """Return a bit mask of the ranks that will never join the gather at `order` (S18 gathers-are-final).
+
+        A gather collects one small value from every rank (see `rank_values.py`).
+        """
         if self.info.create.spec.mode is Mode.ELASTIC and order[0] < self._versions[0]:
-            return self._all_ranks  # training has continued without the rank that asks
+            return self._all_ranks  # Training has continued without the calling rank.
         ranks = self._passed.beyond(order)
         for later in self.shard.values.gathered.values():
             if not later.complete and order < later.order:
@@ -247,17 +270,18 @@ class GradientAggregator(PushResponder):
         return ranks
 
     def missing_in(self, position: int, key: str) -> int:
-        """The ranks that the gather waits for, as a bit mask."""
+        """Return a bit mask of the ranks that the gather is still waiting for."""
         gather = self.shard.values.gathered.get((position, key))
         if gather is not None and gather.complete:
             return 0
         return self._all_ranks & ~(0 if gather is None else gather.ranks) & ~self.past(order_of(position, key))
 
     def _release(self, stream: RankStream, frame: PushFrame) -> bool:
-        """Record that the rank has released the step, and propose the sums that waited only for that."""
+        """Record that the rank allows the step to be applied, and propose the sums that all ranks have now released."""
         if not self._leader.takes:
             return False
-        # A norm of another view was computed from other sums. The rank sends a new one when it has seen this view's.
+        # Ignore a release from another view, because its norm was computed from other sums. The rank releases the step
+        # again after it has received the sums of this view.
         if frame.view in (0, self.info.view.number):
             self._releases.add(stream.rank, frame.step, frame.norm, of_view=bool(frame.view))
             for round_ in self._rounds:
@@ -268,7 +292,7 @@ class GradientAggregator(PushResponder):
         return True
 
     def _checked(self, frame: PushFrame) -> int:
-        """The block's index in this shard. Raises `Refusal` if the frame cannot be a contribution."""
+        """Validate the frame and return its block's index in this shard. Raises `Refusal`."""
         info = self.info
         index = info.index_of(frame.block)
         if frame.hello is not None:
@@ -287,8 +311,11 @@ class GradientAggregator(PushResponder):
         return index
 
     def _takes(self, step: int, index: int) -> bool:
-        """Whether a new contribution may be taken: it lies in the window, no hold stands, leadership stays here, and
-        there are enough workers."""
+        """Return whether a new contribution can be accepted now.
+
+        The block must be in the window, the view must be valid for the step and have enough workers, the leader must be
+        accepting contributions, and no hold may block the step.
+        """
         free = self._in_window(step, index) and self.info.enough and self.info.is_of(step)
         return free and self._leader.takes and not self.info.steps.holds(step)
 
@@ -296,13 +323,15 @@ class GradientAggregator(PushResponder):
         return step * self._blocks + index < self._lowest + self._window
 
     def _has_window_space(self, step: int, index: int) -> bool:
-        """Take space for one contribution in the node's `SumWindow`. The lowest open block always gets it, since all
-        others wait for that one."""
+        """Try to reserve memory for one contribution in the node's `SumWindow`.
+
+        This always succeeds for the lowest open block, because all other blocks wait for it.
+        """
         lowest = step * self._blocks + index == self._lowest
         return self._leader.sum_window.take(self._bytes_of(index), always=lowest, later=self._leader.look_again)
 
     def _bytes_of(self, index: int) -> int:
-        """What one contribution takes of the node's `SumWindow`."""
+        """Return the number of bytes that one contribution reserves in the node's `SumWindow`."""
         info = self.info
         return sum_of(info, index).window_bytes(info, info.block_at(index))
 
@@ -312,9 +341,12 @@ class GradientAggregator(PushResponder):
             self._leader.effects.post(look_again)
 
     def _first_skipped(self, stream: RankStream, step: int, index: int) -> int | None:
-        """The index of a block that the rank skipped, or None. A rank sends blocks in ascending order, and may leave
-        out only those already proposed or applied (S5 one-block-order). Otherwise the window could fill with sums that
-        wait for ranks which wait for the window."""
+        """Return the index of a block that the rank has wrongly skipped, or None.
+
+        A rank must send blocks in ascending order, and may omit only blocks that are already proposed or applied (S5
+        one-block-order). Otherwise the window could deadlock: its sums would wait for ranks that are waiting for room
+        in the window.
+        """
         first = 0
         if stream.position is not None:
             last_step, last = stream.position
@@ -328,7 +360,8 @@ class GradientAggregator(PushResponder):
 
     def _take(self, stream: RankStream, frame: PushFrame, index: int, wants: bool) -> None:
         round_ = self._rounds[index]
-        if round_ is None or round_.plan != frame.plan:  # a round with another plan has no contributor left
+        # An existing sum with a different plan has no contributors left, so it can be replaced.
+        if round_ is None or round_.plan != frame.plan:
             info = self.info
             clips = decode_plan(frame.plan, info.create.spec).max_grad_norm is not None
             open_sum = sum_of(info, index)(info, frame.block, frame.step, frame.plan, clips=clips)
@@ -356,7 +389,7 @@ class GradientAggregator(PushResponder):
     # --- sums and proposals ------------------------------------------------------------------------------------------
 
     def _handle_sum(self, round_: BlockSum, outcome: HeaderlessSum | SumFailure | None) -> None:
-        """The sum thread has added a contribution."""
+        """Handle the outcome after the sum thread has added a contribution."""
         if round_.alive and outcome is not None:
             if isinstance(outcome, HeaderlessSum):
                 round_.proposed, round_.summed = True, outcome
@@ -371,7 +404,7 @@ class GradientAggregator(PushResponder):
         self._leader.effects.flush()
 
     def _stage_if_held(self, round_: BlockSum) -> None:
-        """Replicate a sum that waits for its release (S19 staged-sums)."""
+        """Log a complete sum before the ranks release it, if the model supports that (S19 staged-sums)."""
         if round_.summed is not None and round_.summed.values is not None and self.info.stages(round_.block):
             self._leader.count("sums_staged")
             round_.staged, round_.complete = True, round_.summed.staged()
@@ -393,7 +426,7 @@ class GradientAggregator(PushResponder):
             self._propose(round_, round_.complete)
 
     def _handle_failure(self, round_: BlockSum, outcome: SumFailure) -> None:
-        """End the stream of the rank at fault, or all streams if the sum overflowed. They may send the block again."""
+        """End the stream of the rank at fault, or all waiting streams if the sum overflowed. Ranks may retry."""
         self._leader.count(f"pushes_refused_{outcome.refusal.reason.value.lower()}")
         if outcome.rank is None:
             self._kill(round_)
@@ -406,7 +439,7 @@ class GradientAggregator(PushResponder):
         for stream in [stream for stream in round_.waiting if stream.rank == outcome.rank]:
             del round_.waiting[stream]
             self._leader.end(stream, outcome.refusal)
-        self._drop_incomplete()  # the sum was complete until this contribution was rejected
+        self._drop_incomplete()  # The sum may have been complete until this contribution was rejected.
 
     def _propose(self, round_: BlockSum, complete: SumCommand) -> None:
         if complete.more:
@@ -418,15 +451,17 @@ class GradientAggregator(PushResponder):
             self._handle_proposal(round_, complete, outcome)
 
         def propose() -> None:
-            round_.logged = True  # a refusal resets this before the call returns
+            round_.logged = True  # If the log rejects the proposal, `done` resets this flag before `propose` returns.
             self._leader.propose(complete.payload, complete.crc, done)
 
         self._leader.effects.post(propose)
 
     def _handle_proposal(self, round_: BlockSum, complete: SumCommand, outcome: Outcome) -> None:
-        """Handle a refused proposal; the result of a committed one arrives in `applied`. If the outcome is unknown, the
-        round stays proposed until the term ends: a second command would only be answered as a duplicate (bug:
-        retry_applies_twice)."""
+        """Handle a proposal that the log rejected. The results of committed proposals arrive in `applied` instead.
+
+        If the outcome is unknown, the sum stays proposed until the term ends. A second command would only be treated as
+        a duplicate (bug: retry_applies_twice).
+        """
         if round_.alive and isinstance(outcome, Refused):
             round_.logged = False
             if outcome.busy:
@@ -441,7 +476,7 @@ class GradientAggregator(PushResponder):
         self.end_all(disk_full(self._leader.group) if outcome.full else self._leader.not_leader())
 
     def propose_again(self) -> None:
-        """Retry what the log was too busy to take. Called after entries were applied, when it has space again."""
+        """Retry the proposals that the log rejected as busy. The leader calls this after entries were applied."""
         waiting, self._retry = self._retry, []
         for round_, complete in waiting:
             if round_.alive:
@@ -449,8 +484,10 @@ class GradientAggregator(PushResponder):
         self._released.propose_again()
 
     def awaited(self, *, gathering: bool) -> tuple[int, str, int] | None:
-        """The step, the place in it, and the ranks (as a bit mask) that other ranks are waiting for. `gathering`: a
-        call to this leader is waiting for a gather."""
+        """Return what delays the model, as (step, block or gather, bit mask of the late ranks), or None.
+
+        `gathering` is true if a call to this leader is waiting for a gather.
+        """
         gathers = self.shard.values.gathered.values() if gathering else ()
         for gather in sorted((one for one in gathers if not one.complete), key=lambda one: one.order):
             if missing := self.missing_in(gather.position, gather.key):
@@ -464,7 +501,7 @@ class GradientAggregator(PushResponder):
         return None
 
     def drained(self) -> bool:
-        """Whether every complete sum is in the log. Incomplete ones are not worth waiting for."""
+        """Return whether every complete sum has been proposed. Incomplete sums are ignored."""
         whole = self._all_ranks
         waiting = any(one is not None and not one.proposed and one.contributors == whole for one in self._rounds)
         return not waiting and not self._retry and not self._released
@@ -475,7 +512,7 @@ class GradientAggregator(PushResponder):
         return self.info.contributors
 
     def _next_step(self, index: int) -> int:
-        """The lowest step of this block that is not yet proposed."""
+        """Return the lowest step of this block that is not yet proposed."""
         round_ = self._rounds[index]
         version = self._versions[index]
         return version + 1 if round_ is not None and round_.proposed and round_.step == version else version
@@ -487,7 +524,7 @@ class GradientAggregator(PushResponder):
     # --- results -----------------------------------------------------------------------------------------------------
 
     def applied(self, result: Updated | Duplicate | Rejected) -> None:
-        """Apply has the result of a command on this model, whoever proposed it."""
+        """Handle the result of an applied command for this model. An earlier leader may have proposed the command."""
         index = self.info.index_of(result.block)
         if index is None:
             return
@@ -506,13 +543,16 @@ class GradientAggregator(PushResponder):
             self._reply_behind(stream, index, round_.step, wants)
 
     def after_applied(self) -> None:
-        """All results of a batch were handed over: move the window, and look at the held frames again."""
+        """Advance the window and retry the pending frames, after a batch of results has been handled."""
         self._advance()
         self.try_all_held()
 
     def _handle_rejection(self, index: int, result: Rejected) -> None:
-        """Apply refused a command. It matters only if it is the one this round has proposed: the rounds of earlier
-        views were dropped with them."""
+        """Handle a command that the state machine rejected.
+
+        Only the command of the block's current sum matters. The sums of earlier views were dropped when the view
+        changed.
+        """
         round_ = self._rounds[index]
         if round_ is None or not round_.proposed or (round_.step, round_.view) != (result.step, result.view):
             return
@@ -530,7 +570,7 @@ class GradientAggregator(PushResponder):
             self.end_all(Refusal(Reason.INTERNAL, result.message))
 
     def changed(self) -> None:
-        """The shard was opened or has another view (S8 views). Streams stay open if their lease is unchanged."""
+        """Handle the opening of the shard or a new view (S8 views). Streams stay open if their lease is unchanged."""
         info, epochs = self.shard.info, self.info.view.lease_epochs
         changed = mask_of(rank for rank, epoch in enumerate(info.view.lease_epochs) if epoch != epochs[rank])
         self._releases.view_changed(changed)
@@ -545,15 +585,18 @@ class GradientAggregator(PushResponder):
             self._leader.end(stream, view_changed(info.view.number))
 
     def _sums_carry_over(self, staying: int) -> bool:
-        """Whether the open sums are also valid in the next view: it has the same ranks, and only those in the bit mask
-        `staying` have contributed. No sum may be complete, because its command and norm name the old view."""
+        """Return whether the open sums remain valid in the next view.
+
+        The model must have fixed ranks, and all contributors must be in the bit mask `staying`. No sum may be complete,
+        because its command and norm would refer to the old view.
+        """
         rounds = filter(None, self._rounds)
         return self.info.create.spec.mode is Mode.FIXED and not any(
             (one.contributors | one.holders) & ~staying or one.contributors == self._all_ranks for one in rounds
         )
 
     def _start_over(self, info: ShardInfo, staying: int) -> None:
-        """Drop all sums, and ask the ranks in the bit mask `staying` for the frames that they have lost."""
+        """Drop all sums, and ask the ranks in the bit mask `staying` to resend the frames that were dropped."""
         lost = self._enter_view(info)
         resend = self._frame(info.block_at(0), 0, 0, BlockStatus.RESEND)
         for rank, stream in self.streams.items():
@@ -564,17 +607,17 @@ class GradientAggregator(PushResponder):
         self._leader.effects.post(self.try_all_held)
 
     def _enter_view(self, info: ShardInfo) -> set[RankStream]:
-        """Drop the contributions of the old view. Returns the streams that wait for them."""
+        """Drop the contributions of the old view, and return the streams that sent them."""
         lost = {stream for round_ in filter(None, self._rounds) for stream in round_.waiting}
         self._catch_up(info)
         self._drop_rounds()
         return lost
 
     def steps_changed(self) -> None:
-        """A hold began or ended: propose again what was refused because of it, and look at the held frames again."""
+        """Handle the start or end of a hold: propose the sums that it blocked, and retry the pending frames."""
         self.info = replace(self.info, steps=self.shard.info.steps)
         if not self._leader.takes:
-            return  # it is called again when contributions are taken
+            return  # The leader calls this method again when it resumes accepting contributions.
         held, self._held = self._held, []
         for round_ in held:
             if round_.alive:
@@ -582,7 +625,7 @@ class GradientAggregator(PushResponder):
         self.try_all_held()
 
     def end_all(self, refusal: Refusal) -> None:
-        """Drop what is open and end every stream."""
+        """Drop all open sums and end every stream with `refusal`."""
         self.drop()
         for stream in tuple(self.streams.values()):
             self._leader.end(stream, refusal)
@@ -595,5 +638,9 @@ class GradientAggregator(PushResponder):
 
 
 def outlives_views(hello: Hello, info: ShardInfo) -> bool:
-    """Whether the stream is valid in every view that has its lease. A roster is for one round (E2 roster-first)."""
+    """Return whether the stream stays valid across views as long as its lease is unchanged.
+
+    This is never true for a model that trains in rounds, because each round has its own list of members (E2
+    roster-first).
+    """
     return hello.resends and info.create.spec.mode is not Mode.ROUNDS

@@ -1,8 +1,10 @@
-"""Handles the pushes of an asynchronous model at a group's leader. Nothing is summed: each frame becomes a command.
+"""Handles the pushes of an asynchronous model at a group's leader. Each frame becomes a command without being summed.
 
-Apply decides by the block's clocks whether a command counts (Y1 one-clock-per-rank). This code only avoids needless
-commands and limits memory. A push is acknowledged from applied state, with the block's newest weights, once the block
-has the push and its rank may compute the next step (Y3 bounded-staleness).
+Each block has one clock per rank, which counts that rank's applied pushes. The state machine uses the clocks to ignore
+duplicates (Y1 one-clock-per-rank). This module only avoids needless commands and limits memory.
+
+The leader acknowledges a push once it is applied and the staleness limit allows the rank to compute its next step (Y3
+bounded-staleness). The response carries the block's newest weights.
 """
 
 from __future__ import annotations
@@ -51,15 +53,15 @@ def aggregator_for(shard: Shard, leader: AggregatorHost, *, window: int) -> Grad
 
 
 class AsyncPushes(GradientAggregator):
-    """For one model. `window`: how many blocks of each rank may be between admission and apply."""
+    """Handles the pushes of one model. Each rank may have `window` blocks that are admitted but not yet applied."""
 
     def __init__(self, shard: Shard, leader: AggregatorHost, *, window: int) -> None:
         self._pushes: dict[int, dict[int, _Push]] = {}
-        """By rank and block index."""
+        """The pushes in progress, by rank and then by block index."""
         self._waiters: dict[int, dict[int, _Waiter]] = {}
-        """By block index and rank."""
+        """The streams that wait for a response, by block index and then by rank."""
         self._unlogged: list[tuple[_Push, SumCommand]] = []
-        """Commands that the log was too busy to take."""
+        """The commands that the log rejected as busy."""
         self._alone: dict[int, ShardInfo] = {}
         super().__init__(shard, leader, window=window)
 
@@ -72,7 +74,10 @@ class AsyncPushes(GradientAggregator):
         self._alone.clear()
 
     def _enter_view(self, info: ShardInfo) -> set[RankStream]:
-        """A push that is applied need not be sent again, even if it still waits for slower ranks."""
+        """Drop the unapplied pushes, and return the streams that must resend them.
+
+        An applied push is not resent, even if its response is still waiting for slower ranks.
+        """
         published, waiters = self.shard.published, dict(self._waiters)
         lost = {
             waiter.stream
@@ -102,7 +107,7 @@ class AsyncPushes(GradientAggregator):
             raise invalid("block", "a response to a block before its next push", f"block {frame.block} again")
         pushes = self._pushes.setdefault(rank, {})
         if (earlier := pushes.get(index)) is not None and earlier.step < now[rank]:
-            return False  # it is applied, and `applied` is about to hear of it
+            return False  # The earlier push is applied, but `applied` has not received its result yet.
         if step < now[rank]:
             self._leader.count("pushes_duplicate")
         elif earlier is not None:
@@ -126,7 +131,10 @@ class AsyncPushes(GradientAggregator):
         return index
 
     def _admits(self, index: int, step: int, now: clocks.Clocks, in_flight: int) -> bool:
-        """Take space in the node's window if the push may be logged now. Each rank always gets space for one block."""
+        """Return whether the push may be logged now, and if so reserve memory for it.
+
+        The node's memory limit always allows one block per rank.
+        """
         if not self._leader.takes or in_flight >= self._window or min(now) < clocks.floor(self.info.create.spec, step):
             return False
         return self._leader.sum_window.take(self._bytes_of(index), always=not in_flight, later=self._leader.look_again)
@@ -143,7 +151,7 @@ class AsyncPushes(GradientAggregator):
         )
 
     def _info_of(self, rank: int) -> ShardInfo:
-        """The shard as if this rank were its only member, so that a sum is complete with the rank's contribution."""
+        """Return a `ShardInfo` whose only member is `rank`, so that one contribution completes a sum."""
         if rank not in self._alone:
             view = self.info.view
             epochs = tuple(epoch if other == rank else 0 for other, epoch in enumerate(view.lease_epochs))
@@ -202,7 +210,7 @@ class AsyncPushes(GradientAggregator):
             return
         self._versions[index] = max(self._versions[index], result.version)
         if isinstance(result, Duplicate):
-            return  # the push was settled when its first command was applied
+            return  # The push was already handled when its first command was applied.
         rank = result.contributors.bit_length() - 1
         push = self._pushes.get(rank, {}).get(index)
         if push is not None and push.step <= result.step:
@@ -213,7 +221,7 @@ class AsyncPushes(GradientAggregator):
         self._acknowledge(index)
 
     def _rejected(self, result: Rejected) -> None:
-        """The pushes of earlier views were dropped with those views."""
+        """Handle a command that the state machine rejected. Pushes of earlier views are already dropped."""
         if result.view != self.info.view.number:
             return
         self._leader.count("updates_refused")

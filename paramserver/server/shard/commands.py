@@ -1,27 +1,30 @@
-"""The commands of a data group's log, as bytes.
+"""Defines the commands in a data group's log, and their binary encoding.
 
-Byte 0 is the kind of the command, byte 1 the version of its format. Updates and initial values have a fixed header of
-128 bytes, little-endian, and the block's values behind it, so that the buffer a sum ends in *is* the command. A sum is
-in the model's codec for the log, initial values are always fp32:
+Byte 0 is the command's kind, and byte 1 is the format version. All numbers are little-endian.
+
+Kinds 1 (update) and 2 (initial values) have a 128-byte header, followed by the block's values. The leader can therefore
+compute a sum directly in the command's buffer. Sums use the model's log codec, and initial values are always fp32. The
+header has these fields, by byte offset:
 
     0 u8 kind   1 u8 format   2 u8 what (gradient, skip, empty)   3 u8 codec   4 u32 flags (bit 0: learning rate given)
     8 u64 model   16 u32 generation   20 u32 block   24 u64 step   32 u64 view   40 u64 initialization epoch
     48 u64 contributors (bit r: rank r)   56 u32 count   60 u32 elements   64 f32 learning rate   68 zeros
-    127 u8 the word of the contributors' mask that is at 48 (`masks.py`)   128 values
+    127 u8 which 64-bit word of the contributors' mask is stored at offset 48 (`masks.py`)   128 values
 
-A model that is loaded from a checkpoint gets its values as kind 3: as initial values, with u32 part (0 weights, n the
-optimizer's n-th array) at 68, u32 count of the block's numbers at 72, f64 numbers from 80 on.
+Kind 3 holds values that are loaded from a checkpoint. It extends kind 2 with a u32 part at offset 68 (0 for the
+weights, n for the optimizer's n-th array), a u32 count of the block's optimizer scalars at 72, and the f64 scalars from
+80. If there are more than six scalars, as with parameter groups, all of them follow the values instead.
 
-For a model with parameter groups, an update is kind 4: as kind 1, with f64 norm at 68, u32 bytes of the plan at 76 and
-u32 bytes of the mask of absent tensors at 80. Plan and mask follow the values. Its loaded values are kind 3; where
-there are more than six numbers, all of them follow the values instead.
+Kind 4 is an update of a model with parameter groups. It extends kind 1 with an f64 norm at offset 68, the u32 size of
+the plan at 76, and the u32 size of the mask of absent tensors at 80. The plan and the mask follow the values.
 
 Kind 5 updates the rows of tables (`server/shard/tables/commands.py`).
 
-Kinds 6 and 7 are kinds 1 and 4 for a staged sum, which replicas keep until `ApplyStaged` gives its norm.
+Kinds 6 and 7 are the staged forms of kinds 1 and 4. Replicas store a staged sum until `ApplyStaged` supplies its norm.
 
-All others are two bytes and a `ShardCommand` of the .proto. Invariant: `decode(encode(c)) == c`; decoding checks every
-range before anything is used and raises only `MalformedCommand`. Must not know: state, leaders, streams.
+Every other command consists of the first two bytes and a protobuf `ShardCommand`.
+
+For every command, `decode(encode(c)) == c`. Decoding checks all ranges and raises only `MalformedCommand`.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ from paramserver.wire.protos import RankView, shared_spec_proto, spec_from_proto
 UPDATE, INITIAL, LOADED, GROUPED, OTHER = 1, 2, 3, 4, 0x10
 STAGED, STAGED_GROUPED = 6, 7
 _UPDATE_KINDS = ((UPDATE, GROUPED), (STAGED, STAGED_GROUPED))
-"""By whether the sum is staged, and whether the model has parameter groups."""
+"""The kinds of updates, indexed by whether the sum is staged and then by whether the model has parameter groups."""
 _WITH_HEADER = (UPDATE, INITIAL, LOADED, GROUPED, STAGED, STAGED_GROUPED)
 FORMAT = 1
 HEADER_BYTES = 128
@@ -68,8 +71,11 @@ _GROUPED = struct.Struct("<dII")
 
 @dataclass(frozen=True, slots=True)
 class GroupedFields:
-    """What an update of a model with parameter groups adds. `plan`: an encoded `wire.plan.Plan`. `absent`: bit n is set
-    if no rank had a value for the block's n-th tensor. `norm`: of the whole mean gradient, SKIPPED or NO_NORM."""
+    """The additional fields in an update of a model with parameter groups.
+
+    `plan` is an encoded `model.plan.Plan`, which holds the step's hyperparameters. Bit n of `absent` is set if no rank
+    had a value for the block's n-th tensor. `norm` is the norm of the model's mean gradient, SKIPPED or NO_NORM.
+    """
 
     plan: bytes = b""
     absent: int = 0
@@ -82,9 +88,12 @@ class GroupedFields:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateBlock:
-    """Take `block` from version `step` to `step + 1`. `values` (elements,) is the sum over `contributors`, in `codec`
-    once it was encoded; None for a skip and for an empty one. `learning_rate` overrides the optimizer's for this
-    step. `staged`: keep the sum, and apply it only when `ApplyStaged` names it."""
+    """Advances `block` from version `step` to `step + 1`.
+
+    `values` is the sum of the gradients of `contributors`, and is encoded in `codec` in the log. It is None for a
+    skipped or empty step. `learning_rate` overrides the optimizer's rate for this step. If `staged` is true, replicas
+    store the sum and apply it only when `ApplyStaged` arrives.
+    """
 
     model: int
     generation: int
@@ -104,7 +113,7 @@ class UpdateBlock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApplyStaged:
-    """Apply the sums that were staged for these blocks in that view and step. `norm`: as in `GroupedFields`."""
+    """Applies the sums that were staged for `blocks` in this view and step. `GroupedFields` describes `norm`."""
 
     model: int
     generation: int
@@ -116,9 +125,11 @@ class ApplyStaged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InitialBlock:
-    """Values of a block before the model is open, under the init lease's `epoch`. Of a model that is loaded
-    from a checkpoint they come in parts: weights (0), the optimizer's n-th array (n); `scalars`, with the weights, are
-    its numbers of the block."""
+    """Sets a block's values before the model is open. `epoch` identifies the sender's initialization lease.
+
+    A block from a checkpoint arrives in parts. Part 0 holds the weights and the optimizer's `scalars`. Part n holds the
+    optimizer's n-th array.
+    """
 
     model: int
     generation: int
@@ -133,7 +144,7 @@ class InitialBlock:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointOrigin:
-    """The state of a shard comes from a checkpoint: of version `step`, with (step, learning rate), ascending."""
+    """The checkpoint that a shard starts from. `step` is its version, and `rates` has ascending (step, rate) pairs."""
 
     step: int
     rates: tuple[tuple[int, float], ...] = ()
@@ -141,8 +152,11 @@ class CheckpointOrigin:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateShard:
-    """The group owns `blocks` blocks of this model from `first_block` on, and part `part` of the `parts` into which its
-    tables are cut. A model without tables has no parts. `stride` is 0 unless the model is striped."""
+    """Assigns `blocks` blocks of a model to the group, starting at `first_block`.
+
+    The model's tables are divided into `parts` parts, and this group stores number `part`. Without tables, `parts` is
+    0. In a striped model the group stores every `stride`-th block. Otherwise `stride` is 0.
+    """
 
     model: int
     generation: int
@@ -154,13 +168,13 @@ class CreateShard:
     part: int = 0
     parts: int = 0
     revised: bool = False
-    """Whether a `ReviseTables` has changed the shard since. Only the state has it, never a log entry."""
+    """True after a `ReviseTables` has changed the shard. This is set only in the state, never in a log entry."""
     stride: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadRows:
-    """An encoded page of initial rows for the table at that position, under the init lease's `epoch`."""
+    """Loads an encoded page of initial rows into table number `table`. `epoch` identifies the initialization lease."""
 
     model: int
     generation: int
@@ -168,13 +182,14 @@ class LoadRows:
     table: int
     page: bytes
     clocks: bytes = b""
-    """For an asynchronous model that is loaded from a checkpoint: the part's clocks, a little-endian u64 per rank."""
+    """The clocks of an asynchronous model that is loaded from a checkpoint, as one little-endian u64 per rank."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReviseTables:
-    """Switch the tables to the revised rules, and raise the `max_rows` of each to at least the given number
-    (T5 revised-together)."""
+    """Switches the tables to the revised update rules, and raises each table's `max_rows` to at least the given number
+    (T5 revised-together).
+    """
 
     model: int
     generation: int
@@ -183,7 +198,7 @@ class ReviseTables:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteShard:
-    """Nothing of the model is kept. Every model of an id below `settled` has been created in all its groups."""
+    """Deletes a model's shard. Every model with an id below `settled` has been created in all its groups."""
 
     model: int
     generation: int
@@ -192,7 +207,11 @@ class DeleteShard:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenShard:
-    """`check_only`: answer whether it could be opened, change nothing. Group 0 asks every group before it decides."""
+    """Opens a shard for training once it has all its initial values.
+
+    With `check_only`, the command only reports whether opening would succeed. The metadata group checks every data
+    group in this way before it opens the model.
+    """
 
     model: int
     generation: int
@@ -209,8 +228,10 @@ class SetView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HoldShard:
-    """No update of `step` or a later one until the change of that `number`. `check_only`: answer what the
-    versions are and whether a change could be taken, change nothing."""
+    """Blocks the updates from `step` onward until the `SetRate` with the same `number` arrives.
+
+    With `check_only`, the command only reports the shard's versions and whether it could accept a rate change.
+    """
 
     model: int
     generation: int
@@ -221,7 +242,7 @@ class HoldShard:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetRate:
-    """The learning rate from `step` on; ends the hold of that number."""
+    """Sets the learning rate from `step` onward, and ends the hold with the same `number`."""
 
     model: int
     generation: int
@@ -232,7 +253,7 @@ class SetRate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PinShard:
-    """Keep version `step` of every block, with its slots, until the pin of that number ends."""
+    """Retains version `step` of every block, with its optimizer state, until pin `number` ends."""
 
     model: int
     generation: int
@@ -242,7 +263,7 @@ class PinShard:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnpinShard:
-    """The pins up to that number end."""
+    """Ends all pins up to and including `number`."""
 
     model: int
     generation: int
@@ -271,8 +292,7 @@ Buffer: TypeAlias = npt.NDArray[np.uint8]
 
 
 def new_buffer(elements: int, codec: Codec = Codec.FP32, trailer: bytes = b"") -> tuple[Buffer, Buffer]:
-    """A buffer for a command with that many values, and the view of it where their bytes go. Only the trailer, which
-    follows the values, is filled."""
+    """Allocate a command's buffer, and return it with the slice for its values. Only `trailer` is filled in."""
     end = HEADER_BYTES + codecs.payload_bytes(codec, elements)
     buffer: Buffer = np.empty(end + len(trailer), np.uint8)
     buffer.data[end:] = trailer
@@ -280,13 +300,16 @@ def new_buffer(elements: int, codec: Codec = Codec.FP32, trailer: bytes = b"") -
 
 
 def scalars_trailer(scalars: tuple[float, ...]) -> bytes:
-    """What follows loaded values: the block's numbers, if the header has no room for them."""
+    """Return the bytes that follow loaded values. They hold the optimizer's scalars if these exceed the header."""
     return struct.pack(f"<{len(scalars)}d", *scalars) if len(scalars) > _HEADER_SCALARS else b""
 
 
 def encode_update(command: UpdateBlock, buffer: Buffer | None = None) -> memoryview:
-    """The command's bytes. With `buffer` (of `new_buffer`, values already in it) only the header is written. The buffer
-    must not be written again."""
+    """Encode an update.
+
+    If given, `buffer` must come from `new_buffer` and already contain the values. Only its header is written, and the
+    buffer is read-only afterwards.
+    """
     grouped = command.grouped
     if buffer is None:
         size = command.elements if command.kind is PushKind.GRADIENT else 0
@@ -321,7 +344,7 @@ def encode_update(command: UpdateBlock, buffer: Buffer | None = None) -> memoryv
 
 
 def encode_initial(command: InitialBlock, buffer: Buffer | None = None) -> memoryview:
-    """As `encode_update`."""
+    """Encode initial values. `buffer` works as in `encode_update`."""
     if buffer is None:
         buffer, place = new_buffer(command.elements, trailer=scalars_trailer(command.scalars))
         if command.values is None:
@@ -361,7 +384,7 @@ def _sealed(buffer: Buffer) -> memoryview:
     return buffer.data
 
 
-# --- the others -----------------------------------------------------------------------------------------------------
+# # --- protobuf commands
 
 _PLAIN: dict[str, type[Any]] = {
     "delete": DeleteShard,
@@ -374,7 +397,7 @@ _PLAIN: dict[str, type[Any]] = {
     "load_rows": LoadRows,
     "revise_tables": ReviseTables,
 }
-"""By its name in `ShardCommand`: each command whose message has its fields. The others are written out below."""
+"""The commands whose protobuf message has identical fields, by their name in `ShardCommand`."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}
 
 
@@ -419,11 +442,11 @@ def encode(command: Command) -> bytes | memoryview:
     return bytes((OTHER, FORMAT)) + message.SerializeToString()
 
 
-# --- and back -------------------------------------------------------------------------------------------------------
+# # --- decoding
 
 
 def decode(payload: bytes | memoryview) -> Command:
-    """The command; its values are a view of `payload`. Raises `MalformedCommand`."""
+    """Decode a command. Its values refer to `payload` and are not copied. Raises `MalformedCommand`."""
     if len(payload) < 2:
         raise MalformedCommand(f"a command has at least 2 bytes, this one {len(payload)}")
     kind, format_ = payload[0], payload[1]
@@ -440,7 +463,7 @@ def decode(payload: bytes | memoryview) -> Command:
 
 @dataclass(frozen=True, slots=True)
 class CommandTarget:
-    """What a command is about. `initial`: everything of the block is replaced; `gradient`: its slots change."""
+    """A block that a command changes. `initial` means all its state, and `gradient` its optimizer state."""
 
     model: int
     block: int
@@ -449,7 +472,7 @@ class CommandTarget:
 
 
 def targets_of(payload: bytes | memoryview) -> list[CommandTarget]:
-    """The blocks that a command changes. Their values are not decoded."""
+    """Return the blocks that a command changes, without decoding their values."""
     if len(payload) >= HEADER_BYTES and payload[0] in (UPDATE, INITIAL, LOADED, GROUPED):
         _, _, what, _, _, model, _, block, *_ = _HEADER.unpack_from(payload)
         return [CommandTarget(model, block, payload[0] in (INITIAL, LOADED), what == PushKind.GRADIENT)]
@@ -588,7 +611,7 @@ def _rate(rate: float) -> float:
 
 
 def create_from_proto(command: pb.ShardCommand) -> CreateShard:
-    """Of its `create` or `load`. Raises CommandError, Refusal."""
+    """Convert the `create` or `load` field of a protobuf command. Raises `MalformedCommand` or `Refusal`."""
     loaded: CheckpointOrigin | None = None
     message = command.create
     if command.HasField("load"):

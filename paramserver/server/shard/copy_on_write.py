@@ -1,11 +1,12 @@
-"""Counts the memory that a snapshot costs while it is written: buffers that the state no longer needs.
+"""Counts the extra memory that a snapshot retains while it is being written.
 
-A snapshot borrows every block: its weights and those of the version before, which are never written again (R6
-immutable-buffers), and its slots, which apply must not overwrite until the snapshot has them. A borrowed buffer costs
-nothing while the state holds it too. It counts from the moment the state drops it (for the next version, or for slots
-in new memory) until the block is written. Invariants: the count is exact; a returned block costs nothing, and may be
-changed in place again. The thread that applies and the one that writes both call these methods, so each of them locks.
-Must not know: versions, commands.
+A snapshot borrows each block's buffers instead of copying them. Weights are immutable (R6 immutable-buffers). Optimizer
+arrays are normally updated in place, but the apply thread writes to new memory while they are borrowed.
+
+A borrowed buffer costs nothing while the state also uses it. It counts from the moment that the state drops it until
+the snapshot has written its block. The count is exact. A written block costs nothing and may be updated in place again.
+
+Both the apply thread and the snapshot's writer call these methods, so each method takes a lock.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ Lent: TypeAlias = Flat | memoryview
 
 
 class CopyOnWriteCost:
-    """Of one snapshot. Two snapshots never share one."""
+    """The extra memory that one snapshot retains."""
 
     __slots__ = ("bytes", "closed", "lock", "peak_bytes")
 
@@ -29,7 +30,7 @@ class CopyOnWriteCost:
         self.bytes = 0
         self.peak_bytes = 0
         self.closed = False
-        """The snapshot has ended, complete or not: nothing is borrowed any more."""
+        """True once the snapshot has finished or failed. Nothing is borrowed after that."""
 
     def close(self) -> None:
         with self.lock:
@@ -38,33 +39,34 @@ class CopyOnWriteCost:
 
 
 class BorrowedBlock:
-    """One block, borrowed."""
+    """The buffers of one block that a snapshot has borrowed."""
 
     __slots__ = ("_bytes", "_cost", "_shared", "returned")
 
     def __init__(self, cost: CopyOnWriteCost, buffers: Iterable[Lent]) -> None:
         self._cost = cost
         self._shared = {id(buffer): buffer.nbytes for buffer in buffers}
-        """Id -> bytes of buffers that the state holds too. The snapshot keeps them alive, so their ids stay unique."""
+        """The size of each buffer that the state still uses, by `id`. The snapshot keeps it alive, so its id is unique.
+        """
         self._bytes = 0
         self.returned = False
 
     def would_cost(self, dropped: Iterable[Lent]) -> int:
-        """How many more bytes it would cost if the state dropped these."""
+        """Return how many more bytes the snapshot would retain if the state dropped these buffers."""
         with self._cost.lock:
             if self.returned or self._cost.closed:
                 return 0
             return sum(self._shared.get(key, 0) for key in {id(buffer) for buffer in dropped})
 
     def borrowed(self, buffers: Iterable[Lent]) -> bool:
-        """Whether any of these must not be written to."""
+        """Return whether any of these buffers is borrowed, and so must not be overwritten."""
         with self._cost.lock:
             if self.returned or self._cost.closed:
                 return False
             return any(id(buffer) in self._shared for buffer in buffers)
 
     def dropped(self, buffers: Iterable[Lent]) -> None:
-        """The state has dropped these."""
+        """Record that the state no longer uses these buffers."""
         with self._cost.lock:
             if self.returned or self._cost.closed:
                 return
@@ -75,7 +77,7 @@ class BorrowedBlock:
             self._cost.peak_bytes = max(self._cost.peak_bytes, self._cost.bytes)
 
     def give_back(self) -> None:
-        """The block is written."""
+        """Record that the snapshot has written this block."""
         with self._cost.lock:
             if not self.returned and not self._cost.closed:
                 self._cost.bytes -= self._bytes

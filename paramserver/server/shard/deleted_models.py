@@ -1,9 +1,11 @@
-"""Models that were deleted, as a data group remembers them: an id is never used again (M1 ids-never-reused).
+"""Records which models a data group has deleted. Model ids are never reused (M1 ids-never-reused).
 
-A command to create a shard may arrive long after its model was deleted, from a deposed leader of group 0. This record
-keeps it from bringing the model back. Invariants: every model with an id below `settled` has been created in all its
-groups, so if this group does not have it, it was deleted or never belonged here; from `settled` on, deleted models are
-listed one by one. So the record stays small however many models come and go. Must not know: what a shard is.
+A deposed leader of the metadata group may send a command to create a shard long after the model was deleted. This
+record prevents that command from recreating the model.
+
+Every model with an id below `settled` has already been created in all its groups, so no such model may be created
+again. Only deleted ids from `settled` upward are listed, which keeps the record small. For example, `Deleted(5, {7})`
+blocks the ids 0 to 4 and 7.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ class Deleted:
     models: frozenset[int] = frozenset()
 
     def has(self, model: int) -> bool:
-        """Whether a model that is not here must never be created."""
+        """Return whether a model that this group does not store must never be created here."""
         return model < self.settled or model in self.models
 
     def and_also(self, model: int, settled: int) -> Deleted:

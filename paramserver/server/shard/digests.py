@@ -1,16 +1,22 @@
-"""Replicas compare the digests of what they computed, all the time, and find out which one is wrong (D1
-compared-digests).
+"""Compares the replicas' state digests continuously, to find a replica that has diverged (D1 compared-digests).
 
-A follower's answers to the leader carry (model, block, version, digest) of what it applied. The leader compares the
-digests of equal versions, its own included. The digest that a majority of the voters has is right, and a replica with
-another one is odd. Without a majority the version is in doubt: the leader then sends its own digest to the voters that
-have not reported theirs, and asks for it. Invariants: memory is bounded (the oldest entry is dropped and counted, but
-never one in doubt); no note or verdict, whatever it holds, raises an error. A verdict is evidence, not an order: it
-names the right digest, and its receiver compares itself with it. So it does no harm if it comes late, twice, or from a
-deposed leader. Must not know: how notes travel, what becomes of an odd replica.
+A follower attaches a note to its responses to the leader. The note lists (model, block, version, digest) for the
+updates that the follower applied. The leader compares all digests of a version, including its own.
 
-Formats, little-endian: a note is the bytes "D" 1, then entries of u64, u32, u64, 16 bytes; a verdict the bytes "V" 1,
-one such entry, and u64: the last version at which the receiver was equal, plus 1, or 0.
+The digest of a majority of the voters is correct. A replica with a different digest is called "odd". If digests differ
+and none has a majority, the version is "in doubt". The leader then sends its digest to the voters that have not
+reported, and asks for theirs. For example, with three voters, the digests A and B are in doubt. A third digest A makes
+the replica with B odd.
+
+The leader sends an odd replica a verdict, which contains the correct digest. The receiver compares that digest with its
+own. A verdict is therefore harmless if it arrives late, twice, or from a deposed leader.
+
+Memory is limited: the oldest entry is dropped and counted, but never an entry in doubt. A malformed note or verdict
+never raises an exception.
+
+The formats are little-endian. A note is the bytes "D" and 1, followed by entries of u64 model, u32 block, u64 version
+and a 16-byte digest. A verdict is the bytes "V" and 1, one such entry, and a u64. That number is 1 plus the last
+version at which the receiver's digest matched, or 0 if it never matched.
 """
 
 from __future__ import annotations
@@ -35,15 +41,17 @@ _ENTRY = struct.Struct(f"<QIQ{DIGEST_BYTES}s")
 _VERDICT_HEAD = b"V\x01"
 _VERDICT = struct.Struct(f"<QIQ{DIGEST_BYTES}sQ")
 QUESTIONS_MAX = 4
-"""How many versions in doubt are asked about at a time."""
+"""The maximum number of versions in doubt that the leader asks about at a time."""
 ALARMS_MAX = 1024
-"""(replica, block) pairs remembered as reported. At the bound all are forgotten, and may be reported again."""
+"""The maximum number of (replica, block) pairs whose alarm is remembered. At this limit, alarms may repeat."""
 
 
 @dataclass(frozen=True, slots=True)
 class DigestVerdict:
-    """A majority has the digest `right` for that version of the block, the receiver another one. `equal_at`: the last
-    version at which the receiver was equal; None if there is none."""
+    """A message that a majority has the digest `right` for this version of a block, and that the receiver differs.
+
+    `equal_at` is the last version at which the receiver's digest matched, or None.
+    """
 
     model: int
     block: int
@@ -61,7 +69,7 @@ class DigestVerdict:
 
 
 def decode_verdict(note: bytes) -> DigestVerdict | None:
-    """None if the note is not a verdict."""
+    """Decode a verdict, or return None if the note is not a verdict."""
     body = note[len(_VERDICT_HEAD) :]
     if not note.startswith(_VERDICT_HEAD) or len(body) != _VERDICT.size:
         return None
@@ -70,8 +78,12 @@ def decode_verdict(note: bytes) -> DigestVerdict | None:
 
 
 class DigestExchange:
-    """Of one replica. `voters`: of the group; while they are unknown (empty), differences only raise alarms. `odd`:
-    called at the leader with each replica found wrong, itself included, and the verdict; repeated while it lasts."""
+    """One replica's side of the comparison.
+
+    `voters` returns the group's voters. While that list is empty, a difference only raises an alarm. On the leader,
+    `odd` is called with each diverged replica and its verdict. It can name the leader itself, and repeats while the
+    difference lasts.
+    """
 
     def __init__(
         self,
@@ -93,17 +105,18 @@ class DigestExchange:
         self._odd = odd
         self._unsent: deque[bytes] = deque()
         self._seen: OrderedDict[Key, dict[ReplicaId, bytes]] = OrderedDict()
-        """The digests reported for a version, this replica's included, until all voters agree."""
+        """The digests of each version by replica, including this replica. An entry is removed once it is decided."""
         self._last_equal: dict[tuple[ReplicaId, int, int], int] = {}
         self._reported: set[tuple[ReplicaId, int, int]] = set()
         self._doubts: dict[Key, None] = {}
         self._odd_ones: dict[tuple[ReplicaId, int, int], DigestVerdict] = {}
-        """Replicas found wrong in a block, and not compared equal since. Their later versions differ for the same
-        reason, so they put nothing in doubt."""
+        """The (replica, model, block) triples that have diverged and not matched since. Their later versions are
+        expected to differ, so they put no version in doubt.
+        """
 
     @property
     def doubt(self) -> str:
-        """A block version on which no majority agrees; empty if there is none."""
+        """A description of a block version that is in doubt, or "" if there is none."""
         key = next(iter(self._doubts), None)
         return "" if key is None else f"model {key[0]} block {key[1]} version {key[2]}"
 
@@ -117,21 +130,21 @@ class DigestExchange:
             self.tell(key, result.digest)
 
     def tell(self, key: Key, digest: bytes) -> None:
-        """Report this digest to the leader with one of the next notes."""
+        """Queue a digest for one of the next notes to the leader."""
         if len(self._unsent) >= self._options.digests_backlog:
             self._unsent.popleft()
             self._count("digests_dropped")
         self._unsent.append(_ENTRY.pack(*key, digest))
 
     def handle_question(self, note: bytes) -> None:
-        """The leader has sent its digests and asks for ours."""
+        """Queue this replica's digests for the versions that the leader's note asks about."""
         for key, _ in self._entries(note):
             own = self._known(key)
             if own is not None:
                 self.tell(key, own)
 
     def note(self) -> bytes:
-        """Digests for the next answer to the leader."""
+        """Return the note to attach to the next response to the leader."""
         if not self._unsent:
             return b""
         room = (self._options.note_bytes_max - len(_HEAD)) // _ENTRY.size
@@ -145,8 +158,11 @@ class DigestExchange:
             self._received(replica, key, digest)
 
     def questions(self) -> list[tuple[ReplicaId, bytes]]:
-        """(replica, note) pairs to send, a few at a time. They ask for missing digests of versions in doubt, since a
-        report may have been lost or the voters changed, and repeat verdicts, which may have been lost too."""
+        """Return a few (replica, note) pairs for the leader to send.
+
+        The notes request the missing digests of versions in doubt, because a report may have been lost or the voters
+        may have changed. They also repeat verdicts, which may have been lost too.
+        """
         found: list[tuple[ReplicaId, bytes]] = []
         for key in tuple(self._doubts)[:QUESTIONS_MAX]:
             self._judge(key)
@@ -157,7 +173,7 @@ class DigestExchange:
         return found + [(who[0], verdict.encode()) for who, verdict in tuple(self._odd_ones.items())[:QUESTIONS_MAX]]
 
     def forget_model(self, model: int) -> None:
-        """The model was deleted: nothing of it can be in doubt."""
+        """Discard all records of a deleted model."""
         for seen in [key for key in self._seen if key[0] == model]:
             del self._seen[seen]
         self._doubts = {key: None for key in self._doubts if key[0] != model}
@@ -166,7 +182,7 @@ class DigestExchange:
         self._reported = {who for who in self._reported if who[1] != model}
 
     def forget(self) -> None:
-        """Leadership changed, or the state was replaced: what was collected or not yet sent is useless."""
+        """Discard all collected and unsent digests, after leadership changed or the state was replaced."""
         self._unsent.clear()
         self._seen.clear()
         self._doubts.clear()
@@ -186,7 +202,7 @@ class DigestExchange:
         return None if shard is None or index is None else shard.published[index]
 
     def _known(self, key: Key) -> bytes | None:
-        """This replica's own digest, if the version is among the last few."""
+        """Return this replica's digest of a version, or None if that version is not among the last few."""
         now = self._published(key)
         return None if now is None else now.digest_of(key[2])
 
@@ -213,7 +229,8 @@ class DigestExchange:
         if own is not None:
             self._compare(replica, key, digest, own)
             if seen is None and digest == own:
-                return  # all had agreed on it before; it comes again from scrubbing
+                # The voters agreed on this version earlier. The follower's periodic memory check reported it again.
+                return
         seen = self._remember(key)
         if seen is None:
             return
@@ -223,7 +240,7 @@ class DigestExchange:
         self._judge(key)
 
     def _remember(self, key: Key) -> dict[ReplicaId, bytes] | None:
-        """The digests seen for that version. None if the table is full of versions in doubt."""
+        """Return the digests of a version, creating an entry if needed. Return None if the table is full of doubts."""
         seen = self._seen.get(key)
         if seen is not None:
             return seen
@@ -237,7 +254,7 @@ class DigestExchange:
         return self._seen.setdefault(key, {})
 
     def _judge(self, key: Key) -> None:
-        """Decide by majority: of three, two equal digests are right (D1 compared-digests)."""
+        """Decide by majority which digest of a version is correct (D1 compared-digests)."""
         seen, voters = self._seen.get(key), self._voters()
         if seen is None or not voters or self._replica not in seen:
             return
@@ -249,7 +266,7 @@ class DigestExchange:
                 self._in_doubt(key, everybody=all(voter in seen for voter in voters))
             return
         if self._doubts:
-            # Equal digests of a version mean that all versions before it were equal too.
+            # Matching digests imply that all earlier versions of the block matched too.
             for older in [known for known in self._doubts if known[:2] == key[:2] and known[2] <= key[2]]:
                 del self._doubts[older]
         for replica, digest in tuple(seen.items()):
@@ -278,7 +295,7 @@ class DigestExchange:
         self._doubts[key] = None
 
     def _compare(self, replica: ReplicaId, key: Key, theirs: bytes, own: bytes) -> None:
-        """Compare with this replica's own digest. An alarm says that they differ, not who is right."""
+        """Raise an alarm if a replica's digest differs from this replica's. Either digest may be the wrong one."""
         model, block, version = key
         if replica == self._replica:
             return

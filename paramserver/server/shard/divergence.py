@@ -1,14 +1,15 @@
-"""Detects that this replica's state is wrong, and stops it from serving (D1 compared-digests).
+"""Detects that this replica's state is corrupt, and stops the replica from serving (D1 compared-digests).
 
-Owns the exchange of digests, the scrubbing of blocks that are not updated, and the verdict on this replica itself.
-Invariants: a replica whose state was found wrong, by a majority or by its own memory check, serves nothing from that
-moment on, and asks its group to rebuild it. It serves again once another replica's state has replaced its own, and has
-that state compared too. While replicas differ and no majority agrees, nothing is written. Must not know: streams, how
-replicas are rebuilt.
+The monitor combines two checks. `digests.py` compares digests between replicas, and `scrubbing.py` periodically
+verifies blocks in memory.
 
-A replica is never told that it is wrong: a verdict names the digest that a majority has, and the replica compares this
-with its own. So a change of leader, or a late or repeated message, costs at most one verdict, and the next difference
-brings another.
+A replica that fails either check stops serving at once, and asks its group to rebuild it. It serves again after a
+snapshot from another replica has replaced its state. That new state is compared too. While replicas differ and no
+digest has a majority, the group accepts no writes.
+
+The leader's verdict contains only the majority's digest, and the replica compares that digest with its own. Late or
+repeated verdicts are therefore harmless. If a verdict is lost in a change of leader, the next difference produces
+another.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from paramserver.server.shard.results import Updated
 from paramserver.server.shard.scrubbing import Finding, Scrubber
 
 NOTES_A_TICK = 4
-"""Notes that a follower sends by itself in one tick, at most."""
+"""The maximum number of digest notes that a follower sends as separate messages per tick."""
 
 
 class MonitorHost(Protocol):
-    """What the monitor needs from its group's listener."""
+    """The part of `ShardLeader` that the monitor uses."""
 
     effects: Effects
     options: LeaderOptions
@@ -48,20 +49,20 @@ class MonitorHost(Protocol):
 
 
 class DivergenceMonitor:
-    """Of one replica; `host` is its group's listener."""
+    """Checks the state of one replica. `host` is the replica's `ShardLeader`."""
 
     def __init__(self, host: MonitorHost, machine: ShardMachine, replica: ReplicaId, threads: WorkerThreads) -> None:
         self._host = host
         self._machine = machine
         self._replica = replica
         self.distrusted = ""
-        """Why this replica's state is wrong; empty while it is trusted."""
+        """The reason why this replica's state is considered corrupt, or "" while it is trusted."""
         self._stopped_for_doubt = False
         self._leading = False
         self._leader: ReplicaId = 0
         self._sound_from: dict[tuple[int, int], int] = {}
-        """(model, block) -> the version that the last snapshot brought. Verdicts on it and on earlier ones are
-        obsolete."""
+        """The version of each (model, block) in the last installed snapshot. Verdicts up to that version are obsolete.
+        """
         self._digests = DigestExchange(
             lambda: machine.shards,
             host.alarm,
@@ -75,16 +76,16 @@ class DivergenceMonitor:
 
     @property
     def problem(self) -> str:
-        """Why nothing may be written here; empty when it may."""
+        """The reason why this replica must not accept writes, or ""."""
         if self.distrusted:
             return f"this replica is being rebuilt: {self.distrusted}"
         doubt = self._digests.doubt
         return f"replicas differ in {doubt}, and no majority has one value" if doubt else ""
 
-    # --- what the replica hears of ----------------------------------------------------------------------------------
+    # # --- events
 
     def leads(self, leader: ReplicaId) -> None:
-        """The group has another leader; 0: unknown. This replica counts as the leader only once it may serve."""
+        """Record the new leader (0 if unknown). This replica counts as the leader only once it is ready to serve."""
         self._leader = leader
         self._leading = leader == self._replica
         self._digests.forget()
@@ -111,7 +112,7 @@ class DivergenceMonitor:
                 self._digests.handle_question(note)
 
     def tick(self, now_ms: int) -> None:
-        """Check blocks that are not updated, and send digests that no answer to the leader has carried."""
+        """Verify some blocks in memory, and send the digests that no response to the leader has carried yet."""
         if self.distrusted:
             return
         self._scrubber.tick(now_ms)
@@ -127,7 +128,7 @@ class DivergenceMonitor:
                 self._tell(self._leader, note)
 
     def restored(self) -> None:
-        """A snapshot has replaced the state: have all of it compared."""
+        """Report the digests of all blocks after a snapshot has replaced the state."""
         self._digests.forget()
         self._sound_from = {}
         for model, shard in self._machine.shards.items():
@@ -141,7 +142,7 @@ class DivergenceMonitor:
             self._host.count("replicas_rebuilt")
 
     def forget(self, model: int) -> None:
-        """The model was deleted."""
+        """Discard all records of a deleted model."""
         self._digests.forget_model(model)
         self._sound_from = {at: version for at, version in self._sound_from.items() if at[0] != model}
         self._hold_while_in_doubt()
@@ -149,7 +150,9 @@ class DivergenceMonitor:
     # --- verdicts ---------------------------------------------------------------------------------------------------
 
     def _found_odd(self, replica: ReplicaId, verdict: DigestVerdict) -> None:
-        """At the leader: a majority disagrees with that replica, which may be this one."""
+        """Deliver a verdict to a replica that differs from the majority. This runs on the leader, which may be that
+        replica.
+        """
         if replica == self._replica:
             self._handle_verdict(verdict)
         else:
@@ -176,8 +179,7 @@ class DivergenceMonitor:
         self._doubt_oneself(f"a majority of the replicas has another {verdict.names()}; {since}")
 
     def _handle_findings(self, findings: list[Finding]) -> None:
-        """The apply thread has checked some blocks. Meanwhile the replica may have been found wrong, or got another
-        state."""
+        """Handle the results of a memory check. The replica may have been distrusted or restored meanwhile."""
         for finding in findings:
             self._host.count("blocks_scrubbed")
             model, block, version = finding.key
@@ -200,7 +202,7 @@ class DivergenceMonitor:
         self._host.effects.post(self._host.handle().distrust, reason)
 
     def _hold_while_in_doubt(self) -> None:
-        """Stop writing, and snapshots, while replicas differ and no majority agrees; start again afterwards."""
+        """Suspend writes and snapshots while replicas differ without a majority, and resume them afterwards."""
         doubt = bool(self._digests.doubt) and not self.distrusted
         if doubt and not self._stopped_for_doubt:
             self._host.stand_still()

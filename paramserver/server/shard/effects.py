@@ -1,7 +1,8 @@
-"""Defers calls to the outside until the state is consistent again.
+"""Defers callbacks until the leader's state is consistent again.
 
-A call may come back in at once: a stream whose frame was admitted offers the next one. So code that changes state posts
-its calls here, and the outermost function makes them, in order, when it is done. Must not know: what is called.
+A callback may re-enter the leader at once. For example, a stream offers its next frame as soon as the previous frame is
+admitted. Code that changes state therefore queues its callbacks with `post`. The outermost function runs them in order
+with `flush`.
 """
 
 from __future__ import annotations
@@ -22,8 +23,7 @@ class Effects:
         self._calls.append((call, arguments))
 
     def flush(self) -> None:
-        """Make all posted calls, and those that these post. Does nothing inside such a call, since the outer flush is
-        still running."""
+        """Run all queued calls, including calls that they queue. A nested `flush` does nothing."""
         if self._flushing:
             return
         self._flushing = True

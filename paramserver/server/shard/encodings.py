@@ -1,9 +1,7 @@
-"""One version of a block's weights, encoded in each codec that a worker wants.
+"""Caches one version of a block's weights in each codec that workers request.
 
-Owns the encodings. They are no part of the state: each is made when it is first asked for, once for all readers, and
-dropped with the version. Invariant: an encoding depends on the weights and the codec alone, so it does not matter which
-replica or thread makes it, or whether two do at once; weights are never written. Must not know:
-versions, streams.
+Encodings are not replicated state. Each is created on first use, shared by all readers, and dropped with its version.
+An encoding depends only on the immutable weights and the codec, so two threads may safely create it at the same time.
 """
 
 from __future__ import annotations
@@ -24,22 +22,21 @@ class EncodedBlock(NamedTuple):
 
 
 class Encodings:
-    """Of weights that are never written again. Any thread may use it at any time."""
+    """The encodings of one immutable array of weights. This class is thread-safe."""
 
     __slots__ = ("_made", "weights")
 
     def __init__(self, weights: Flat, crc: int) -> None:
-        """`crc`: of the fp32 bytes."""
+        """`crc` is the CRC32C of the weights as fp32 bytes."""
         self.weights = weights
         self._made = {Codec.FP32: EncodedBlock(Codec.FP32, weights.data.cast("B"), crc)}
 
     def ready(self, codec: Codec) -> EncodedBlock | None:
-        """The encoding, if it was made. fp32 always is: it is the weights themselves."""
+        """Return the cached encoding, or None. The fp32 encoding is always available."""
         return self._made.get(codec)
 
     def make(self, codec: Codec) -> EncodedBlock:
-        """The encoding, made now if it is missing. That takes long: call it on a worker thread, not on an event
-        loop."""
+        """Return the encoding, creating it if needed. Encoding is slow, so do not call this on the event loop."""
         encoded = self._made.get(codec)
         if encoded is None:
             payload = encode(codec, self.weights)

@@ -1,10 +1,10 @@
-"""Errors of a data group's state machine.
+"""Defines the errors of a data group's state machine.
 
-ShardError
-├── CommandError      a log entry that is no command of ours: its result is a refusal, apply goes on
-└── SnapshotDamaged   a snapshot that does not decode, or whose blocks have other digests than it says
+    ShardError
+    ├── MalformedCommand       a log entry cannot be decoded; it is rejected, and later entries are still applied
+    └── ShardSnapshotCorrupt   a snapshot cannot be decoded, or its blocks do not match their digests
 
-Refusals to clients are `wire.errors.Refusal`; broken invariants `consensus.core.errors.InvariantViolated`.
+Errors for clients are `common.errors.Refusal`. A broken invariant raises `consensus.core.errors.InvariantViolated`.
 """
 
 from __future__ import annotations
@@ -13,13 +13,16 @@ from paramserver.consensus.storage import errors as storage
 
 
 class ShardError(Exception):
-    """Root of the tree."""
+    """The base class of the state machine's errors."""
 
 
 class MalformedCommand(ShardError):
-    """The bytes are no command, or one of a newer format."""
+    """The bytes are not a valid command, or they use a newer format."""
 
 
 class ShardSnapshotCorrupt(ShardError, storage.SnapshotDamaged):
-    """The state was not replaced. Another replica's snapshot may be sound. The runtime knows it by its second base: the
-    group does not run on this node and says so, the others go on."""
+    """A snapshot is corrupt, so the state was not replaced. Another replica's snapshot may be intact.
+
+    The runtime catches this error as `SnapshotDamaged`. It reports that the group cannot run on this node, and the
+    node's other groups continue.
+    """

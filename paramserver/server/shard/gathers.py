@@ -1,4 +1,7 @@
-"""What a leader knows about gathers in addition to their replicated values (S18 gathers-are-final)."""
+"""Tracks the leader's unreplicated state for gathers (S18 gathers-are-final).
+
+A gather collects one small value from every rank. `rank_values.py` holds the replicated values.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,17 @@ from typing import TypeAlias
 from paramserver.server.shard.rank_values import AddGathered
 
 Order: TypeAlias = tuple[int, int]
-"""See `rank_values.order_of`."""
+"""The place of a gather in the training loop, as returned by `rank_values.order_of`."""
 Wake: TypeAlias = Callable[[], None]
 
 
 class PushPositions:
-    """How far the pushes of each rank show it to be. A rank joins no gather before that point."""
+    """Each rank's place in the training loop, inferred from its pushes. A rank never joins an earlier gather."""
 
     def __init__(self) -> None:
         self._orders: dict[int, Order] = {}
         self._ranks: dict[Order, int] = {}
-        """Bit masks. Most ranks are at the same point, so there are few."""
+        """A bit mask of the ranks at each place. Most ranks are at the same place, so there are few entries."""
 
     def note(self, rank: int, order: Order) -> None:
         if (before := self._orders.get(rank)) is not None and (others := self._ranks.pop(before) & ~(1 << rank)):
@@ -28,16 +31,16 @@ class PushPositions:
         self._ranks[order] = self._ranks.get(order, 0) | 1 << rank
 
     def beyond(self, order: Order) -> int:
-        """The ranks that have passed that gather, as a bit mask."""
+        """Return a bit mask of the ranks that have passed the gather at `order`."""
         return sum(ranks for passed, ranks in self._ranks.items() if order < passed)
 
 
 class GatherWaiters:
-    """The calls that wait for gathers. Waking all of them for each new value would be quadratic in the ranks."""
+    """The calls that wait, indexed by gather. Waking every call for each new value would take quadratic time."""
 
     def __init__(self) -> None:
         self._waiting: dict[tuple[int, int, str], dict[Wake, None]] = {}
-        """By model, position and key."""
+        """The callbacks, by (model, position, key)."""
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
@@ -55,5 +58,5 @@ class GatherWaiters:
                 del self._waiting[name]
 
     def due(self, incomplete: Callable[[int, int, str], bool]) -> list[Wake]:
-        """The waiters of all gathers for which `incomplete(model, position, key)` is false."""
+        """Return the callbacks of all gathers for which `incomplete(model, position, key)` is false."""
         return [wake for name, waiters in self._waiting.items() if not incomplete(*name) for wake in waiters]

@@ -1,7 +1,7 @@
-"""Takes initial values at a group's leader, and proposes them (M3 initial-values-once).
+"""Receives a model's initial values at a group's leader, and proposes them to the log (M3 initial-values-once).
 
-Apply checks by its epoch that the sender holds the init lease; this code does not. Invariant: a stream has at most
-`initial_blocks_in_flight` blocks between its offer and its answer. Must not know: leases, gradients.
+This module does not check that the sender holds the initialization lease. The state machine checks the lease's epoch.
+Each stream has at most `initial_blocks_in_flight` blocks that are accepted but not yet stored.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockFrame, BlockStatus, 
 
 
 class Initialization:
-    """Takes one stream's values through sum thread and log."""
+    """Encodes the values of one stream on the sum thread, proposes them, and acknowledges each stored block."""
 
     def __init__(
         self,
@@ -157,7 +157,7 @@ def already_open(model: int) -> Refusal:
 
 
 def _encode(info: ShardInfo, epoch: int, frame: PushFrame) -> SumCommand | Refusal:
-    """Check the values and build the command, on the sum thread."""
+    """Validate the values and build their command. This runs on the sum thread."""
     if (found := crc32c(frame.payload)) != frame.crc:
         return Refusal(
             Reason.CHECKSUM,

@@ -1,8 +1,9 @@
-"""The two kinds of blocks, and the only place that tells them apart: dense blocks, and the part of a model's tables.
+"""Selects the implementation for the two kinds of blocks: dense weights, and rows of embedding tables.
 
-A part is a block without elements. It has a version, a digest and a place in the order of a step like any other block,
-so views, holds, pins, reads and failover treat both alike. They differ in how contributions are summed (`Sum`), and in
-what an update changes (`Shard`).
+A group's share of a model's tables is called a part. A part is represented as a block with no elements. Like any block,
+it has a version, a digest and a place in the order of a step. Membership changes, checkpoints, reads and failover
+therefore treat both kinds alike. The kinds differ only in how gradients are summed (`Sum`) and in what an update
+changes (`Shard`).
 """
 
 from __future__ import annotations
@@ -45,5 +46,5 @@ def new_shard(info: ShardInfo, spill: Path | None = None) -> Shard:
 
 
 def decode(payload: bytes | memoryview) -> commands.Command:
-    """Any command of a data group. Raises `CommandError`."""
+    """Decode any command of a data group. Raises `MalformedCommand`."""
     return decode_rows(payload) if len(payload) and payload[0] == ROWS else commands.decode(payload)

@@ -1,10 +1,13 @@
-"""What a data group's replica does for clients: push streams, initial values, pulls (a `GroupListener`).
+"""Serves the clients of one replica of a data group: push streams, initial values and pulls.
 
-Owns the group's streams and one `GradientAggregator` for each model. Everything here runs on the host's thread, except
-the sums, which a worker thread computes. Invariants: no frame is judged before the no-op of this term is applied here
-(S2 judge-after-no-op); until then streams are parked. When leadership ends, open sums are dropped and all streams end;
-a new view of a model is handled by its aggregator (S8 views). Must not know: gRPC, event loops, the
-catalogue.
+`ShardLeader` is the replica's `GroupListener`. It owns the group's streams and one `GradientAggregator` per model. It
+runs on the event loop, and delegates summing to the sum thread. It does no network I/O.
+
+A new leader processes no frames until it has applied the no-op entry of its term, because its versions may be outdated
+before that (S2 judge-after-no-op). Until then new streams are "parked", which means that they wait unopened.
+
+When leadership ends, all open sums are dropped and all streams end. When the assignment of workers to a model's ranks
+(its view) changes, the model's aggregator handles the change (S8 views).
 """
 
 from __future__ import annotations
@@ -40,18 +43,23 @@ from paramserver.wire.frames import Hello
 
 T = TypeVar("T")
 ALARMS_KEPT = 64
-"""Newest alarms for the status page."""
+"""The number of recent alarms that are kept for the status page."""
 PAUSE_TICKS = 6
-"""How many seconds at most a group stands still for a cut: who asked for it may be dead."""
+"""The longest pause, in ticks of about one second. The limit is needed because the requester may have died."""
 
 
 class ShardLeader:
-    """One group's listener, on every replica: a follower serves pulls, and takes pushes once it leads.
+    """The listener of one replica. Despite its name it also exists on followers, where it serves only pulls.
 
-    handle: the group's, once it was added to the runtime. threads: where sums and the state machine run. sum_window: of
-    the node, shared by its groups. address_of: where a replica serves, "" when unknown. on_alarm: called with one line.
-    on_leading: called with the term once this replica may serve. spectator: told of steps.
-    lacking: returns the nodes that do not have a feature.
+    Args:
+        handle: Returns the group's handle, once the group has been added to the runtime.
+        threads: The threads that compute sums and apply commands.
+        address_of: Returns a replica's address, or "" if it is unknown.
+        on_alarm: Called with the text of each alarm.
+        on_leading: Called with the term once this replica is ready to lead.
+        sum_window: The memory limit for open sums, which all groups of the node share.
+        spectator: Notified of the progress of steps.
+        lacking: Returns the nodes that do not have a feature.
     """
 
     def __init__(
@@ -87,7 +95,7 @@ class ShardLeader:
         self._leading = False
         self._handing_over = False
         self._pause = (0, 0)
-        """(cut, ticks left) while no contributions are taken for a cut of everything."""
+        """(cut number, ticks left) during a pause, otherwise (0, 0). See `pause`."""
         self._term = 0
         self._leader: ReplicaId = 0
         self._aggregators: dict[int, GradientAggregator] = {}
@@ -102,12 +110,14 @@ class ShardLeader:
 
     @property
     def leading_now(self) -> bool:
-        """This replica leads, and has applied the no-op of its term."""
+        """Whether this replica leads and has applied the no-op of its term."""
         return self._leading
 
     def open_stream(self, hello: Hello, sink: Sink) -> RankStream:
-        """Open a rank's push stream. Its first reply is STREAM_OPEN, which comes late if the stream is parked first.
-        Raises `Refusal`."""
+        """Open a rank's push stream. Raises `Refusal`.
+
+        The first response is STREAM_OPEN. It is delayed while the stream is parked.
+        """
         self._check_group(hello)
         self._check_sound()
         open_streams = sum(len(aggregator.streams) for aggregator in self._aggregators.values())
@@ -153,19 +163,19 @@ class ShardLeader:
         return stream
 
     def read(self, want: BlockRead, wake: Callable[[], None]) -> Value | Waiter:
-        """Read one block for a pull, on the leader or any other replica. Returns a waiter if the version is not here
-        yet. Raises `Refusal`."""
+        """Read one block on any replica. Return a waiter if the version has not arrived. Raises `Refusal`."""
         if not self._may_serve():
             raise self._not_sound(Reason.DAMAGED)
         return self.reads.read(want, wake, certain=self._leading)
 
     def shard(self, model: int) -> Shard | None:
-        """This replica's shard of a model."""
+        """Return this replica's shard of a model, or None."""
         return self._machine.shards.get(model)
 
     def encoded(self, value: Value, codec: Codec, done: Callable[[EncodedBlock], None]) -> None:
-        """Call `done` with the value in that codec: at once if it is encoded already, otherwise when a worker thread
-        has done it."""
+        """Call `done` with the value encoded in `codec`, at once if it is cached, or else after the sum thread encodes
+        it.
+        """
         codec = Codec.FP32 if value.exact else codec
         encoded = value.encodings.ready(codec)
         if encoded is not None:
@@ -174,7 +184,7 @@ class ShardLeader:
             self._threads.run(SUM_THREAD, lambda: value.encodings.make(codec), done)
 
     def serving(self, model: int, generation: int) -> GradientAggregator:
-        """The aggregator of a model, if this replica leads and may write. Raises `Refusal`."""
+        """Return a model's aggregator. Raises `Refusal` unless this replica leads and may write."""
         self._check_sound()
         if not self._may_judge():
             self._expect_leadership()
@@ -219,7 +229,7 @@ class ShardLeader:
 
     @property
     def takes(self) -> bool:
-        """New contributions are taken; not while leadership is being handed over, or a cut of everything is taken."""
+        """Whether new contributions are accepted. They wait during a leadership transfer or a `pause`."""
         return not self._handing_over and not self._pause[0]
 
     def count(self, name: str) -> None:
@@ -238,7 +248,7 @@ class ShardLeader:
         self.handle().propose(payload, crc, self.spectator.proposed(done))
 
     def look_again(self) -> None:
-        """There may be space in the window again: judge the frames that streams hold."""
+        """Retry the streams' pending frames, because memory may have become available in the `SumWindow`."""
         if self._leading:
             for aggregator in self._aggregators.values():
                 aggregator.try_all_held()
@@ -247,7 +257,10 @@ class ShardLeader:
         self.effects.flush()
 
     def confirm(self, done: Callable[[bool], None]) -> None:
-        """Tell `done` whether this replica led at some time after the call; if not, its state may be out of date."""
+        """Call `done` with whether this replica still led at some moment after this call.
+
+        If it did not, its state may be outdated.
+        """
 
         def answered(outcome: ReadOutcome) -> None:
             done(isinstance(outcome, ReadIndex))
@@ -311,7 +324,7 @@ class ShardLeader:
             for aggregator in self._aggregators.values():
                 aggregator.propose_again()
             for model in touched:
-                if model in self._aggregators:  # it may be deleted within the same batch
+                if model in self._aggregators:  # A later entry of the same batch may have deleted the model.
                     self._aggregators[model].after_applied()
         self.effects.flush()
 
@@ -326,8 +339,11 @@ class ShardLeader:
         self.effects.flush()
 
     def handing_over(self, to: ReplicaId) -> None:
-        """Leadership is being handed over to that replica; 0: no longer. Streams wait meanwhile. Afterwards they go on
-        here, or end, and the workers go to the new leader."""
+        """Record that leadership is being transferred to replica `to`, or that the transfer is over if `to` is 0.
+
+        Streams wait during the transfer. If it fails, they continue here. Otherwise they end, and the workers connect
+        to the new leader.
+        """
         self._handing_over = to != 0
         self.count("hand_overs" if to else "hand_overs_over")
         if not to:
@@ -335,7 +351,7 @@ class ShardLeader:
         self.effects.flush()
 
     def _go_on(self) -> None:
-        """Contributions are taken again: continue with what was held back, or refused as busy, meanwhile."""
+        """Resume the work that was delayed or rejected as busy during a pause or a leadership transfer."""
         if self._leading and self.takes:
             for aggregator in self._aggregators.values():
                 aggregator.propose_again()
@@ -344,14 +360,18 @@ class ShardLeader:
                 initial.try_held()
 
     def pause(self, cut: int) -> None:
-        """Take no more contributions until `resume`, or for PAUSE_TICKS. Raises `Refusal`."""
+        """Stop accepting contributions until `resume`, but for at most PAUSE_TICKS. Raises `Refusal`.
+
+        A backup pauses the groups to pin all models at one moment. That operation is called a cut, and `cut` is its
+        number.
+        """
         if not self._leading or self._handing_over:
             raise self.not_leader()
         self._pause = (cut, PAUSE_TICKS)
         self.count("pauses")
 
     def resume(self, cut: int) -> bool:
-        """Go on. False if this leader has not stood still all the time since that pause."""
+        """End the pause for `cut`. Return False if this leader has not been paused continuously since that `pause`."""
         stood = self._pause[0] == cut
         if stood:
             self._pause = (0, 0)
@@ -360,7 +380,7 @@ class ShardLeader:
         return stood
 
     def awaited(self) -> dict[int, tuple[int, str, int]]:
-        """`GradientAggregator.awaited` of each model that waits for some of its ranks."""
+        """Return the result of `GradientAggregator.awaited` for each model that is waiting for some of its ranks."""
         models = self._aggregators.items() if self._leading else ()
         return {model: found for model, one in models if (found := one.awaited(gathering=bool(self.gathers)))}
 
@@ -375,7 +395,7 @@ class ShardLeader:
         self.effects.flush()
 
     def tick(self, now_ms: int) -> None:
-        """Called about once a second, so that states are compared even if nothing is written."""
+        """Run the periodic state checks and expire a pause. The node calls this about once per second."""
         self._divergence.tick(now_ms)
         cut, left = self._pause
         if left > 1:
@@ -384,18 +404,18 @@ class ShardLeader:
             self.resume(cut)
         self.effects.flush()
 
-    # --- within ------------------------------------------------------------------------------------------------------
+    # # --- internals
 
     def _may_judge(self) -> bool:
-        """Not before the no-op of this term is applied here: until then versions may be old (S2 judge-after-no-op)."""
+        """Return whether this leader has applied its no-op, so that its versions are current (S2 judge-after-no-op)."""
         return self._leading
 
     def _may_serve(self) -> bool:
-        """False once this replica's state was found wrong."""
+        """Return False once this replica's state has been found corrupt."""
         return not self._divergence.distrusted
 
     def _check_sound(self) -> None:
-        """Raises `Refusal` while nothing may be written, because replicas differ or this one is wrong."""
+        """Raise `Refusal` if writes are suspended because replicas differ or this replica is corrupt."""
         if self._divergence.problem:
             self._expect_leadership()
             raise self._not_sound(Reason.NOT_READY)
@@ -409,13 +429,13 @@ class ShardLeader:
         )
 
     def stand_still(self) -> None:
-        """Take nothing more. Wake all waiting reads: they read again, and get the refusal with its reason."""
+        """End all streams because of a divergence. Wake the waiting reads, so that they retry and see any error."""
         self._end_all(self._not_sound(Reason.NOT_READY))
         for wake in self.reads.all():
             self.effects.post(wake)
 
     def _can_open(self, hello: Hello) -> bool:
-        """Whether the stream can be opened now. False: it has to wait for its view. Raises `Refusal`."""
+        """Return True if the stream can open now, and False if its view has not arrived yet. Raises `Refusal`."""
         info = self._info(hello)
         ranks = info.create.spec.ranks
         if hello.rank >= ranks:
@@ -469,7 +489,7 @@ class ShardLeader:
             raise invalid("hello.group", str(self.group), hello.group)
 
     def _expect_leadership(self) -> None:
-        """Raises `Refusal` unless this replica was elected. Only then is it worth waiting for its no-op."""
+        """Raise `Refusal` unless this replica has won the election. Only then should a client wait for its no-op."""
         if self._leader != self._replica:
             raise self.not_leader()
 
@@ -517,7 +537,7 @@ class ShardLeader:
         return None
 
     def _handle_answer(self, answer: StatusResult) -> None:
-        """A shard was created, opened or deleted, or has another view or steps."""
+        """Handle the result of a command that is not an update, such as creating a shard or changing its view."""
         if not answer.changed:
             self.values_changed()
             return
@@ -535,7 +555,7 @@ class ShardLeader:
             self._judge_parked()
 
     def _forget(self, model: int) -> None:
-        """The model was deleted: end its streams, and wake its waiting reads."""
+        """End the streams of a deleted model, and wake its waiting reads."""
         aggregator = self._aggregators.pop(model, None)
         generation = aggregator.info.create.generation if aggregator is not None else 0
         refusal = unknown_model(self.group, model, generation, field="hello.model")

@@ -1,10 +1,15 @@
-"""The state machine of a data group (`paramserver.consensus.runtime.interface.StateMachine`).
+"""Applies committed commands to the shards of a data group (`paramserver.consensus.runtime.interface.StateMachine`).
 
-Owns the shards of all models in the group, and decides what each command does to them. Deterministic: the state
-depends on the log's entries alone. Invariants: a command acts only on the version it names (S1 exactly-once); a bad
-command gives a result, never an exception; an entry whose CRC does not fit ends the process. `apply`, `snapshot` and
-`restore` run on one thread; any thread may read `shards` (see `state.py`). Must not know: leaders,
-streams, clocks.
+A shard is the set of one model's blocks in this group. The state is deterministic: it depends only on the log's
+entries.
+
+An update applies only to the version that it names (S1 exactly-once). For example, a block at version 7 applies an
+update for step 7 and advances to version 8. It ignores a second update for step 7 as a duplicate, and rejects an update
+for step 9.
+
+An invalid command produces a result and never an exception. An entry with a wrong CRC terminates the process.
+
+`apply`, `snapshot` and `restore` run on the apply thread. Any thread may read `shards` (see `state.py`).
 """
 
 from __future__ import annotations
@@ -70,8 +75,11 @@ class StepOrder(Enum):
 
 
 class ShardMachine:
-    """All shards of one group. `shards` is replaced as a whole when one comes or goes. `spill`: a directory for the
-    old rows that snapshots and pins of tables need; with None they stay in memory."""
+    """All shards of one group.
+
+    The mapping `shards` is replaced atomically when a shard is created or deleted. `spill` is a directory for the old
+    table rows that snapshots and pinned versions still need. If it is None, those rows stay in memory.
+    """
 
     def __init__(self, group: GroupId, spill: Path | None = None) -> None:
         self.group = group
@@ -79,7 +87,7 @@ class ShardMachine:
         self.shards: Mapping[int, Shard] = {}
         self.deleted: Deleted = NOTHING_DELETED
         self.snapshot_cost: CopyOnWriteCost | None = None
-        """Memory that the snapshot being written costs; None when none is."""
+        """The extra memory that the snapshot in progress retains, or None if no snapshot is being written."""
 
     # --- StateMachine ------------------------------------------------------------------------------------------------
 
@@ -122,8 +130,11 @@ class ShardMachine:
                     return self._revise_tables(command)
 
     def snapshot(self) -> Iterator[Payload]:
-        """The chunks refer to the state's own buffers. Weights are immutable; slots are borrowed, so the next update
-        writes new ones. Another thread may therefore write the chunks while apply goes on."""
+        """Return the current state as chunks that refer to the state's own buffers.
+
+        Another thread may write the chunks while entries are applied. Weights are immutable, and updates do not
+        overwrite optimizer arrays that the snapshot still needs.
+        """
         self.end_snapshot()
         self.snapshot_cost = CopyOnWriteCost()
         return snapshots.dump(tuple(self.shards.values()), self.snapshot_cost, self.deleted)
@@ -134,7 +145,7 @@ class ShardMachine:
         return self.snapshot_cost.bytes + (0 if entry is None else self._would_cost(entry.payload))
 
     def _would_cost(self, payload: Payload) -> int:
-        """How much more memory the snapshot being written would cost after this command, at most."""
+        """Return the most extra memory that the snapshot in progress could retain after this command."""
         cost = 0
         for target in targets_of(payload):
             shard = self.shards.get(target.model)
@@ -150,7 +161,7 @@ class ShardMachine:
                 shard.end_lending()
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
-        """All or nothing. Raises `SnapshotDamaged`."""
+        """Replace the state atomically with a snapshot. Raises `ShardSnapshotCorrupt`."""
         self.end_snapshot()
         shards, self.deleted = snapshots.load(chunks, self._spill)
         self.shards = {shard.info.create.model: shard for shard in shards}
@@ -172,7 +183,7 @@ class ShardMachine:
         return Stored(model=command.model, block=command.block, epoch=0)
 
     def _apply_staged(self, command: ApplyStaged, block: int) -> Updated | Duplicate | Rejected | Stored:
-        """The update that the leader would have logged at the release, had it not staged the sum (S19 staged-sums)."""
+        """Apply a block's staged sum as if the leader had logged it as an ordinary update (S19 staged-sums)."""
         found = self._find(command.model, command.generation)
         index = None if isinstance(found, RejectReason) else found.info.index_of(block)
         staged, version = None, 0
@@ -188,7 +199,9 @@ class ShardMachine:
         return self._update(replace(update, staged=False, grouped=grouped, kind=kind))
 
     def _check(self, command: UpdateBlock) -> tuple[Shard, int] | Duplicate | Rejected:
-        """The shard and the block's index, if the command is the block's next update."""
+        """Return the shard and the block's index if the command is the block's next update, or else the result to
+        report.
+        """
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
             return _rejected(command, found)
@@ -199,7 +212,8 @@ class ShardMachine:
         if not info.is_open:
             return _rejected(command, RejectReason.NOT_OPEN)
         version, ticks = found.published[index].version, found.published[index].clocks
-        rank = command.contributors.bit_length() - 1  # the only one, if the model is asynchronous
+        # An update of an asynchronous model has only this one contributor.
+        rank = command.contributors.bit_length() - 1
         if ticks and (command.contributors.bit_count() != 1 or rank >= len(ticks)):
             return _rejected(command, RejectReason.CONTRIBUTORS, version)
         match self._step_order(ticks[rank] if ticks else version, command.step):
@@ -254,7 +268,7 @@ class ShardMachine:
         )
 
     def _step_order(self, version: int, step: int) -> StepOrder:
-        """The one place where exactly-once is decided (S1 exactly-once)."""
+        """Compare an update's step with the block's version. This check alone prevents duplicates (S1 exactly-once)."""
         if step < version:
             return StepOrder.BEHIND
         return StepOrder.TAKE if step == version else StepOrder.AHEAD
@@ -333,7 +347,11 @@ class ShardMachine:
         return Stored(model=command.model, block=command.block, epoch=command.epoch)
 
     def _initial_refused(self, shard: Shard, index: int, command: InitialBlock) -> RejectReason | None:
-        """No initial values after the model was opened, and none of an older epoch (M3 initial-values-once)."""
+        """Return why initial values must be rejected, or None.
+
+        An open model accepts no initial values, and a block accepts none from an older lease epoch (M3
+        initial-values-once).
+        """
         if shard.info.is_open:
             return RejectReason.ALREADY_OPEN
         if shard.part_problem(command.block, command.part, command.scalars, loaded=command.loaded):
@@ -399,9 +417,11 @@ class ShardMachine:
         return self._answer(found, ok=True, changed=True)
 
     def repeated_answer(self, command: Small) -> StatusResult | None:
-        """The answer to a command that took effect here before. What is applied is committed, and none of these four
-        commands is ever undone, so the answer still holds. None: it must be committed, perhaps again. Any thread may
-        call this."""
+        """Return the result of a command that has already taken effect here, or None if the command must be proposed.
+
+        The four kinds of commands checked below are never undone, so the earlier result still holds. Any thread may
+        call this.
+        """
         shard = self.shards.get(command.model)
         if shard is None or shard.info.create.generation != command.generation:
             return None
@@ -431,10 +451,11 @@ class ShardMachine:
                 found, ok=not steps.full, reason=RejectReason.TOO_MANY if steps.full else None, message=message
             )
         if command.number <= steps.rate_number:
-            return self._answer(found, ok=True)  # a repetition: the change is here already
+            return self._answer(found, ok=True)  # The rate change that ends this hold has already been applied.
         same = steps.hold if steps.hold is not None and steps.hold.number == command.number else None
-        # A hold never moves to an earlier step: another group may have passed that step already, which is why it was
-        # raised. In an asynchronous model nothing is held: a rate takes effect when it arrives.
+        # A hold blocks the updates from its step onward until a rate change arrives. It never moves to an earlier step,
+        # because another group may already have passed that step. An asynchronous model blocks no updates, and its rate
+        # changes take effect on arrival.
         earliest = max(found.highest_version, same.step if same is not None else 0)
         if command.step < earliest and not found.info.create.spec.mode.asynchronous:
             answer = self._answer(
@@ -551,7 +572,7 @@ class ShardMachine:
 
 
 def _fits(command: UpdateBlock, spec: ModelSpec) -> bool:
-    """Whether the update has a valid plan exactly if the model has parameter groups."""
+    """Return whether the update's plan fits the model: valid with parameter groups, and absent without them."""
     if command.grouped is None or not spec.param_groups:
         return command.grouped is None and not spec.param_groups
     try:
@@ -562,7 +583,7 @@ def _fits(command: UpdateBlock, spec: ModelSpec) -> bool:
 
 
 def _rejected(command: UpdateBlock | ApplyStaged, reason: RejectReason, version: int = 0, block: int = 0) -> Rejected:
-    """`block`: which one, if the command names several."""
+    """Build the result for a rejected update. `block` is used only for `ApplyStaged`, which names several blocks."""
     block = command.block if isinstance(command, UpdateBlock) else block
     return Rejected(
         reason=reason,

@@ -1,8 +1,10 @@
-"""Sets of ranks as bit masks, and how the header of an update stores them.
+"""Represents sets of ranks as bit masks, and converts them for the header of an update.
 
-A header has room for 64 bits. It stores the highest 64-bit word of the mask that is not zero, and the number of that
-word. This is exact for up to 64 ranks, and for the single contributor of an asynchronous update. The contributors of
-any other update follow from its view, and the stored word is a check.
+A header has room for 64 bits. It stores the mask's highest nonzero 64-bit word and that word's number. For example, the
+ranks {3, 70} are stored as word 1 with bit 6 set, and rank 3 is lost.
+
+The stored word is exact for up to 64 ranks, and for the single contributor of an asynchronous update. In all other
+cases the model's current members are the contributors, and the word serves only as a check.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ def ranks_in(mask: int) -> list[int]:
 
 
 def to_word(mask: int) -> tuple[int, int]:
-    """The bits of the highest word, and its number."""
+    """Return the mask's highest nonzero word and that word's number."""
     number = max(0, mask.bit_length() - 1) // WORD_BITS
     return mask >> WORD_BITS * number, number
 
@@ -31,5 +33,5 @@ def from_word(bits: int, number: int) -> int:
 
 
 def as_logged(mask: int) -> int:
-    """What is left of the mask after it was stored in a header."""
+    """Return the part of the mask that a header preserves."""
     return from_word(*to_word(mask))

@@ -1,10 +1,11 @@
-"""The open sum of one (block, step), as the sum thread works on it.
+"""Adds the ranks' gradients for one block and step, and builds the log command from the sum.
 
-Owns the tree sum, and builds the command from it. Only that thread uses it, except for `abandoned` and `info`, which
-the host sets, and the finished `HeaderlessSum`. Invariants: sums are fp32, whatever codec contributions arrive in. The
-last addition writes straight into the command's buffer, so no value is copied between the sum and the log; if the
-model's log has another codec, the sum is encoded into the buffer, once for all replicas. The command's CRC is made
-here, once. Must not know: streams, windows, leadership.
+Only the sum thread uses an `OpenSum`, except that the event loop sets `abandoned` and `info`. The finished
+`HeaderlessSum` passes to the event loop.
+
+Sums are computed in fp32, whatever codec the gradients arrive in. The last addition writes directly into the command's
+buffer, so the values are not copied on their way to the log. If the log uses another codec, the sum is encoded into
+that buffer once for all replicas. The command's CRC is also computed once, here.
 """
 
 from __future__ import annotations
@@ -53,8 +54,11 @@ from paramserver.wire.frames import PushFrame, PushKind
 
 @dataclass(frozen=True, slots=True)
 class SumCommand:
-    """Every rank's contribution is in: the command and its CRC32C. `more`: the further commands of an update that is
-    too large for one log entry. They may be logged in any order."""
+    """The encoded command for a complete sum, with its CRC32C.
+
+    `more` holds the remaining commands of an update that is too large for one log entry. They may be logged in any
+    order.
+    """
 
     payload: memoryview
     crc: int
@@ -63,8 +67,11 @@ class SumCommand:
 
 @dataclass(frozen=True, slots=True)
 class HeaderlessSum:
-    """Every rank's contribution is in, and the command lacks only its header. `body_crc`: of the buffer after the
-    header. `norm`: of the block's mean gradient if the step is clipped, or SKIPPED."""
+    """A complete sum whose command still lacks its header.
+
+    `body_crc` is the CRC32C of the bytes after the header. `norm` is the norm of the block's mean gradient if the step
+    is clipped, or SKIPPED if the step must be skipped.
+    """
 
     command: UpdateBlock
     buffer: Buffer | None
@@ -74,14 +81,14 @@ class HeaderlessSum:
     squares: tuple[float, ...] = ()
     """If given, numbers whose exact sum is the squared norm."""
     values: EncodedBlock | None = field(default=None, kw_only=True)
-    """The sum within `buffer`, for ranks that update their own copy of the model."""
+    """The sum's bytes within `buffer`. They are sent to ranks that update their own copy of the model."""
 
     def staged(self) -> SumCommand:
-        """The command that stages the sum. It takes the place of `complete`."""
+        """Return a command that stores the sum without applying it. Call this instead of `complete`."""
         return replace(self, command=replace(self.command, staged=True)).complete()
 
     def complete(self, norm: float = NO_NORM) -> SumCommand:
-        """The command, with the norm of the whole gradient. Call it once; it reads no values."""
+        """Return the command, given the norm of the model's entire gradient. Call this once. It reads no values."""
         command, buffer = self.command, self.buffer
         if command.grouped is not None:
             if command.kind is PushKind.SKIP and norm == NO_NORM:
@@ -98,30 +105,33 @@ class HeaderlessSum:
 
 @dataclass(frozen=True, slots=True)
 class SumFailure:
-    """A rejected contribution, or (`rank` None) a sum that left the range of float32 or of the log's codec."""
+    """A rejected contribution of `rank`. If `rank` is None, the sum overflowed float32 or the log's codec."""
 
     rank: int | None
     refusal: Refusal
 
 
 class OpenSum:
-    """Takes one contribution from each rank of the view, in any order."""
+    """Accepts one contribution from each of the model's current ranks, in any order."""
 
     def __init__(self, info: ShardInfo, block: int, step: int, plan: bytes = b"", *, clips: bool = False) -> None:
-        """`plan`: the one that all contributions carry. `clips`: whether the norm is needed."""
+        """`plan` holds the hyperparameters that all contributions share. `clips` is true if the norm is needed."""
         self.abandoned = False
         self._plan = plan
         self._clips = clips
         self._holds_buffers = info.layout.holds_buffers(block)
         self._absent = -1
-        """The tensors for which no rank so far had a value; -1: all."""
+        """A bit mask of the tensors for which no rank has sent a value so far. -1 means all tensors."""
         self._buffers: dict[int, SentBuffers] = {}
         self.info = info
-        """While contributions are missing, the host may replace it with that of a view with the same ranks."""
+        """While the sum is incomplete, the event loop may replace this with the info of a new view with the same ranks.
+        """
         self._block = block
         self._step = step
         self._leaves = {rank: leaf for leaf, rank in enumerate(info.members)}
-        """Their places in the tree, so that a sum over some ranks has the bits of a model that has only these."""
+        """Each rank's leaf in the sum tree. Leaves have no gaps, so the sum over ranks 0, 2 and 5 is bit-identical to
+        that of a model with three ranks.
+        """
         self._ranks = len(info.members)
         self._elements = info.layout.block_elements(block)
         self._codec = info.codec_of(block, info.create.spec.log_codec)
@@ -130,18 +140,18 @@ class OpenSum:
 
     @staticmethod
     def check(info: ShardInfo, frame: PushFrame) -> None:
-        """Raises `Refusal` if the frame does not have the form of a gradient of its block."""
+        """Raise `Refusal` if the frame is not a well-formed gradient for its block."""
         if frame.more:
             raise invalid("more", "a block in one frame", "a frame that is continued")
         check_size(frame.codec, len(frame.payload), info.layout.block_elements(frame.block))
 
     @staticmethod
     def window_bytes(info: ShardInfo, block: int) -> int:
-        """Memory for one contribution: sums are float32, whatever codec it arrived in."""
+        """Return the memory for one contribution. Sums are float32, whatever codec the contribution uses."""
         return 4 * info.layout.block_elements(block)
 
     def take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None:
-        """Add a rank's contribution. None while others are missing, or when the sum was abandoned."""
+        """Add a rank's contribution. Return None if other contributions are missing or the sum was abandoned."""
         if self.abandoned:
             return None
         with np.errstate(all="ignore"):
@@ -160,7 +170,7 @@ class OpenSum:
             values = weighted(values, self.info.weight_of(rank))
             self._absent &= frame.absent
         if frame.kind is PushKind.SKIP:
-            self._tree = None  # one rank that skips makes all skip this step, so the sum so far is useless
+            self._tree = None  # If one rank skips the step, all ranks skip it, so the partial sum is discarded.
         if self._tree is None:
             return self._command(PushKind.SKIP) if last else None
         if not last:
@@ -177,7 +187,7 @@ class OpenSum:
             return SumFailure(None, self._out_of_range(out))
         if self._codec is not Codec.FP32:
             encode(self._codec, out, place)
-        # The sum of one rank is what it sent, so its CRC is known.
+        # With a single rank the sum equals the frame's payload, so the frame's CRC can be reused.
         if self._ranks == 1 and frame.codec is Codec.FP32 and self.info.weight_of(rank) == 1:
             crc = frame.crc
         if self._codec is not Codec.FP32:
@@ -186,7 +196,11 @@ class OpenSum:
         return self._command(PushKind.GRADIENT, buffer, crc, norm)
 
     def _take_buffers(self, rank: int, frame: PushFrame, values: Values | None, last: bool) -> HeaderlessSum | None:
-        """In steps the lowest rank's values count, as rank 0's do in DistributedDataParallel. In rounds all do."""
+        """Accept a block of buffers (state that is not trained, such as BatchNorm statistics).
+
+        Normally the lowest rank's values are used, as rank 0's are in DistributedDataParallel. A model that trains in
+        rounds averages the values of all ranks.
+        """
         info = self.info
         if values is not None and (info.create.spec.mode is Mode.ROUNDS or rank == info.members[0]):
             self._buffers[rank] = SentBuffers(info.weight_of(rank), floats(values), frame.absent)
@@ -212,7 +226,7 @@ class OpenSum:
         return GroupedFields(self._plan, max(self._absent, 0)) if self.info.create.spec.param_groups else None
 
     def _beyond(self, total: Flat, peak: float) -> bool:
-        """Whether the sum must be finite, and is not, or would not be in the log's codec."""
+        """Return whether the sum must be rejected because it is not finite or would overflow the log's codec."""
         if self._allowed or (self.info.count == 1 and self._codec is Codec.FP32):
             return False
         return first_beyond(self._codec, total, peak) is not None
@@ -266,7 +280,7 @@ class OpenSum:
     def _command(
         self, kind: PushKind, buffer: Buffer | None = None, crc: int | None = None, norm: float = 0.0
     ) -> HeaderlessSum:
-        """`crc`: of the values in `buffer`, if it is known."""
+        """Build the finished sum. `crc` is the CRC32C of the values in `buffer`, if it is already known."""
         info = self.info
         command = UpdateBlock(
             model=info.create.model,
@@ -287,14 +301,14 @@ class OpenSum:
             end = HEADER_BYTES + payload_bytes(self._codec, self._elements)
             payload = buffer.data[HEADER_BYTES:end].toreadonly()
             values = EncodedBlock(self._codec, payload, crc32c(payload) if crc is None else crc)
-            body_crc = crc32c(buffer.data[end:], values.crc)  # continued over the trailer
+            body_crc = crc32c(buffer.data[end:], values.crc)  # Extend the CRC of the values over the trailer.
         if kind is PushKind.SKIP or not math.isfinite(norm):
             norm = SKIPPED
         return HeaderlessSum(command, buffer, body_crc, norm, self._holds_buffers, values=values)
 
 
 def check_crc(rank: int, frame: PushFrame, found: int) -> None:
-    """The CRC covers the whole way from the worker's memory; TCP's checksum is weak. Raises `Refusal`."""
+    """Raise `Refusal` if `found` differs from the frame's CRC. This end-to-end check backs up TCP's weak checksum."""
     if found != frame.crc:
         raise Refusal(
             Reason.CHECKSUM,
@@ -315,7 +329,7 @@ _scratch = _Scratch()
 
 
 def _block(elements: int) -> Flat:
-    """Memory for a sum until it is encoded. It belongs to this thread, and the next sum reuses it."""
+    """Return this thread's scratch memory for a sum that has yet to be encoded. The next sum reuses it."""
     if _scratch.block.size < elements:
         _scratch.block = np.empty(elements, FLOAT)
     return _scratch.block[:elements]

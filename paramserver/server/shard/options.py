@@ -1,4 +1,4 @@
-"""Bounds of a data group's leader, in one place."""
+"""Defines the resource limits of a data group's leader."""
 
 from __future__ import annotations
 
@@ -11,28 +11,30 @@ from paramserver.server import defaults
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaderOptions:
-    """Every bound has a behaviour at the bound, named with it."""
+    """The leader's limits. Each field describes what happens when its limit is reached."""
 
     window_blocks: int = defaults.WINDOW_BLOCKS
-    """How many blocks of a model and group may have open sums at once (S5 one-block-order). A rank that is further
-    ahead is held back at its stream. So open sums take at most window_blocks x block_bytes x ranks."""
+    """The number of blocks per model and group that may have open sums at once (S5 one-block-order). The stream of a
+    rank that is further ahead waits. Open sums therefore use at most window_blocks x block_bytes x ranks.
+    """
     window_bytes: int = defaults.WINDOW_BYTES
-    """Contributions in open sums, over all groups and models of the node. At the bound only the lowest open block of
-    each model is taken, which the others wait for; the rest is held back at its stream."""
+    """The memory for contributions in open sums, across all groups and models of the node. At this limit, only each
+    model's lowest open block is accepted, because its other blocks depend on it. All other frames wait.
+    """
     streams_max: int = 256
-    """Push streams of the group, parked ones too; one more is refused with BUSY."""
+    """The number of push streams in the group, including unopened ones. Further streams are rejected with BUSY."""
     initial_blocks_in_flight: int = 8
-    """Blocks of one stream of initial values between offer and answer; the next is read when one was stored."""
+    """The number of blocks per stream of initial values that are accepted but not yet stored. Further blocks wait."""
     waiters_max: int = 4096
-    """Pulls of this group that wait for a version; one more is refused with BUSY."""
+    """The number of pulls in this group that may wait for a version. Further pulls are rejected with BUSY."""
     note_bytes_max: int = 4096
-    """Digests that ride on one answer to the leader; the others wait for the next."""
+    """The bytes of digests that one response to the leader carries. The other digests wait for the next response."""
     digests_backlog: int = 4096
-    """Digests waiting to be sent, or to be compared; the oldest is dropped and counted."""
+    """The number of digests that may wait to be sent or compared. At this limit the oldest is dropped and counted."""
     scrub_period_ms: int = 300_000
-    """Every block that is not updated is checked in memory, and compared between replicas, once in this time."""
+    """The period in which each idle block is verified in memory and compared between replicas."""
     retry_after_ms: int = 100
-    """What a BUSY refusal suggests."""
+    """The retry delay that a BUSY error suggests."""
 
     def validate(self) -> list[Problem]:
         return [

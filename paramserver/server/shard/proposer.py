@@ -1,4 +1,4 @@
-"""The part of a data group's leader that turns the frames of streams into log entries."""
+"""Defines the interfaces through which aggregators and initializations use their group's leader."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class ShardProposer(Protocol):
-    """What both gradients and initial values need. `ShardLeader` implements and documents it."""
+    """The methods needed to turn frames into log entries. `ShardLeader` implements and documents them."""
 
     group: GroupId
     effects: Effects
@@ -39,7 +39,7 @@ class ShardProposer(Protocol):
 
 
 class AggregatorHost(ShardProposer, Protocol):
-    """What an aggregator needs from its group's leader."""
+    """The additional methods that a `GradientAggregator` needs from `ShardLeader`."""
 
     spectator: StepObserver
 

@@ -1,7 +1,10 @@
-"""The small values of a model's ranks: gathers (S18 gathers-are-final) and tracked state (S17 tracked-state).
+"""Stores the small values that a model's ranks replicate in addition to their gradients.
 
-`RankValues` is immutable, and each command makes a new one. Old values are dropped when new ones arrive, so the last
-ones of a finished job remain.
+A gather collects one value from every rank, and never changes once it is complete (S18 gathers-are-final). Tracked
+state is the state that a rank saves per step, so that it can resume after a restart (S17 tracked-state).
+
+`RankValues` is immutable, and each command creates a new instance. Old values are dropped only when new values arrive,
+so the last values of a finished job remain.
 """
 
 from __future__ import annotations
@@ -18,25 +21,31 @@ from paramserver.wire.frames import mask_bytes
 from paramserver.wire.records import GATHER_BYTES_MAX, KEY_BYTES_MAX, STATE_BYTES_MAX, Record
 
 GATHER_STEPS_KEPT = 2
-"""A restarted rank repeats the step before the model's lowest version, and this block may be one version ahead."""
+"""The number of past steps whose gathers are kept. A restarted rank repeats the step before the model's lowest version,
+and the first block may be one version ahead of that lowest version.
+"""
 GATHERS_MAX = 4096
 GATHERS_BYTES_MAX = 64 << 20
-"""Both limits are per model, over all steps that are kept."""
+"""GATHERS_MAX and GATHERS_BYTES_MAX apply per model, across all steps that are kept."""
 GATHER_RESPONSE_BYTES_MAX = 64 * GATHER_BYTES_MAX
-"""Every rank receives all values in one message, so each of more than 64 ranks has a lower limit."""
+"""The limit for all values of a gather, which are sent in one message. Above 64 ranks, each value must be smaller."""
 RECORDS_KEPT = 2
-"""Per key and rank, in addition to the one that a pinned version needs."""
+"""The number of records kept per key and rank, in addition to any record that a pinned version needs."""
 KEYS_MAX = 8
 
 
 class ValuesRejected(Exception):
-    """A value is beyond a limit."""
+    """A value exceeds a limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AddGathered:
-    """One rank's value for a gather. `position`: the steps that it had pushed. `absent`: the ranks, as a bit mask, that
-    have restarted past this gather. It has 64 bits, and `absent_above` has the others in little-endian order."""
+    """Adds one rank's value to a gather.
+
+    `position` is the number of steps that the rank had pushed. `absent` is a bit mask of the ranks that will never join
+    this gather because they restarted after it. It holds ranks 0 to 63, and `absent_above` holds the higher ranks in
+    little-endian order.
+    """
 
     model: int
     generation: int
@@ -58,7 +67,7 @@ class AddGathered:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PutState:
-    """The state with which a rank begins `step`."""
+    """Stores the state with which a rank begins `step`."""
 
     model: int
     generation: int
@@ -71,7 +80,7 @@ class PutState:
 
 @dataclass(frozen=True, slots=True)
 class GatherState:
-    """`values`: by rank. `ranks`: those that have one, as a bit mask. Once it is complete it never changes."""
+    """One gather. `values` maps each rank to its value, and `ranks` is a bit mask of those ranks."""
 
     position: int
     key: str
@@ -81,7 +90,10 @@ class GatherState:
     nbytes: int = 0
 
     def with_value(self, rank: int, value: bytes) -> Self:
-        """The first value of a rank counts: other ranks cannot tell whether it was restarted since."""
+        """Return a copy with the rank's value added.
+
+        A rank's first value is final, because other ranks cannot tell whether the rank has restarted since.
+        """
         if rank in self.values:
             return self
         values = {**self.values, rank: value}
@@ -107,14 +119,14 @@ class GatherState:
 @dataclass(frozen=True, slots=True)
 class RankValues:
     gathered: Mapping[tuple[int, str], GatherState]
-    """By position and key."""
+    """The gathers, by (position, key)."""
     tracked: Mapping[str, Mapping[int, tuple[Record, ...]]] = field(default_factory=dict)
-    """By key and rank, in ascending order of steps."""
+    """The records of tracked state, by key and then by rank, in ascending order of steps."""
     tracked_bytes: int = 0
 
     @classmethod
     def of(cls, gathered: Iterable[GatherState], records: Iterable[Record]) -> Self:
-        """The records of each key and rank must be in ascending order of steps."""
+        """Build an instance. The records of each key and rank must be in ascending order of steps."""
         tracked: dict[str, dict[int, tuple[Record, ...]]] = {}
         size = 0
         for record in records:
@@ -132,7 +144,10 @@ class RankValues:
         return _gathered_bytes(self.gathered) + self.tracked_bytes
 
     def with_gathered(self, command: AddGathered, members: int, version: int) -> RankValues:
-        """`members`: the ranks of the view, as a bit mask. `version`: of the first block. Raises ValuesRejected."""
+        """Return a copy with one value added to a gather. Raises `ValuesRejected`.
+
+        `members` is a bit mask of the model's current ranks. `version` is the version of the model's first block.
+        """
         _check_size(command, min(GATHER_BYTES_MAX, GATHER_RESPONSE_BYTES_MAX // max(1, members.bit_count())))
         name = command.position, command.key
         gather = self.gathered.get(name) or GatherState(*name, {})
@@ -148,7 +163,10 @@ class RankValues:
         return replace(self, gathered=kept)
 
     def with_state(self, command: PutState, pin: Pin | None, clocks: tuple[int, ...] = ()) -> RankValues:
-        """`clocks`: of the pinned first block of an asynchronous model. Raises ValuesRejected."""
+        """Return a copy with one record of tracked state added. Raises `ValuesRejected`.
+
+        For a pinned asynchronous model, `clocks` holds each rank's number of pushes in the pinned first block.
+        """
         _check_size(command, STATE_BYTES_MAX)
         if len({command.key, *self.tracked}) > KEYS_MAX:
             raise ValuesRejected(f"more than {KEYS_MAX} kinds of state")
@@ -158,18 +176,18 @@ class RankValues:
         own[command.step] = Record(command.key, command.rank, command.step, command.value)
         steps = sorted(own)
         pinned = [step for step in steps if pin is not None and step <= pin.step][-1:]
-        if clocks:  # other blocks may be one step behind the first
+        if clocks:  # Keep two records, because other blocks may be one step behind the first block.
             pinned = [step for step in steps if step <= clocks[command.rank]][-2:]
         kept = tuple(own[step] for step in sorted({*pinned, *steps[-RECORDS_KEPT:]}))
         size = self.tracked_bytes + sum(len(one.value) for one in kept) - sum(len(one.value) for one in before)
         return replace(self, tracked={**self.tracked, command.key: {**ranks, command.rank: kept}}, tracked_bytes=size)
 
     def newest(self, key: str, rank: int, step: int) -> Record | None:
-        """The newest record of that key and rank up to `step`."""
+        """Return the newest record of this key and rank whose step is at most `step`."""
         return next((one for one in reversed(self.tracked.get(key, {}).get(rank, ())) if one.step <= step), None)
 
     def index(self, step: int) -> list[Record]:
-        """The same for every key and rank, without the values."""
+        """Return the `newest` record of every key and rank, with empty values."""
         found = (self.newest(key, rank, step) for key, ranks in self.tracked.items() for rank in ranks)
         return [replace(one, value=b"") for one in found if one is not None]
 
@@ -178,7 +196,7 @@ NO_VALUES = RankValues({})
 
 
 def order_of(position: int, key: str) -> tuple[int, int]:
-    """Where a gather is in the training loop: its position, then the step with which `Model.gather` begins the key."""
+    """Return a gather's sort key: its position, then the step that `Model.gather` prefixes to its name."""
     step = key[:KEY_BYTES_MAX].partition("/")[0]
     return position, int(step) if step.isdecimal() else 0
 

@@ -1,8 +1,11 @@
-"""Reads one version of a block for a pull, from any replica that has it (R1 versioned-pulls).
+"""Reads one version of a block for a pull, on any replica (R1 versioned-pulls).
 
-Owns the waiters of a group. Invariants: a read of an exact version gets that version's bits, waits for it, or is
-refused as GONE; a read of a minimum version gets committed state at least that new; the number of waiters is bounded,
-and the caller sets deadlines. Runs on the host's thread, and reads only published values. Must not know: leaders, gRPC.
+A read of an exact version returns that version, waits for it, or fails with GONE. For example, a block at version 7
+returns versions 6 and 7, waits for version 8, and rejects version 5 unless it is pinned for a checkpoint. A read of a
+minimum version returns committed state that is at least that new.
+
+The number of waiting reads is limited, and callers enforce their own deadlines. This code runs on the event loop and
+never changes a shard.
 """
 
 from __future__ import annotations
@@ -21,12 +24,12 @@ from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.state import PinnedBlock, Shard
 
 SERVED_KEPT = 8
-"""Versions of a block whose pulls are counted; older ones are forgotten."""
+"""The number of recent versions per block whose pulls are counted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlockRead:
-    """Which block, and which version of it: exactly `version`, or at least `min_version` (exactly one is given)."""
+    """A request for one block. Exactly one of `version` (an exact version) and `min_version` must be given."""
 
     model: int
     generation: int
@@ -35,26 +38,26 @@ class BlockRead:
     version: int | None = None
     min_version: int | None = None
     part: int = 0
-    """0: its weights; n: the optimizer's n-th array, which only a pinned version has."""
+    """0 for the weights, or n for the optimizer's n-th array. Optimizer arrays need a pinned version or `current`."""
     min_clocks: tuple[int, ...] = ()
-    """In an asynchronous model: by rank, how many pushes the block must contain."""
+    """For an asynchronous model, the number of each rank's pushes that the block must contain."""
     pin: int = 0
-    """In an asynchronous model: the number of the pin whose state is read."""
+    """For an asynchronous model, the number of the pin to read."""
     current: bool = False
     """Read `part` and the optimizer's scalars although `version` is not pinned."""
 
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """That version of a block. `payload` and `crc`: of its fp32 bytes. `scalars`: of its optimizer, if it is pinned."""
+    """One version of a block. `payload` and `crc` describe its fp32 bytes. `scalars` is optimizer state."""
 
     version: int
     encodings: Encodings
     scalars: tuple[float, ...] = ()
     exact: bool = False
-    """The block holds buffers, and is sent as fp32 whatever codec is asked for."""
+    """True if the block holds buffers (untrained state), which are always sent as fp32."""
     records: bool = False
-    """The version is pinned, and the shard keeps tracked state."""
+    """True if the version is pinned and the shard also stores the ranks' tracked state."""
     clocks: tuple[int, ...] = ()
 
     @property
@@ -67,8 +70,11 @@ class Value:
 
 
 class Waiter:
-    """A read whose version is not here yet. `wake` is called once when it may be; then read again. `behind`: how many
-    updates are missing."""
+    """A read whose version has not arrived yet.
+
+    `wake` is called once when the version may be available, and the caller must then read again. `behind` is the number
+    of missing updates.
+    """
 
     __slots__ = ("_reads", "behind", "key", "version", "wake")
 
@@ -82,7 +88,7 @@ class Waiter:
         self.wake = wake
 
     def cancel(self) -> None:
-        """Harmless after waking."""
+        """Stop waiting. It is safe to call this after `wake`."""
         self._reads.forget(self)
 
 
@@ -93,10 +99,10 @@ class ShardReads:
         self._waiters: dict[tuple[int, int], list[Waiter]] = {}
         self.waiting = 0
         self._served: dict[tuple[int, int], dict[int, int]] = {}
-        """(model, block) -> pulls answered, by version; the newest few versions."""
+        """The number of pulls served for each recent version, by (model, block)."""
 
     def served_since(self, model: int, block: int, version: int) -> str:
-        """Says, for people, which newer versions of the block were served."""
+        """Describe, for an alarm, which versions of the block after `version` were served."""
         pulls = {at: count for at, count in self._served.get((model, block), {}).items() if at > version}
         if not pulls:
             return "none of it was pulled from here since"
@@ -109,8 +115,11 @@ class ShardReads:
             del pulls[min(pulls)]
 
     def read(self, want: BlockRead, wake: Callable[[], None], *, certain: bool = False) -> Value | Waiter:
-        """The value, or a waiter. `certain`: this replica leads, so a model that it does not know does not exist; on
-        another replica it may only be missing so far. Raises `Refusal`."""
+        """Return the value, or a waiter if its version has not arrived. Raises `Refusal`.
+
+        `certain` is true on the leader, where an unknown model does not exist. On a follower, it may not have arrived
+        yet.
+        """
         if (want.version is None) == (want.min_version is None):
             raise invalid("want", "version or min_version", "both or none")
         shard, index = self._find(want, certain=certain)
@@ -153,8 +162,12 @@ class ShardReads:
     def _read_current(
         self, shard: Shard, index: int, want: BlockRead, version: int, wake: Callable[[], None]
     ) -> Value | Waiter:
-        """The next update overwrites the optimizer's arrays. It needs the reader's contribution, unless an elastic
-        model has dropped that rank, so the reader verifies its copy with a digest (S20 checked-copies)."""
+        """Read the current version with its optimizer state, without a pin.
+
+        The next update overwrites the optimizer's arrays. That update normally waits for the reader's own gradient, but
+        an elastic model may have dropped the reader. The reader therefore verifies its copy with a digest (S20
+        checked-copies).
+        """
         _check_part(shard, index, want.part)
         block, private = shard.published[index], shard.private[index]
         if block.version < version:
@@ -231,7 +244,7 @@ class ShardReads:
                 del self._waiters[waiter.key]
 
     def ready(self, model: int, block: int, version: int) -> list[Callable[[], None]]:
-        """The block has reached `version`. Returns the callbacks of the reads that wait for it."""
+        """Remove the reads that can proceed now that the block has reached `version`, and return their callbacks."""
         waiters = self._waiters.get((model, block))
         if not waiters:
             return []
@@ -241,7 +254,7 @@ class ShardReads:
         return [waiter.wake for waiter in due]
 
     def of(self, model: int) -> list[Callable[[], None]]:
-        """The model was deleted. Returns the callbacks of its waiting reads, and forgets what was served."""
+        """Remove all records of a deleted model, and return the callbacks of its waiting reads."""
         due = [waiter for key, waiters in self._waiters.items() if key[0] == model for waiter in waiters]
         for waiter in due:
             self.forget(waiter)
@@ -249,7 +262,7 @@ class ShardReads:
         return [waiter.wake for waiter in due]
 
     def all(self) -> list[Callable[[], None]]:
-        """The whole state was replaced. Returns the callbacks of all waiting reads."""
+        """Remove all waiting reads and return their callbacks."""
         due = [waiter.wake for waiters in self._waiters.values() for waiter in waiters]
         self._waiters.clear()
         self.waiting = 0
@@ -257,7 +270,7 @@ class ShardReads:
 
 
 def unknown_model(group: int, model: int, generation: int, *, field: str = "model") -> Refusal:
-    """`group` 0: the group that was asked. `field`: the request's field that named the model."""
+    """Build the error for an unknown model. `group` 0 prints as "this group". `field` is the request's model field."""
     return Refusal(
         Reason.NOT_FOUND,
         f"model {model} generation {generation} is not in {f'group {group}' if group else 'this group'}",
@@ -284,8 +297,7 @@ def not_open(model: int) -> Refusal:
 
 
 def _pinned(shard: Shard, index: int, want: BlockRead) -> Value | None:
-    """The pinned version, if it is the wanted one; None if there is none (yet). Raises `Refusal` for a part that the
-    optimizer does not have."""
+    """Return the pinned value if it has the requested version, or else None. Raises `Refusal` for an invalid `part`."""
     kept = shard.kept[index]
     _check_part(shard, index, want.part)
     return None if kept is None or kept.version != want.version else _part_of(shard, kept, want.part)

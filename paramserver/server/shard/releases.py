@@ -1,6 +1,10 @@
-"""Which ranks have released the held sums of a step, and with which norm (S15 held-sums, S16 one-norm).
+"""Tracks which ranks have released a step, and with which gradient norm (S15 held-sums, S16 one-norm).
 
-This is state of a leader, not of the log. It is dropped when the streams end, and the ranks then send it again.
+A rank can ask the leader to hold the sums of a step, for example to clip them by their total norm. The rank then sends
+a release to let the leader apply them.
+
+Only the leader has this state, and it is not logged. It is dropped when the streams end, and the ranks then send their
+releases again.
 """
 
 from __future__ import annotations
@@ -10,19 +14,21 @@ from paramserver.server.shard.masks import ranks_in
 
 
 class Releases:
-    """No method's cost grows with the number of ranks, except that of `view_changed`."""
+    """The latest release of each rank. Only `view_changed` takes time proportional to the number of ranks."""
 
     def __init__(self) -> None:
         self._latest: dict[int, int] = {}
-        """By rank: the step that it released last."""
+        """The step that each rank released last."""
         self._steps: dict[int, tuple[int, float]] = {}
-        """By step: the ranks that released it last, as a bit mask, and their norm."""
+        """For each step, a bit mask of the ranks whose latest release is for that step, and their norm."""
         self._of_view = 0
-        """The ranks whose release is valid in the current view only."""
+        """A bit mask of the ranks whose release is valid only in the current view (the current set of workers)."""
 
     def add(self, rank: int, step: int, norm: float, *, of_view: bool = False) -> None:
-        """`of_view`: the norm was computed from the sums of the current view. Raises `Refusal` if another rank has
-        released the step with another norm."""
+        """Record a release. Raises `Refusal` if another rank has released the step with a different norm.
+
+        `of_view` is true if the norm was computed from the sums of the current view.
+        """
         ranks, known = self._steps.get(step, (0, norm))
         if known != norm:
             other = ranks.bit_length() - 1
@@ -33,16 +39,19 @@ class Releases:
         self._of_view |= of_view << rank
 
     def missing(self, step: int, holders: int) -> int:
-        """The ranks in the bit mask `holders` that have yet to release the step."""
+        """Return the ranks in the bit mask `holders` that have not released the step yet."""
         return holders & ~self._steps[step][0] if step in self._steps else holders
 
     def norm(self, step: int) -> float:
-        """The norm with which the step was released."""
+        """Return the norm with which the step was released."""
         return self._steps[step][1]
 
     def view_changed(self, changed: int) -> None:
-        """Forget the releases of the ranks in the bit mask `changed`, and those that named the previous view. Their
-        ranks send new ones when they have seen the new view's sums."""
+        """Discard the releases of the ranks in the bit mask `changed`, and all releases that depend on the previous
+        view.
+
+        Those ranks release the step again after they have received the sums of the new view.
+        """
         for rank in ranks_in(changed | self._of_view):
             self._forget(rank)
 

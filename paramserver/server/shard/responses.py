@@ -26,13 +26,17 @@ class PushResponder:
     def __init__(self, shard: Shard, leader: AggregatorHost) -> None:
         self.shard = shard
         self.info: ShardInfo = shard.info
-        """As last reported by the listener. The apply thread may have applied the next view already, and a contribution
-        taken under one view must never get into a sum of the next."""
+        """The shard's info as of the last result that the leader handled. `shard.info` may already have the next view
+        (set of workers), and a contribution from one view must never enter a sum of the next.
+        """
         self._leader = leader
 
     def _report_sum(self, round_: BlockSum, streams: Iterable[RankStream]) -> None:
-        """Send the norm of a clipped sum to the ranks, which add up those of all blocks (S16 one-norm). Ranks that
-        update their own copy get every sum itself."""
+        """Report a complete sum to the streams that need it before the update.
+
+        If the step is clipped, each rank gets the block's norm and combines the norms of all blocks (S16 one-norm).
+        Ranks that update their own copy of the model also get the sum's values.
+        """
         if (summed := round_.summed) is None:
             return
         frames: dict[bool, BlockFrame] = {}
@@ -52,7 +56,7 @@ class PushResponder:
         return self._frame(round_.block, step, step, BlockStatus.SUMMED, values, **fields)
 
     def _reply(self, round_: BlockSum, result: Updated) -> None:
-        """Answer all streams that want the same codec with one frame, so that it is encoded once."""
+        """Acknowledge an applied sum. Streams that want the same codec share one frame, so it is encoded only once."""
         alike: dict[Codec | None, list[RankStream]] = {}
         identical = len(round_.checksums) == 1 < round_.contributors.bit_count()
         for stream, wants in round_.waiting.items():
@@ -61,7 +65,7 @@ class PushResponder:
             self._answer(streams, codec, round_.index, round_.step, BlockStatus.APPLIED, result, identical)
 
     def _reply_behind(self, stream: RankStream, index: int, step: int, wants: bool) -> None:
-        """The step is already applied: answer with the block's present version and weights."""
+        """Respond to a step that is already applied, with the block's current version and weights."""
         if stream.state is not StreamState.OPEN:
             return
         now = self.shard.published[index]
@@ -78,8 +82,10 @@ class PushResponder:
         state: Updated | BlockVersion,
         identical: bool = False,
     ) -> None:
-        """Answer with the weights in `codec`, or without weights if it is None. Where apply has not encoded them, the
-        sum thread does."""
+        """Respond with the weights in `codec`, or without weights if `codec` is None.
+
+        If the apply thread has not encoded the weights already, the sum thread encodes them.
+        """
         block, encodings = self.info.block_at(index), state.encodings
         codec = None if codec is None else self.info.codec_of(block, codec)
         fields: dict[str, Any] = {"norm": state.norm, "identical": identical}
@@ -89,7 +95,7 @@ class PushResponder:
 
         def reply(encoded: EncodedBlock | None) -> None:
             if encoded is None and encodings is not None:
-                fields["crc"] = state.crc  # lets a rank see that its copy of the block is still current
+                fields["crc"] = state.crc  # The rank uses the CRC to check that its copy of the block is current.
             frame = self._frame(block, step, state.version, status, encoded, **fields)
             for stream in streams:
                 if stream.state is StreamState.OPEN:

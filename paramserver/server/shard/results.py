@@ -1,6 +1,7 @@
-"""The results of apply. They go to the proposer, and to the group's listener on every replica.
+"""Defines the results of applying a command.
 
-Invariant: equal logs give equal results on every replica. Must not know: who reads them.
+A result goes to the command's proposer, and to the group's listener on every replica. Equal logs produce equal results
+on all replicas.
 """
 
 from __future__ import annotations
@@ -19,30 +20,30 @@ from paramserver.wire.block_runs import Runs
 
 
 class RejectReason(StrEnum):
-    """Why apply did not take a command."""
+    """The reason why the state machine rejected a command."""
 
     UNKNOWN_MODEL = "UNKNOWN_MODEL"
     GENERATION = "GENERATION"
     NOT_HERE = "NOT_HERE"
-    """A block of another group."""
+    """The block belongs to another group."""
     NOT_OPEN = "NOT_OPEN"
     ALREADY_OPEN = "ALREADY_OPEN"
     EPOCH = "EPOCH"
-    """The epoch of an older init lease, or not the one that the shard was opened with."""
+    """The epoch belongs to an older initialization lease, or differs from the epoch that opened the shard."""
     NOT_COMPLETE = "NOT_COMPLETE"
-    """Some block lacks initial values of this epoch."""
+    """Some block has no initial values from this epoch."""
     VIEW = "VIEW"
     CONTRIBUTORS = "CONTRIBUTORS"
     AHEAD = "AHEAD"
-    """An update of a version that the block has not reached. No correct leader proposes it, so this raises an alarm."""
+    """The update is for a version that the block has not reached. A correct leader never proposes this."""
     HELD = "HELD"
-    """A hold stands at this step; the same command is accepted once it has ended."""
+    """The step is blocked until a learning rate change arrives. The same command is accepted afterwards."""
     PASSED = "PASSED"
-    """Too late for that step. The highest version says how far the shard is."""
+    """The shard has already passed the step. The result reports its highest version."""
     NOT_STAGED = "NOT_STAGED"
-    """The block has no staged sum of that view and step."""
+    """The block has no staged sum for this view and step."""
     NUMBER = "NUMBER"
-    """A change without a hold of its number, or a pin that had ended before it came."""
+    """A rate change has no hold with the same number, or a later hold or pin has superseded this one."""
     TOO_MANY = "TOO_MANY"
     SPEC = "SPEC"
     MALFORMED = "MALFORMED"
@@ -50,7 +51,7 @@ class RejectReason(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Updated:
-    """`block` is at `version` == step + 1; `forms` are exactly that version's weights."""
+    """`block` has advanced to `version`, and `encodings` holds the weights of exactly that version."""
 
     model: int
     block: int
@@ -59,7 +60,7 @@ class Updated:
     view: int
     digest: bytes
     contributors: int
-    """As a bit mask of ranks."""
+    """A bit mask of the contributing ranks."""
     encodings: Encodings = field(compare=False, repr=False)
     norm: float = NO_NORM
 
@@ -69,13 +70,13 @@ class Updated:
 
     @property
     def crc(self) -> int:
-        """Of the fp32 bytes of `weights`."""
+        """The CRC32C of the weights as fp32 bytes."""
         return self.encodings.make(Codec.FP32).crc
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Duplicate:
-    """An update of a step that was applied before. It has no effect."""
+    """The update's step was already applied, so the update had no effect."""
 
     model: int
     block: int
@@ -85,8 +86,10 @@ class Duplicate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rejected:
-    """A refused update or initial value. It has no effect. `view` and `step`: of the command. `version`: of the
-    block."""
+    """An update or initial value was rejected and had no effect.
+
+    `view` and `step` come from the command. `version` is the block's current version.
+    """
 
     reason: RejectReason
     message: str
@@ -99,7 +102,7 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stored:
-    """Initial values were taken, a sum was staged, or a piece of an update was kept until the others arrive."""
+    """The command was stored without an update: initial values, a staged sum, or one piece of a larger update."""
 
     model: int
     block: int
@@ -108,8 +111,11 @@ class Stored:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatusResult:
-    """The result of all other commands. `changed`: the state changed; a repetition is ok and changes nothing. `steps`:
-    only the part bound to steps changed (`step_state.py`), so sums and streams go on."""
+    """The result of any other command.
+
+    `changed` is false if the state is unchanged, as after a repeated command. `steps` is true if only the `StepState`
+    changed, in which case open sums and streams stay valid.
+    """
 
     model: int
     ok: bool
@@ -121,12 +127,12 @@ class StatusResult:
     view: int = 0
     steps: bool = False
     ahead: Runs = ()
-    """Of a model in rounds: blocks that are not at the lowest version."""
+    """For a model that trains in rounds, the blocks that are above the lowest version."""
 
 
 @dataclass(frozen=True, slots=True)
 class BlockResults:
-    """The result of `ApplyStaged`: one for each of its blocks."""
+    """The result of `ApplyStaged`, with one item per block."""
 
     results: tuple[Updated | Duplicate | Rejected | Stored, ...]
 
@@ -135,12 +141,12 @@ Result: TypeAlias = Updated | Duplicate | Rejected | Stored | StatusResult | Blo
 
 
 def each(result: Result) -> tuple[Result, ...]:
-    """The results of a command, block by block."""
+    """Return a command's results as a tuple, with one item per block."""
     return result.results if isinstance(result, BlockResults) else (result,)
 
 
 def encode_result(result: Result) -> bytes:
-    """As a `ShardResult`, for `Internal.Execute`."""
+    """Serialize a result as a protobuf `ShardResult`, for the RPC `Internal.Execute`."""
     if isinstance(result, StatusResult):
         return pb.ShardResult(
             ok=result.ok,

@@ -1,4 +1,4 @@
-"""What a leader knows about the contributions to one block in one step."""
+"""Defines the leader's record of the gradients for one block in one step."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ from paramserver.server.shard.streams import RankStream
 
 @dataclass(slots=True, eq=False)
 class BlockSum:
-    """Contributions to one (block, step). `alive` turns false when the round is answered or dropped; later results from
-    the sum thread or the log are ignored."""
+    """The progress of one block's sum, from the first contribution until the leader responds.
+
+    `alive` becomes false when the sum is applied or dropped. Later results from the sum thread or the log are then
+    ignored.
+    """
 
     index: int
     block: int
@@ -26,21 +29,21 @@ class BlockSum:
     contributors: int = 0
     checksums: set[int] = field(default_factory=set)
     holders: int = 0
-    """The ranks that must release the sum before it is proposed, as a bit mask (S15 held-sums)."""
+    """A bit mask of the ranks that asked to delay the update until they release it (S15 held-sums)."""
     summed: HeaderlessSum | None = None
-    """The complete sum, while it waits for them. It counts as proposed, so the window moves past it."""
+    """The complete sum while it waits for `holders`. It already counts as proposed, so later blocks can be summed."""
     proposed: bool = False
     alive: bool = True
     carried: bool = False
-    """It was begun in an earlier view."""
+    """True if the sum was started before the last change of workers (view)."""
     complete: SumCommand | None = None
-    """The command, once every rank has contributed. Apply refuses it during a hold; afterwards it is proposed again."""
+    """The command, once every rank has contributed. It is kept in case it must be proposed again."""
     staged: bool = False
-    """`complete` only stages the sum. `ReleasedSums` applies it after the release, with `norm` (S19 staged-sums)."""
+    """True if `complete` only stores the sum. `ReleasedSums` applies it later with `norm` (S19 staged-sums)."""
     norm: float = NO_NORM
     logged: bool = False
-    """The log has accepted `complete`."""
+    """True if the log has accepted `complete`."""
     held_bytes: int = 0
-    """What its contributions take of the node's `SumWindow`."""
+    """The bytes that the contributions have reserved in the node's `SumWindow`."""
     waiting: dict[RankStream, bool] = field(default_factory=dict)
-    """Streams to answer, each with whether it wants the weights."""
+    """The streams that wait for a response, each with whether it wants the weights."""

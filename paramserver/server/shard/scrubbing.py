@@ -1,9 +1,10 @@
-"""Checks blocks in memory even if they are not updated, to find flipped bits early.
+"""Periodically verifies blocks in memory, to find flipped bits even in blocks that are never updated.
 
-Owns which block is next, and the pace. A block is compared with what was noted when it was computed: the CRCs of both
-versions, and the digest of its whole state. Invariants: every block is checked once in a period, if time passes evenly;
-a job on the apply thread is short (a few blocks); work missed during a pause is not made up for. Must not know: what
-follows from a finding.
+Each block is compared with the checksums from when it was computed: the CRCs of its two versions, and the digest of its
+complete state. `divergence.py` acts on the findings.
+
+With regular ticks, every block is checked once per period. Each job on the apply thread checks only a few blocks.
+Checks that were missed during a long pause are not made up.
 """
 
 from __future__ import annotations
@@ -20,22 +21,25 @@ from paramserver.server.shard.state import Shard
 SCRUB_THREAD = "scrub"
 BLOCKS_A_TURN = 8
 ELAPSED_MS_MAX = 5000
-"""A longer pause counts as this long."""
+"""A longer gap between two ticks is treated as this long."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`digest` None: nothing to compare with other replicas yet. `wrong`: how memory differs from what was computed."""
+    """The result of checking one block.
+
+    `digest` is None if there is nothing to compare with other replicas. `wrong` describes any corruption.
+    """
 
     key: Key
     digest: bytes | None
     wrong: str = ""
     rest: Callable[[], str] | None = None
-    """A check that is too long for the apply thread. It returns `wrong`."""
+    """A further check that is too slow for the apply thread. It returns the value for `wrong`."""
 
 
 class Scrubber:
-    """Of one group."""
+    """Schedules the checks of one group's blocks."""
 
     def __init__(
         self,
@@ -50,14 +54,14 @@ class Scrubber:
         self._period_ms = period_ms
         self._found = found
         self._cursor = (0, 0)
-        """(model, index) of the next block."""
+        """The (model, block index) to check next."""
         self._owed = 0.0
-        """Blocks that are due."""
+        """The number of blocks that are due for a check."""
         self._last_ms: int | None = None
         self._busy = False
 
     def tick(self, now_ms: int) -> None:
-        """Time passed; may be called at any rate."""
+        """Start the checks that have become due. This may be called at any rate."""
         elapsed_ms = 0 if self._last_ms is None else min(now_ms - self._last_ms, ELAPSED_MS_MAX)
         self._last_ms = now_ms
         blocks = sum(shard.info.size for shard in self._machine.shards.values())
@@ -82,7 +86,7 @@ class Scrubber:
         self._next()
 
     def look(self, turns: int) -> list[Finding]:
-        """Check the next blocks, on the apply thread."""
+        """Check the next `turns` blocks. This runs on the apply thread."""
         findings = []
         shards = self._machine.shards
         for _ in range(turns):
@@ -105,7 +109,7 @@ class Scrubber:
 
 
 def check_block(shard: Shard, index: int) -> Finding:
-    """Compare a block in memory with what was noted when it was computed."""
+    """Compare a block in memory with the checksums from when it was computed."""
     create, block = shard.info.create, shard.published[index]
     key = (create.model, shard.info.block_at(index), block.version)
     known = block.digest_of(block.version)

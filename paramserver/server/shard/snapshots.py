@@ -1,17 +1,29 @@
-"""A data group's whole state as a stream of chunks, and back.
+"""Serializes a data group's state as a stream of chunks, and loads it again.
 
-Format 3, little-endian: magic, u32 shards, u32 length and a `ShardsDeleted`; for each shard u32 length and the
-`ShardCommand` that creates it, u32 length and a `View`, u32 length and a `ShardSteps`, u8 open, u64 epoch of opening;
-for each of its blocks a fixed head, its digests (u64 version, 16 bytes), its scalars (f64), weights, the version before
-unless it is the same buffer, slots, what is pinned of it; magic again at the end. Formats 1 and 2 are read too: they
-have no `ShardsDeleted` and a bare `CreateShard`, 1 no `ShardSteps`. Format 4 is written only if a model has parameter
-groups or values of ranks, so that older servers can read every other snapshot. It adds, after each shard's blocks, a
-u32 count and that many `GatherState`, then the same for `RankRecord`, each behind its u32 length; a block's head has
-the high bits of its count of scalars. Format 6 is format 4 with tables, and is written only if a model has any: the
-rows of such a shard precede its blocks (`server/shard/tables/shard.py`). Format 7 is format 6 with striped shards, and
-is written only if there are any: each block of such a shard is followed by a u32 length and the command of its staged
-sum, or by a zero. Chunks may be cut anywhere on the way. Invariants: loading gives the same digests as were dumped, or
-raises; nothing of the old state is touched. Must not know: files, networks.
+Loading either reproduces the digests that were saved or raises, and it never changes the old state. Chunk boundaries
+carry no meaning. This module does no I/O.
+
+All numbers are little-endian, and each protobuf message follows its u32 length. Format 3 contains:
+
+    the magic bytes, a u32 count of shards, and a `ShardsDeleted`
+    for each shard:
+        the `ShardCommand` that creates it, a `View`, a `ShardSteps`, a u8 open flag, and the u64 epoch of opening
+        for each block:
+            a fixed header (`_BLOCK`), digests (u64 version and 16 bytes each), and f64 scalars
+            the weights, and the previous weights unless they are the same buffer
+            the optimizer's arrays, and the pinned version
+    the magic bytes again
+
+Formats 1 and 2 are only read. They lack `ShardsDeleted` and have a bare `CreateShard`. Format 1 also lacks
+`ShardSteps`.
+
+A newer format is written only if the state needs it, so that older servers can read all other snapshots:
+
+- Format 4 supports parameter groups and the values of ranks. After each shard's blocks it adds a u32 count and that
+  many `Gathered` messages, then the same for `RankRecord`. A block's header includes the high bits of its scalar count.
+- Format 6 extends format 4 with tables. A shard's rows precede its blocks (`server/shard/tables/shard.py`).
+- Format 7 extends format 6 with striped shards. Each block of such a shard is followed by a u32 length and the command
+  of its staged sum. The length is 0 if there is no staged sum.
 """
 
 from __future__ import annotations
@@ -50,24 +62,23 @@ from paramserver.wire.protos import view_from_proto, view_to_proto
 from paramserver.wire.records import Record
 
 MAGIC_8 = b"PSSHARD\x08"
-"""Written only if a shard has revised tables, which older servers would update by other rules."""
+"""Format 7 with revised tables. Older servers must reject it, because they would update those tables differently."""
 MAGIC_7 = b"PSSHARD\x07"
 MAGIC_6 = b"PSSHARD\x06"
 MAGIC_4 = b"PSSHARD\x04"
 MAGIC = b"PSSHARD\x03"
 MAGIC_2 = b"PSSHARD\x02"
-"""Older, without loaded or deleted models."""
+"""An older format without loaded or deleted models."""
 MAGIC_1 = b"PSSHARD\x01"
-"""Oldest, without anything bound to steps."""
+"""The oldest format, which also lacks holds, learning rate changes and pins."""
 SHARDS_MAX = 1 << 20
-"""A group; bounds what a damaged count makes us do."""
+"""The maximum number of shards in a group. It limits the work that a corrupt count can cause."""
 PART_BYTES_MAX = 64 << 20
 _COUNT = struct.Struct("<I")
 _OPEN = struct.Struct("<BQ")
-_BLOCK = struct.Struct(
-    "<QQIIBBBBBBH"
-)  # version, initial epoch, crc, previous crc, weights?, previous?, scalars, digests, kept?, parts (0 in formats 1, 2),
-# scalars >> 8
+_BLOCK = struct.Struct("<QQIIBBBBBBH")
+# The fields of `_BLOCK` are: version, initial epoch, CRC, previous CRC, has weights, kind of previous weights, low byte
+# of the scalar count, digest count, kind of pinned version, parts (0 in formats 1 and 2), and scalar count >> 8.
 _KEPT = struct.Struct("<QI")  # version, crc
 _DIGEST = struct.Struct(f"<Q{DIGEST_BYTES}s")
 _NONE, _OWN, _SAME = 0, 1, 2
@@ -78,8 +89,11 @@ Chunk: TypeAlias = bytes | memoryview
 def dump(
     shards: Sequence[Shard], snapshot_cost: CopyOnWriteCost, deleted: Deleted = NOTHING_DELETED
 ) -> Iterator[Chunk]:
-    """The state at the time of this call, as chunks. Any thread may take them, at any time. Each block is borrowed
-    until its chunks are used up, and a chunk counts as used up when the next one is taken."""
+    """Capture the current state and return it as chunks, which any thread may consume later.
+
+    Each block's buffers stay borrowed until its chunks are consumed. A chunk counts as consumed when the next chunk is
+    requested.
+    """
     captured = [
         (one.info, list(zip(one.published, one.private, one.kept, one.staged, one.lend(snapshot_cost), strict=True)))
         for one in shards
@@ -169,7 +183,7 @@ def _dump_block(seen: BlockVersion, own: ApplyOnlyState, kept: PinnedBlock | Non
 
 
 def load(chunks: Iterator[memoryview], spill: Path | None = None) -> tuple[list[Shard], Deleted]:
-    """The shards, and what was deleted. Raises `ShardSnapshotCorrupt` for anything that `dump` cannot have written."""
+    """Return the shards and the record of deleted models. Raises `ShardSnapshotCorrupt` for invalid input."""
     reader = _Reader(chunks)
     try:
         magic = reader.take(len(MAGIC))
@@ -309,7 +323,7 @@ def _load_kept(reader: _Reader, shard: Shard, index: int) -> PinnedBlock:
 
 
 class _Reader:
-    """Takes exact sizes from chunks of any size. Never allocates more than what really arrived, plus one array."""
+    """Reads exact byte counts from chunks of any size. It allocates at most one array beyond the data received."""
 
     def __init__(self, chunks: Iterator[memoryview]) -> None:
         self._chunks = chunks

@@ -1,4 +1,4 @@
-"""What a data group's leader tells of its steps while they happen, for whoever measures them."""
+"""Defines the hooks through which a data group's leader reports the progress of steps, for metrics."""
 
 from __future__ import annotations
 
@@ -8,16 +8,18 @@ from paramserver.consensus.runtime.interface import Outcome
 
 
 class StepObserver:
-    """Reads no clock and keeps nothing: what leaders have in the simulator."""
+    """An observer that does nothing. The simulator uses it, and real servers use a subclass."""
 
     def contributed(self, model: int, rank: int, *, first: bool, last: bool) -> None:
-        """A rank's first block of a step has arrived. `first`, `last`: of all ranks. Only the leader that owns the
-        model's first block tells of it, so that each step counts once."""
+        """Record that a rank's first block of a step has arrived.
+
+        `first` and `last` tell whether this rank was the first or last to arrive. Only the leader that stores the
+        model's first block calls this, so each step counts once.
+        """
 
     def applied_late(self, model: int, rank: int, staleness: int) -> None:
-        """A push to an asynchronous model was applied to the first block, `staleness` updates after the version that
-        its gradient was computed from."""
+        """Record an asynchronous push to the first block, whose gradient was `staleness` updates out of date."""
 
     def proposed(self, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
-        """A command is proposed; what is returned is called with its outcome in place of `done`."""
+        """Record a proposal. Return the callback that receives its outcome in place of `done`."""
         return done

@@ -1,8 +1,10 @@
-"""Applies the sums that a leader logged before their step was released (S19 staged-sums).
+"""Proposes the commands that apply staged sums (S19 staged-sums).
 
-A held sum of a striped model is logged as soon as it is complete, so that its replication overlaps the backward pass.
-When the ranks release the step, one small command applies many such sums. This module decides when to propose that
-command and what it names. It is state of a leader, and is dropped together with the rounds.
+Ranks can ask the leader to hold a step's sums until they release the step. For a striped model, the leader logs each
+held sum as soon as it is complete, so that replication overlaps the backward pass. Replicas store such a "staged" sum
+without applying it. After the release, one small `ApplyStaged` command applies many sums.
+
+Only the leader has this state. The aggregator clears it when it drops its sums.
 """
 
 from __future__ import annotations
@@ -18,13 +20,14 @@ from paramserver.server.shard.proposer import ShardProposer
 from paramserver.server.shard.rounds import BlockSum
 
 COMMAND_BYTES_MAX = 16 << 20
-"""The weights that one command updates. A snapshot that is being written must have room for all their old versions."""
+"""The limit on the weights that one command updates. A snapshot in progress must be able to retain their old versions.
+"""
 
 
 class ReleasedSums:
-    """The staged rounds of one model that the ranks have released, until their command is proposed.
+    """The staged sums of one model that are released, but whose `ApplyStaged` is not yet proposed.
 
-    `refused` is called when the log rejects a command for another reason than being busy.
+    `refused` is called if the log rejects a command for any reason other than being busy.
     """
 
     def __init__(self, create: CreateShard, leader: ShardProposer, refused: Callable[[Refused], None]) -> None:
@@ -37,7 +40,7 @@ class ReleasedSums:
         return bool(self._due)
 
     def add(self, round_: BlockSum) -> None:
-        """Rounds that are added during one event share a command."""
+        """Queue a released sum. Sums that are added while the leader handles one event share a command."""
         self._due.append(round_)
         self.propose_again()
 
@@ -49,7 +52,10 @@ class ReleasedSums:
         self._due.clear()
 
     def _propose(self) -> None:
-        """A round waits until the log has accepted its sum. Otherwise the command could apply an earlier sum."""
+        """Propose `ApplyStaged` for the sums that the log has accepted.
+
+        The other sums must wait, because the command could otherwise apply an earlier staged sum of the same block.
+        """
         alive = [one for one in self._due if one.alive]
         self._due = [one for one in alive if not one.logged]
         for rounds in self._batches([one for one in alive if one.logged]):

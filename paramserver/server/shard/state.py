@@ -1,11 +1,16 @@
-"""The replicated state of one shard: what it is made of, and what other threads may look at.
+"""Holds the replicated state of a shard, which is the set of one model's blocks in one data group.
 
-Owns blocks in memory. Only the apply thread writes. `Shard.info` and each item of `Shard.published` are immutable
-values that are replaced as a whole, so any thread may read them at any time; the rest belongs to that thread.
-Invariants: a block keeps its weights and those of the version before (S6 two-versions); a published weights buffer is
-never written again, and is freed when its last holder drops it (R6 immutable-buffers); the last 8 digests of a block
-are kept. Weights in other codecs are published too, but are no part of the state: replicas may differ in them. Must not
-know: logs, streams.
+Only the apply thread changes this state. `Shard.info` and the items of `Shard.published` are immutable and are replaced
+atomically, so any thread may read them. Other attributes belong to the apply thread unless they say otherwise.
+
+Invariants:
+
+- A block keeps its current and previous weights (S6 two-versions), and its last 8 digests.
+- A published array of weights is never modified, and is freed with its last reference (R6 immutable-buffers).
+- Cached encodings of the weights are not part of the state, so they may differ between replicas.
+
+"Slots" are a block's optimizer arrays, such as momentum, and "scalars" are its other optimizer state. A "pin" retains
+one version for a checkpoint. A "view" records which worker holds each rank.
 """
 
 from __future__ import annotations
@@ -37,12 +42,12 @@ from paramserver.wire.frames import NEXT_WEIGHTS_PART
 from paramserver.wire.protos import RankView
 
 DIGESTS_KEPT = 8
-"""For each block."""
+"""The number of digests kept per block."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardInfo:
-    """What a shard is, apart from its numbers. `open_epoch` None: initial values may still come."""
+    """A shard's metadata. `open_epoch` is None while the shard still accepts initial values."""
 
     create: CreateShard
     layout: Layout
@@ -52,11 +57,11 @@ class ShardInfo:
     members: tuple[int, ...] = field(init=False)
     """The ranks that contribute to a step, in ascending order (E1 elastic-ranks)."""
     contributors: int = field(init=False)
-    """The same as a bit mask."""
+    """`members` as a bit mask."""
     count: int = field(init=False)
-    """What a mean over them is divided by: their number, or in rounds the sum of their weights."""
+    """The divisor of a mean: the number of members, or the sum of their weights if the model trains in rounds."""
     numbers: range = field(init=False)
-    """The numbers of the shard's dense blocks."""
+    """The block numbers of the shard's dense blocks, which excludes tables."""
 
     def __post_init__(self) -> None:
         spec, epochs = self.create.spec, self.view.lease_epochs
@@ -74,11 +79,11 @@ class ShardInfo:
 
     @property
     def enough(self) -> bool:
-        """Whether there are as many contributors as a step takes at least."""
+        """Whether the view has at least `min_workers` members."""
         return len(self.members) >= self.create.spec.min_workers
 
     def is_of(self, step: int) -> bool:
-        """Whether the view is for this step: a roster is for one round (E2 roster-first)."""
+        """Return whether the view is valid for `step`. In rounds, a view is valid for one step (E2 roster-first)."""
         return self.create.spec.mode is not Mode.ROUNDS or (self.view.first_step == step and bool(self.view.weights))
 
     @property
@@ -87,16 +92,18 @@ class ShardInfo:
 
     @property
     def first_version(self) -> int:
-        """The version of its blocks before any update."""
+        """The version of the shard's blocks before any update."""
         return self.create.loaded.step if self.create.loaded is not None else 0
 
     def codec_of(self, block: int, codec: Codec) -> Codec:
-        """The codec in which the block is sent or logged when `codec` is asked for. Buffers are never rounded."""
+        """Return the codec to use for a block when `codec` is requested. Untrained buffers always use fp32."""
         return Codec.FP32 if self.layout.holds_buffers(block) else codec
 
     def stages(self, block: int) -> bool:
-        """Whether a held sum of the block is logged before its release. Every server that can store a striped model
-        supports that."""
+        """Return whether the block's sum is logged while the ranks still hold it back (see `staging.py`).
+
+        This is limited to striped models, because every server that can store such a model also supports staging.
+        """
         return bool(self.create.stride) and block < self.layout.trained_blocks
 
     def must_be_finite(self, block: int) -> bool:
@@ -104,43 +111,45 @@ class ShardInfo:
 
     @property
     def divisor(self) -> int:
-        """What a sum is divided by before the optimizer uses it."""
+        """The number by which a sum is divided before the optimizer uses it."""
         return self.count if self.create.spec.reduction is Reduction.MEAN else 1
 
     def index_of(self, block: int) -> int | None:
-        """The index of a block in this shard; None when another group has it."""
+        """Return a block's index in this shard, or None if another group stores the block."""
         if block in self.numbers:
             return self.numbers.index(block)
         return self.create.blocks if self.create.parts and block == self.layout.blocks + self.create.part else None
 
     def block_at(self, index: int) -> int:
-        """The number of the block at that index. The part of the tables, if there is one, comes last."""
+        """Return the number of the block at `index`. If the model has tables, the last index stands for their rows."""
         create = self.create
         return self.numbers[index] if index < create.blocks else self.layout.blocks + create.part
 
     @property
     def size(self) -> int:
-        """The number of blocks in this shard, including the part of the tables."""
+        """The number of blocks in this shard. The rows of tables count as one block."""
         return self.create.blocks + bool(self.create.parts)
 
     @property
     def fits(self) -> bool:
-        """Whether the shard is not empty, and all that it names exists in the model."""
+        """Whether the shard is not empty and all its blocks exist in the model."""
         create = self.create
         parts_fit = create.part < create.parts if create.spec.tables else not create.parts
         last = self.numbers[-1] if self.numbers else create.first_block - 1
         return self.size > 0 and parts_fit and last < self.layout.blocks
 
     def not_here(self, field: str, block: int) -> Refusal:
-        """The error for a request that names a block of another group."""
+        """Build the error for a request that names a block of another group."""
         hint = "the model is striped, which clients of earlier releases do not support" if self.numbers.step > 1 else ""
         return invalid(field, f"{describe(self.numbers)} in this group", block, reason=Reason.NOT_FOUND, hint=hint)
 
 
 @dataclass(frozen=True, slots=True)
 class BlockVersion:
-    """One block, readable by any thread. `weights` None: no initial values yet. `previous`: the weights of version -
-    1."""
+    """One version of a block, which any thread may read.
+
+    `weights` is None until the initial values arrive. `previous` holds the weights of the preceding version.
+    """
 
     version: int = 0
     weights: Flat | None = None
@@ -149,18 +158,19 @@ class BlockVersion:
     previous_crc: int = 0
     digests: tuple[tuple[int, bytes], ...] = ()
     encodings: Encodings | None = field(default=None, compare=False, repr=False)
-    """`weights` in the codecs that were asked for; dropped with the version."""
+    """The cache of `weights` in the requested codecs."""
     norm: float = NO_NORM
-    """Of the step that made this version, for ranks that push it again. A copy of the block's first scalar."""
+    """The gradient norm of the step that produced this version, for ranks that resend it. It copies the first scalar.
+    """
     clocks: tuple[int, ...] = ()
-    """In asynchronous training: by rank, the pushes that this version contains. A copy of the block's last scalars."""
+    """For an asynchronous model, the number of each rank's pushes in this version. It copies the last scalars."""
 
     def __post_init__(self) -> None:
         if self.encodings is None and self.weights is not None:
             object.__setattr__(self, "encodings", Encodings(self.weights, self.crc))
 
     def at(self, version: int) -> tuple[Flat, int] | None:
-        """(weights, crc) of exactly that version; None if it is not kept."""
+        """Return (weights, CRC) of exactly this version, or None if it is not kept."""
         if version == self.version and self.weights is not None:
             return self.weights, self.crc
         if version == self.version - 1 and self.previous is not None:
@@ -168,7 +178,7 @@ class BlockVersion:
         return None
 
     def encodings_at(self, version: int) -> Encodings | None:
-        """Of exactly that version; None if it is not kept."""
+        """Return the encodings of exactly this version, or None if it is not kept."""
         if version == self.version:
             return self.encodings
         kept = self.at(version)
@@ -180,19 +190,22 @@ class BlockVersion:
 
 @dataclass(frozen=True, slots=True)
 class ApplyOnlyState:
-    """The part of a block that only the apply thread uses. The value is replaced; each update overwrites the slots,
-    unless a snapshot has borrowed them."""
+    """The part of a block that only the apply thread uses.
+
+    Each update replaces this object but overwrites the slots in place, unless a snapshot or a pin needs them.
+    """
 
     slots: tuple[Flat, ...] = ()
     scalars: tuple[float, ...] = ()
     initial_epoch: int = 0
     parts: int = 0
-    """Bit n: part n of the initial values has arrived."""
+    """Bit n is set once part n of the initial values has arrived. Part 0 is the weights, and part n is the n-th slot.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class PinnedBlock:
-    """A block as it was at a pinned version: weights and slots are never written again. Any thread may read it."""
+    """A block at a pinned version. Its weights and slots are immutable, so any thread may read them."""
 
     version: int
     weights: Flat
@@ -207,7 +220,7 @@ class PinnedBlock:
 
 @dataclass(frozen=True, slots=True)
 class Staged:
-    """A sum that waits for `ApplyStaged`. `payload`: the bytes of its log entry, to which `command` refers."""
+    """A logged sum that waits for `ApplyStaged`. `command` refers to the bytes of its log entry, `payload`."""
 
     command: UpdateBlock
     payload: memoryview
@@ -223,17 +236,19 @@ class Shard:
         self.published: list[BlockVersion] = [BlockVersion(info.first_version) for _ in range(info.size)]
         self.private: list[ApplyOnlyState] = [ApplyOnlyState() for _ in range(info.size)]
         self.kept: list[PinnedBlock | None] = [None] * info.size
-        """For each block the pinned version once the block has reached it, and until then the version before, in case
-        that step is never finished. Any thread may read it."""
+        """Each block's pinned version. Until the block reaches it, this holds the preceding version, in case the step
+        never finishes. Any thread may read it.
+        """
         self.staged: list[Staged | None] = [None] * info.size
         """For each block, the sum that its next update will apply, if it was logged early (S19 staged-sums)."""
         self._borrowed: list[BorrowedBlock] | None = None
-        """What the snapshot being written has borrowed, for each block. Used on the apply thread only."""
+        """The buffers of each block that the snapshot in progress has borrowed."""
         self.wanted: frozenset[Codec] = frozenset()
-        """Codecs in which ranks wait for the next version, so that apply encodes it while it is in the CPU's cache. The
-        host's thread replaces the set; it has no influence on the state."""
+        """The codecs in which ranks want the next version. The apply thread encodes new weights while they are still in
+        the CPU cache. The event loop replaces this set, which does not affect the replicated state.
+        """
         self.values: RankValues = NO_VALUES
-        """Replaced as a whole, so any thread may read it. Only the shard with the model's first block has any."""
+        """Gathers and tracked state, which any thread may read. Only the shard with the model's first block has any."""
         self._optimizer = info.create.spec.optimizer
 
     @property
@@ -245,13 +260,13 @@ class Shard:
         return max(block.version for block in self.published)
 
     def ahead(self) -> Runs:
-        """Blocks that are not at the lowest version."""
+        """Return the blocks that are above the lowest version."""
         lowest, number = self.lowest_version, self.info.block_at
         return runs_of(number(index) for index, block in enumerate(self.published) if block.version > lowest)
 
     @property
     def slots(self) -> int:
-        """How many fp32 arrays a block has beside its weights."""
+        """The number of fp32 optimizer arrays per block."""
         return len(self._optimizer.slots)
 
     @property
@@ -272,7 +287,7 @@ class Shard:
         return self.info.layout.block_elements(self.info.block_at(index))
 
     def part_problem(self, block: int, part: int, scalars: tuple[float, ...], *, loaded: bool) -> str:
-        """Why this shard refuses such initial values; empty when it accepts them."""
+        """Return why this shard rejects such initial values, or "" if it accepts them."""
         wanted = self.info.create.loaded is not None
         if loaded is not wanted:
             return "they are of a checkpoint" if loaded else "its values come from a checkpoint"
@@ -289,14 +304,13 @@ class Shard:
         return ""
 
     def whole(self, index: int, epoch: int) -> bool:
-        """Whether all parts of the block's initial values have arrived under that epoch."""
+        """Return whether all parts of the block's initial values have arrived under the lease `epoch`."""
         wanted = (1 << 1 + self.slots_of(index)) - 1 if self.info.create.loaded is not None else 1
         private = self.private[index]
         return self.published[index].weights is not None and (private.initial_epoch, private.parts) == (epoch, wanted)
 
     def fill(self, index: int, part: int, values: Flat, epoch: int) -> bool:
-        """Store the optimizer's array of that number. False if the block's weights, which come first, are not of that
-        epoch."""
+        """Store the optimizer array number `part`. Return False unless the weights came from the same epoch."""
         private = self.private[index]
         if private.initial_epoch != epoch or not private.parts & 1:
             return False
@@ -307,8 +321,10 @@ class Shard:
         return True
 
     def advance(self, index: int, values: Flat, epoch: int) -> bool:
-        """Store the weights that an unfinished step gave the block, as its next version. False unless all other parts
-        have arrived under that epoch."""
+        """Store the weights from a checkpoint's unfinished step as the block's next version.
+
+        Return False unless all other parts have arrived under the same epoch.
+        """
         if not self.whole(index, epoch):
             return False
         before = self.published[index]
@@ -322,10 +338,9 @@ class Shard:
         return True
 
     def initialise(self, index: int, values: Flat, epoch: int, scalars: tuple[float, ...] = ()) -> None:
-        """Make the first version of a block from a copy of `values`. Other parts that came under the same epoch
-        stay."""
+        """Set a block's first version to a copy of `values`. Other parts from the same epoch are preserved."""
         if self.published[index].version > self.info.first_version and self.private[index].initial_epoch == epoch:
-            return  # a late repetition must not undo `advance`
+            return  # A late duplicate must not undo `advance`.
         weights = values.astype(FLOAT)
         weights.flags.writeable = False
         before = self.private[index]
@@ -351,11 +366,11 @@ class Shard:
         raise MalformedCommand("the model has no tables")
 
     def warnings(self, block: int) -> tuple[str, ...]:
-        """What the ranks should log after the block's latest step. Any thread may call it."""
+        """Return the warnings that ranks should log after the block's latest step. Any thread may call this."""
         return ()
 
     def open(self, epoch: int) -> None:
-        """Take no more initial values. From here on digests are comparable between replicas."""
+        """Stop accepting initial values, and compute the first digests that replicas can compare."""
         for index, block in enumerate(self.published):
             first = (block.version, self.state_digest(index, block.version, block.weights))
             self.published[index] = replace(block, digests=(first,))
@@ -373,23 +388,30 @@ class Shard:
 
     def set_steps(self, steps: StepState) -> None:
         if steps.pin != self.info.steps.pin:
-            # A reader that sees one pin before and after it reads `kept` has read that pin's blocks.
+            # Hide the old pin first. A reader that sees the same pin before and after reading `kept` has that pin's
+            # blocks.
             self.info = replace(self.info, steps=replace(self.info.steps, pin=None))
-            # Before the pin becomes visible, so that whoever sees it finds the blocks that have reached it.
+            # Fill `kept` before the new pin becomes visible, so that a reader who sees the pin also finds its blocks.
             self.kept = [self._pinned(index, steps.pin) for index in range(len(self.published))]
         self.info = replace(self.info, steps=steps)
 
     def _pinned(self, index: int, pin: Pin | None) -> PinnedBlock | None:
-        """The block, if it is at the pinned version or the one before. It is kept by reference; the next update writes
-        elsewhere. An asynchronous model is kept as it is when the pin arrives (Y4 one-moment)."""
+        """Return the block's state if it is at the pinned version or the preceding one, or else None.
+
+        The arrays are shared, not copied, so the next update must write to new memory. An asynchronous model is
+        captured at whatever version it has when the pin arrives (Y4 one-moment).
+        """
         block, private = self.published[index], self.private[index]
         if pin is None or block.weights is None or not (block.clocks or block.version in (pin.step - 1, pin.step)):
             return None
         return PinnedBlock(block.version, block.weights, block.crc, private.slots, private.scalars)
 
     def update(self, index: int, command: UpdateBlock) -> BlockVersion:
-        """Let the optimizer make the next version. Returns what is published now. A subclass may keep the version until
-        further commands have arrived, and raises `MalformedCommand` before any change if the command is malformed."""
+        """Run the optimizer on a block, and return the block's published version.
+
+        A subclass may leave the version unchanged until further commands arrive. It may also raise `MalformedCommand`,
+        but only before any change.
+        """
         block, private = self.published[index], self.private[index]
         if block.weights is None or command.values is None:
             raise ValueError("an update needs weights and values")
@@ -422,7 +444,7 @@ class Shard:
         return self._publish(index, out, crc32c(out.data.cast("B")) if checksum.crc is None else checksum.crc)
 
     def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> BlockVersion:
-        """Raise the version for a skipped or empty step. Only the step's `norm` is stored, if the model keeps it."""
+        """Advance the version for a skipped or empty step. Keep the weights, and store `norm` if given."""
         block, private = self.published[index], self.private[index]
         if norm is not None:
             self.private[index] = replace(private, scalars=(norm, *private.scalars[1:]))
@@ -439,12 +461,11 @@ class Shard:
             self.private[index] = replace(self.private[index], scalars=tuple(scalars))
 
     def _fresh(self, block: BlockVersion) -> Flat:
-        """New memory for the next version, which no other thread can see yet."""
+        """Allocate the array for the next version's weights."""
         return np.empty(block.weights.shape if block.weights is not None else 0, FLOAT)
 
     def _slots_out(self, index: int, private: ApplyOnlyState) -> tuple[Flat, ...]:
-        """Where the next slots are written: in place, or to new memory if a snapshot or a pin still needs the old
-        ones."""
+        """Return the arrays for the next slots: the current arrays, or new ones if a snapshot or a pin needs those."""
         kept = self.kept[index]
         if kept is not None and any(one is other for one in kept.slots for other in private.slots):
             return tuple(np.empty_like(slot) for slot in private.slots)
@@ -473,19 +494,21 @@ class Shard:
         return now
 
     def state_digest(self, index: int, version: int, weights: Flat | None) -> bytes:
-        """xxh3-128 of everything that the next update of this block depends on."""
+        """Return the xxh3-128 digest of everything that this block's next update depends on."""
         private = self.private[index]
         arrays = () if weights is None else (weights, *private.slots)
         return block_digest(version, (array.data.cast("B") for array in arrays), private.scalars)
 
     def check_rest(self, index: int) -> Callable[[], str] | None:
-        """A check of the block's memory beyond its digest, for any thread. It returns what is corrupt, if anything."""
+        """Return an additional memory check for any thread to run, or None. The check returns a description of any
+        corruption.
+        """
         return None
 
     # --- snapshots -------------------------------------------------------------------------------------------------
 
     def lend(self, cost: CopyOnWriteCost) -> list[BorrowedBlock]:
-        """Let a snapshot borrow all blocks as they are now."""
+        """Let a snapshot borrow the current buffers of all blocks."""
         self._borrowed = [
             BorrowedBlock(cost, (*_buffers(seen), *own.slots, *_payloads(staged)))
             for seen, own, staged in zip(self.published, self.private, self.staged, strict=True)
@@ -493,7 +516,7 @@ class Shard:
         return self._borrowed
 
     def capture_rest(self) -> Iterator[bytes | memoryview]:
-        """The state that the shard has besides its blocks, as it is at the time of this call."""
+        """Capture the state that a subclass has in addition to its blocks, as chunks for a snapshot."""
         return iter(())
 
     def restore_rest(self, take: Callable[[int], bytes]) -> None:
@@ -503,12 +526,12 @@ class Shard:
         self._borrowed = None
 
     def drop(self) -> None:
-        """The model was deleted. A snapshot being written may still hold its buffers, and now has to pay for them."""
+        """Release the buffers of a deleted model. A snapshot in progress now counts them as its own memory."""
         for index, (seen, own) in enumerate(zip(self.published, self.private, strict=True)):
             self._release(index, (*_buffers(seen), *own.slots, *_payloads(self.staged[index])))
 
     def would_cost(self, index: int, target: CommandTarget) -> int:
-        """How many more bytes the snapshot being written would cost after a command about that block."""
+        """Return how many more bytes the snapshot in progress would retain after a command changes this block."""
         if self._borrowed is None:
             return 0
         block, private = self.published[index], self.private[index]
@@ -524,22 +547,22 @@ class Shard:
             self._borrowed[index].dropped(buffers)
 
     def weight_bytes(self) -> int:
-        """Bytes of all weights of one version."""
+        """Return the size of one version of all weights."""
         return self.info.layout.elements_in(self.info.numbers) * FLOAT.itemsize
 
     def size_bytes(self) -> int:
-        """Bytes of weights, previous weights and slots, as if every block had all of them, and of what is pinned."""
+        """Return the shard's size, including pinned data, as if every block had two versions and its slots."""
         layout, numbers = self.info.layout, self.info.numbers
         weights = self.weight_bytes()
         trained = layout.elements_in(below(numbers, layout.trained_blocks)) * FLOAT.itemsize
         return 2 * weights + trained * self.slots + self.kept_bytes() + self.values.nbytes
 
     def staged_bytes_max(self) -> int:
-        """The memory that staged sums take during a step."""
+        """Return the memory that staged sums can use during a step."""
         return self.weight_bytes() if self.info.create.stride else 0
 
     def kept_bytes(self) -> int:
-        """Bytes of the pinned version, even if it shares buffers with the present one."""
+        """Return the size of the pinned version, including buffers that it shares with the current version."""
         return sum(one.nbytes for one in self.kept if one is not None)
 
 
@@ -553,7 +576,7 @@ def _payloads(staged: Staged | None) -> tuple[memoryview, ...]:
 
 
 def first_info(create: CreateShard) -> ShardInfo:
-    """Of a new shard: its view has number 0 and holds no rank."""
+    """Return the info of a new shard. Its view has number 0 and no workers."""
     view = RankView(0, 0, (0,) * create.spec.ranks)
     return ShardInfo(create, Layout(create.spec), view, steps=_first_steps(create.loaded))
 

@@ -1,8 +1,10 @@
-"""The parts of a shard's state that begin at a certain step: a hold, the learning rates (S11 rate-by-step), a pin (R4
-pinned-step).
+"""Holds the parts of a shard's state that take effect at a given step: a hold, learning rates and a pin.
 
-Owns the values and their arithmetic. Invariants: immutable; equal commands in equal order give equal values; a learning
-rate is kept as long as a future step may need it. Must not know: blocks, weights, who decides.
+A change of the learning rate must start at the same step in all groups (S11 rate-by-step). The metadata group first
+places a hold, which blocks updates from that step onward. The new rate then ends the hold. A pin retains one version
+for a checkpoint (R4 pinned-step).
+
+All values here are immutable and deterministic. A learning rate is kept as long as a future step may need it.
 """
 
 from __future__ import annotations
@@ -12,12 +14,12 @@ from dataclasses import replace
 from paramserver.consensus.core.dataclass import dataclass
 
 RATE_CHANGES_MAX = 256
-"""Changes of the learning rate that lie ahead of a shard. One more is refused when group 0 asks, before it decides."""
+"""The limit on a shard's pending rate changes. The metadata group checks it before it commits to another change."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepBarrier:
-    """No update of `step` or a later one is applied until the change of that number is here."""
+    """A hold. It blocks the updates from `step` onward until the rate change with the same `number` arrives."""
 
     number: int
     step: int
@@ -25,7 +27,7 @@ class StepBarrier:
 
 @dataclass(frozen=True, slots=True)
 class RateFrom:
-    """The learning rate, a float32, of the updates of `step` and those behind it."""
+    """A float32 learning rate that applies from `step` onward."""
 
     step: int
     learning_rate: float
@@ -41,8 +43,11 @@ class Pin:
 
 @dataclass(frozen=True, slots=True)
 class StepState:
-    """`rate_number`: of the last change that was taken. `rates`: ascending, each step once. Pins up to number
-    `pins_ended` are over."""
+    """A shard's hold, learning rates and pin.
+
+    `rate_number` is the number of the last accepted rate change. `rates` is sorted and has at most one entry per step.
+    All pins up to number `pins_ended` have ended.
+    """
 
     hold: StepBarrier | None = None
     rate_number: int = 0
@@ -54,7 +59,7 @@ class StepState:
         return self.hold is not None and step >= self.hold.step
 
     def rate_at(self, step: int) -> float | None:
-        """None: the optimizer's own."""
+        """Return the learning rate for `step`, or None if the optimizer's own rate applies."""
         found = None
         for one in self.rates:
             if one.step > step:
@@ -63,8 +68,11 @@ class StepState:
         return found
 
     def with_rate(self, number: int, change: RateFrom, lowest_version: int) -> StepState:
-        """End the hold, and add the change; it replaces an earlier one of the same step. Rates that no block can need
-        any more are dropped; the slowest block is at `lowest_version`."""
+        """Return a copy in which the hold has ended and `change` is added, replacing any change at the same step.
+
+        Rates that no block needs any more are dropped. For example, with changes at steps 10, 20 and 30 and the slowest
+        block at `lowest_version` 25, the change at step 10 is dropped.
+        """
         others = [one for one in self.rates if one.step != change.step]
         rates = sorted([*others, change], key=lambda one: one.step)
         begun = sum(one.step <= lowest_version for one in rates)

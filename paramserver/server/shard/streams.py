@@ -1,8 +1,14 @@
-"""A worker's streams to a group's leader, as the leader sees them; `rpc/data.py` reads and writes their bytes.
+"""Represents a worker's streams inside a group's leader. `rpc/data.py` does their network I/O.
 
-Invariants: a stream holds at most one frame that was offered and not admitted, which is both the back-pressure and the
-bound on the memory of parked streams (S5 one-block-order); every offered frame is admitted exactly once, even if its
-stream ends; a stream ends at most once, and gets no reply after that. Must not know: gRPC, event loops.
+The connection "offers" a frame to the leader. The leader "admits" the frame once it has accepted, answered or dropped
+it. Only then may the connection offer the next frame.
+
+Invariants:
+
+- A stream holds at most one frame that is offered but not admitted. This provides backpressure and limits the memory of
+  waiting streams (S5 one-block-order).
+- Every offered frame is admitted exactly once, even if its stream ends.
+- A stream ends at most once, and gets no response after that.
 """
 
 from __future__ import annotations
@@ -22,24 +28,26 @@ Admitted: TypeAlias = Callable[[], None]
 
 
 class Sink(Protocol):
-    """The way back to the worker. Called on the host's thread; must not block. One `BlockFrame` object may be given to
-    several sinks, so it can be encoded once."""
+    """Sends responses to the worker. The methods run on the event loop and must not block.
+
+    Several sinks may receive the same `BlockFrame` object, so that it needs to be encoded only once.
+    """
 
     def reply(self, frame: BlockFrame) -> None: ...
 
     def end(self, refusal: Refusal) -> None:
-        """The leader ends the stream."""
+        """End the stream with an error."""
 
 
 class StreamState(Enum):
     PARKED = 1
-    """Not judged yet: the leader is not ready, or the view is newer than the group's."""
+    """The stream waits to be opened, because the leader is not ready or has not applied the worker's view yet."""
     OPEN = 2
     ENDED = 3
 
 
 class StreamOwner(Protocol):
-    """The leader, as far as a stream calls it."""
+    """The methods of the leader that a stream calls."""
 
     def offered(self, stream: Stream) -> None: ...
 
@@ -47,7 +55,7 @@ class StreamOwner(Protocol):
 
 
 class Stream:
-    """What push streams and streams of initial values share."""
+    """The base class of push streams and streams of initial values."""
 
     def __init__(self, leader: StreamOwner, hello: Hello, sink: Sink) -> None:
         self._leader = leader
@@ -61,25 +69,30 @@ class Stream:
         return self.hello.rank
 
     def offer(self, frame: PushFrame, admitted: Admitted) -> None:
-        """The next frame. `admitted` is called once the frame was taken, answered or dropped; only then may the next
-        one be offered."""
+        """Offer the next frame to the leader. Do not offer another frame until `admitted` has been called."""
         if self.held is not None:
             raise ValueError("offer: the frame before was not admitted yet")
         self.held = (frame, admitted)
         self._leader.offered(self)
 
     def close(self) -> None:
-        """The worker closed the stream, or its connection broke. Its contributions stay in their sums as long as the
-        stream of another rank is open."""
+        """Report that the worker closed the stream or that its connection broke.
+
+        Its gradients stay in their sums as long as another rank has an open stream.
+        """
         self._leader.closed(self)
 
 
 class ArrivedFrames:
-    """Frames that were received on a stream's connection. They are offered to its leader one at a time, each once the
-    one before was admitted, so that a rank that is ahead is held back (S5 one-block-order).
+    """Queues the frames from a connection, and offers them to the leader one at a time.
 
-    `may`: whether the next one may be offered now; whoever changes that calls `go_on`. `offered`: told before each.
-    `admitted`: told after each."""
+    A rank that is ahead therefore has to wait (S5 one-block-order).
+
+    Args:
+        may: Returns whether the next frame may be offered. Call `go_on` when it becomes true.
+        offered: Called before each frame is offered.
+        admitted: Called after each frame is admitted.
+    """
 
     def __init__(
         self,
@@ -114,24 +127,27 @@ class ArrivedFrames:
 
 
 class RankStream(Stream):
-    """`position`: (step, index of the block in the shard) of the last frame that was taken or answered."""
+    """A rank's push stream. `position` is the (step, block index) of the last frame that was accepted or answered."""
 
     position: tuple[int, int] | None = None
     doubted: PushFrame | None = None
-    """The held frame, while the leader confirms that it still leads before it refuses it."""
+    """The frame that the leader will reject once it has confirmed that it still leads."""
     rewinding = False
-    """The rank was sent RESEND. Its frames are dropped up to and including its REWIND."""
+    """True after the leader has sent RESEND. The rank's frames are dropped up to and including its REWIND."""
     _begun: Sequence[PushFrame] = ()
     _begun_bytes = 0
 
     def expect_rewind(self) -> None:
-        """The frames after the rank's REWIND are judged like those of a new stream."""
+        """Drop frames until the rank's REWIND arrives, and then treat the stream as new."""
         self.rewinding, self.position, self.doubted = True, None, None
         self._begun, self._begun_bytes = (), 0
 
     def joined(self, frame: PushFrame) -> PushFrame | None:
-        """The frame with the earlier ones that it completes. None if it is continued: the stream then keeps it. Raises
-        `Refusal` if the frames do not belong together, or exceed the limit of a step."""
+        """Reassemble a gradient that spans several frames.
+
+        Return the last frame with the earlier frames attached, or None if more frames follow. Raises `Refusal` if the
+        frames do not belong together or exceed the size limit per step.
+        """
         begun = self._begun
         if not (frame.more or begun) or frame.kind is PushKind.RELEASE:
             return frame
@@ -150,6 +166,6 @@ class RankStream(Stream):
 
 
 class InitialStream(Stream):
-    """`in_flight`: blocks encoded or proposed and not yet stored."""
+    """A stream of initial values. `in_flight` counts the blocks that are accepted but not yet stored."""
 
     in_flight: int = 0

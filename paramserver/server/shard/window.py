@@ -1,8 +1,8 @@
-"""Bounds the bytes of contributions that a node holds in open sums, over all its groups and models.
+"""Limits the memory that a node uses for gradients in open sums, across all its groups and models.
 
-Owns the count. Invariants: a model's lowest open block is always taken, even beyond the bound (S5 one-block-order), so
-the ranks of one model never wait for space that another model holds; a caller that found no space is called back once
-when there is some. Must not know: sums, streams, blocks.
+A model's lowest open block is always accepted, even above the limit (S5 one-block-order). One model therefore never
+stalls because another model uses all the memory. A caller that finds no room is called back once when there is room
+again.
 """
 
 from __future__ import annotations
@@ -11,20 +11,20 @@ from collections.abc import Callable
 
 
 class SumWindow:
-    """Used on the host's thread only. At most `bytes_max`, and the lowest block of each model beside it."""
+    """Counts reserved bytes, up to `bytes_max` plus each model's lowest block. Only the event loop uses it."""
 
     __slots__ = ("_waiting", "bytes", "bytes_max", "bytes_most")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes = 0
-        """Taken now."""
+        """The bytes that are reserved now."""
         self.bytes_most = 0
-        """The most that was ever taken."""
+        """The peak of `bytes`."""
         self._waiting: dict[Callable[[], None], None] = {}
 
     def take(self, size: int, *, always: bool, later: Callable[[], None]) -> bool:
-        """Take `size` bytes. False: there is no space, and `later` is called when there may be."""
+        """Reserve `size` bytes. If there is no room, return False and arrange for `later` to be called."""
         if not always and self.bytes + size > self.bytes_max:
             self._waiting[later] = None
             return False
@@ -33,7 +33,7 @@ class SumWindow:
         return True
 
     def give(self, size: int) -> list[Callable[[], None]]:
-        """Free `size` bytes. Returns the callbacks to call now."""
+        """Free `size` bytes, and return the callbacks that the caller must now run."""
         self.bytes -= size
         if not self._waiting or self.bytes >= self.bytes_max:
             return []

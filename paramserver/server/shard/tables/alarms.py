@@ -1,4 +1,4 @@
-"""What operators and workers are told about a table that loses gradients."""
+"""Builds the alarms and worker warnings about embedding tables that drop gradients."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ _RAISE = "raise max_rows, in the script or with `paramserver model grow`"
 
 
 def full_tables(shards: Iterable[Shard]) -> Iterable[str]:
-    """One line per table that is full in one of these shards and has turned keys away."""
+    """Return one alarm per table that is full in one of these shards and has rejected new keys."""
     stores = ((shard.info.create.spec.name, store) for shard in shards for store in getattr(shard, "stores", ()))
     return dict.fromkeys(_full(model, store) for model, store in stores if store.turns_keys_away)
 
 
 def warnings_of(model: str, store: RowStore) -> Iterator[str]:
-    """The warnings for workers. Their text does not depend on the step or the part, so a worker logs each once."""
+    """Yield a table's warnings for workers. The text is the same in every step and group, so a worker logs it once."""
     if store.turns_keys_away:
         yield _full(model, store)
     if store.filter.overflowed:

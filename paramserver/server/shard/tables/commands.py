@@ -1,13 +1,14 @@
-"""The log command that updates the rows of a part: kind 5 of a data group's log.
+"""Encodes the log command that updates the rows of embedding tables (kind 5 in a data group's log).
 
-The merged rows of a step (`wire/table_frames.py`) may exceed one log entry, so they are cut into pieces. Each piece is
-a little-endian header of 128 bytes, its bytes of the rows, and the step's plan:
+The merged rows of a step (`wire/table_frames.py`) may exceed one log entry, so they are split into pieces. Each piece
+consists of a 128-byte header, its share of the rows, and the step's plan (its hyperparameters). The header is
+little-endian and has these fields, by byte offset:
 
     0 u8 kind   1 u8 format   2 u8 the model has parameter groups   4 u32 piece   8 u64 model   16 u32 generation
     20 u32 block   24 u64 step   32 u64 view   40 u64 contributors   48 u32 count   52 u32 pieces
     56 u32 CRC32C of all rows   60 u32 bytes of the plan   64 f64 norm   72 zeros   127 u8 word of the contributors
 
-A skipped step, and one in which no rank has rows, is an ordinary update of a block without elements.
+A step that is skipped or has no rows is logged as an ordinary update of a block with no elements.
 """
 
 from __future__ import annotations
@@ -28,19 +29,19 @@ _HEADER = struct.Struct("<BB?xIQIIQQQIIIId55xB")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateRows(UpdateBlock):
-    """Piece `piece` of the `pieces` that take a part from version `step` to `step + 1` (T2 whole-steps)."""
+    """One of the `pieces` commands that together advance a group's rows by one step (T2 whole-steps)."""
 
     piece: int
     pieces: int
     checksum: int
-    """Of the rows of all pieces. It keeps apart the pieces of two attempts at one step."""
+    """The CRC32C of the rows of all pieces. It distinguishes the pieces of two attempts at the same step."""
     plan: bytes = b""
     norm: float = NO_NORM
     rows: Bytes = b""
 
     @property
     def update_id(self) -> tuple[int, ...]:
-        """Equal for the pieces of one update."""
+        """A value that is equal for all pieces of one update."""
         return self.step, self.view, self.contributors, self.pieces, self.checksum
 
 
@@ -71,7 +72,7 @@ def encode_rows(command: UpdateRows) -> bytes:
 
 
 def decode_rows(payload: Bytes) -> UpdateRows:
-    """The command; its rows are a view of `payload`. Raises `MalformedCommand`."""
+    """Decode a command. Its rows refer to `payload` and are not copied. Raises `MalformedCommand`."""
     if len(payload) < HEADER_BYTES or payload[1] != FORMAT:
         raise MalformedCommand(f"{len(payload)} bytes are not an update of rows in format {FORMAT}")
     _, _, grouped, piece, model, generation, block, step, view, *rest = _HEADER.unpack_from(payload)

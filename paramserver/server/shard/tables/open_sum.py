@@ -1,7 +1,7 @@
-"""Merges the ranks' rows of one part and step, on the sum thread, and cuts the result into log commands.
+"""Merges the table rows that the ranks send to a group for one step, and splits the result into log commands.
 
-Rows with the same key are added over the fixed tree of ranks (S4 fixed-sum-tree). The result depends neither on the
-order of arrival nor on which other keys share the part.
+Rows with the same key are added in a fixed tree over the ranks (S4 fixed-sum-tree). The result does not depend on the
+order of arrival, or on which other keys the group stores. This code runs on the sum thread.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from paramserver.wire.table_frames import Batches, cut, first_non_finite, joined
 
 @dataclass(frozen=True, slots=True)
 class SummedRows(HeaderlessSum):
-    """`pieces`: the commands without their headers, each with the CRC32C of its rows."""
+    """The merged rows of a step. `pieces` holds each command without its header, and the CRC32C of its rows."""
 
     pieces: tuple[tuple[Buffer, int], ...] = ()
     plan: bytes = b""
@@ -56,7 +56,7 @@ class SummedRows(HeaderlessSum):
 
 
 class RowSum:
-    """`paramserver.server.shard.kinds.Sum` for the part of the tables."""
+    """The implementation of `paramserver.server.shard.kinds.Sum` for the rows of tables."""
 
     def __init__(self, info: ShardInfo, block: int, step: int, plan: bytes = b"", *, clips: bool = False) -> None:
         self.abandoned = False
@@ -76,7 +76,7 @@ class RowSum:
 
     @staticmethod
     def window_bytes(_info: ShardInfo, _block: int, /) -> int:
-        """The size of a contribution varies, and the stream has limited it before the window is asked."""
+        """Return a fixed reservation. The actual size varies, and the stream has already enforced its limit."""
         return PAYLOAD_BYTES_MAX
 
     def take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None:
@@ -127,7 +127,10 @@ class RowSum:
         return SummedRows(self._command(PushKind.GRADIENT), None, 0, norm, False, exact, pieces, self._plan)
 
     def _squares(self, batches: Batches) -> Sequence[float]:
-        """The mean's squared norm in each bucket, which does not depend on the parts (T4 any-number-of-groups)."""
+        """Return the squared norm of the mean gradient in each hash bucket.
+
+        Buckets never span groups, so the values do not depend on the number of groups (T4 any-number-of-groups).
+        """
         pairs = zip(self._tables, batches, strict=True)
         means = [
             norm / self.info.divisor for table, batch in pairs if batch is not None for norm in norms(table, batch)

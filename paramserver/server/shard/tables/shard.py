@@ -1,8 +1,13 @@
-"""The replicated state of a shard whose model has tables: its dense blocks, and one row store per table.
+"""Holds the replicated state of a shard whose model has embedding tables: dense blocks, and one `RowStore` per table.
 
-The last block of the shard is the *part*. It has no elements, and its version is the step of all its stores (T1
-part-is-a-block). The pieces of an update are kept until all have arrived, and are then applied in one call (T2
-whole-steps). In a snapshot, the stores come first, then a u32 count of kept pieces, each after its u32 length.
+The group's share of the tables is called a part. It is represented as the shard's last block, which has no elements.
+The version of that block is the step of all the stores (T1 part-is-a-block).
+
+A large update arrives in several log entries, called pieces. The shard keeps them until all have arrived, and then
+applies them atomically (T2 whole-steps).
+
+In a snapshot the stores come first. They are followed by a u32 count of pending pieces, and each piece after its u32
+length.
 """
 
 from __future__ import annotations
@@ -40,16 +45,19 @@ from paramserver.wire.table_frames import Bytes, joined, unpack_pieces
 
 _COUNT = struct.Struct("<I")
 _WARNINGS_MAX = 3
-"""Per response, whose header has a size limit."""
+"""The maximum number of warnings per response, whose header has a size limit."""
 
 
 def buckets_of(info: ShardInfo) -> list[range]:
-    """The buckets of each table that this shard stores."""
+    """Return, for each table, the range of hash buckets that this shard stores."""
     return [table.part(info.create.part, info.create.parts) for table in info.create.spec.tables]
 
 
 class TableShard(Shard):
-    """Only the apply thread changes it. Any thread may call `lookup`, and read `stores` and `pinned_views`."""
+    """A shard with tables.
+
+    Only the apply thread changes it. Any thread may call `lookup`, and read `stores` and `pinned_views`.
+    """
 
     __slots__ = ("_buckets", "_lent", "_part", "_pieces", "_spill", "pinned_views", "stores")
 
@@ -60,10 +68,11 @@ class TableShard(Shard):
         """The index of the part among the shard's blocks."""
         self._buckets = buckets_of(info)
         self.stores: tuple[RowStore, ...] = ()
-        """In the order of the spec's tables."""
+        """One store per table, in the order of the spec."""
         self.pinned_views: tuple[PartView, ...] = ()
-        """The stores at the pinned version, or at the one before until they reach it. Snapshots leave them out, so a
-        replica that was restored past the pin has none."""
+        """Read-only views of the stores at the version that is pinned for a checkpoint, or at the preceding version
+        until the stores reach it. Snapshots omit them, so a replica that is restored to a later version has none.
+        """
         self._pieces: dict[int, dict[int, UpdateRows]] = {}
         """The pieces of each unfinished update, by `_sender`."""
         self._lent: list[PartView] = []
@@ -95,7 +104,7 @@ class TableShard(Shard):
 
     def open(self, epoch: int) -> None:
         if epoch != self.private[self._part].initial_epoch:
-            self._start_over(epoch)  # any rows are from a client that lost its lease (M3 initial-values-once)
+            self._start_over(epoch)  # Any rows here came from a client that lost its lease (M3 initial-values-once).
         super().open(epoch)
 
     # --- rules and limits
@@ -106,7 +115,7 @@ class TableShard(Shard):
             spec = grown(create.spec, max_rows)
         except ValueError as error:
             raise MalformedCommand(str(error)) from None
-        # Any other shard stays readable for older servers.
+        # A shard that would not change is not marked as revised, so that older servers can still read it.
         if spec != create.spec or any(table.has_revised_rules for table in spec.tables):
             for store, table in zip(self.stores, spec.tables, strict=True):
                 store.revise(table)
@@ -129,7 +138,7 @@ class TableShard(Shard):
         sender = self._sender(command.contributors)
         pieces = self._pieces.pop(sender, {})
         if any(kept.update_id != command.update_id for kept in list(pieces.values())[:1]):
-            pieces = {}  # the leader or the view changed before all pieces were logged
+            pieces = {}  # The leader or the set of workers changed before all earlier pieces were logged.
         pieces[command.piece] = command
         if len(pieces) < command.pieces:
             self._pieces[sender] = pieces
@@ -138,7 +147,7 @@ class TableShard(Shard):
         return self._next_version(None if command.grouped is None else command.norm, command.contributors)
 
     def _sender(self, contributors: int) -> int:
-        """In an asynchronous model, the pieces of several ranks' pushes may alternate in the log."""
+        """Return the key for pending pieces. In an asynchronous model, the pieces of different ranks may interleave."""
         return contributors if self._asynchronous else 0
 
     @property
@@ -150,7 +159,7 @@ class TableShard(Shard):
 
     def set_view(self, view: RankView) -> None:
         if self._asynchronous:
-            self._pieces = {}  # they can no longer be completed, and their rank may never push again
+            self._pieces = {}  # These updates can no longer be completed, and their ranks may never push again.
         super().set_view(view)
 
     def apply_rows(self, command: UpdateRows, rows: Sequence[Bytes]) -> None:
@@ -179,7 +188,8 @@ class TableShard(Shard):
         return self._next_version(norm, contributors)
 
     def _next_version(self, norm: float | None, contributors: int) -> BlockVersion:
-        self._keep_pinned(self.info.steps)  # first, so that a reader that sees the version finds its views
+        # Do this first, so that a reader who sees the new version also finds its views.
+        self._keep_pinned(self.info.steps)
         return super().pass_over(self._part, norm, contributors)
 
     def state_digest(self, index: int, version: int, weights: Flat | None) -> bytes:
@@ -201,7 +211,7 @@ class TableShard(Shard):
     def _keep_pinned(self, steps: StepState) -> None:
         """Keep the views that the pin needs (R4 pinned-step), and close all others."""
         step, views = self.stores[0].step, self.pinned_views
-        if self._asynchronous:  # the pin keeps the rows as they are when it arrives (Y4 one-moment)
+        if self._asynchronous:  # The pin captures the rows as they are when it arrives (Y4 one-moment).
             if steps.pin != self.info.steps.pin:
                 self.pinned_views = tuple(store.view(self._spill) for store in self.stores if steps.pin is not None)
                 for view in views:
@@ -214,8 +224,10 @@ class TableShard(Shard):
                 view.close()
 
     def lookup(self, hashes: Sequence[Hashes], version: int | None) -> Flat | None:
-        """The rows of each table's keys, one table after another: at exactly that version, or else as they are now.
-        Returns None if the version is not kept."""
+        """Return the rows for each table's keys, concatenated in the order of the tables.
+
+        If `version` is None, the current rows are read. The result is None if the requested version is not kept.
+        """
         tables = self.info.create.spec.tables
         flat = np.empty(sum(len(keys) * table.dim for keys, table in zip(hashes, tables, strict=True)), FLOAT)
         views, start = self.pinned_views, 0
@@ -280,7 +292,7 @@ def _dump(views: Sequence[PartView], pieces: Sequence[UpdateRows]) -> Iterator[B
     try:
         for view in views:
             yield from (memoryview(chunk) for chunk in snapshots.dump(view))
-    except ViewLost as lost:  # the disk had no room for the old rows, or the snapshot was given up
+    except ViewLost as lost:  # The disk had no room for the old rows, or the snapshot was abandoned.
         raise StorageFull(str(lost)) from None
     yield _COUNT.pack(len(pieces))
     for piece in pieces:

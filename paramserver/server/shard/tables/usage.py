@@ -1,4 +1,4 @@
-"""What a replica reports about its parts of tables."""
+"""Reports the size and counters of the embedding table rows that a replica stores."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from paramserver.server.shard.tables.shard import TableShard
 from paramserver.v1 import paramserver_pb2 as pb
 
 TABLES_MAX = 1024
-"""Per group, which limits the size of a status and the number of metric series."""
+"""The maximum number of tables reported per group. It limits the size of a status and the number of metric series."""
 
 
 def table_states(shards: Iterable[Shard]) -> Iterator[pb.TableState]:
-    """The tables of the newest models come first."""
+    """Yield the state of each table, starting with the newest model."""
     newest = sorted((one for one in shards if isinstance(one, TableShard)), key=lambda one: -one.info.create.model)
     return itertools.islice(itertools.chain.from_iterable(map(_states, newest)), TABLES_MAX)
 

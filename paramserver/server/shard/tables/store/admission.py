@@ -1,11 +1,14 @@
-"""Counts the occurrences of keys that have no row yet, for `admit_after`.
+"""Counts the occurrences of keys that have no row yet, so that a key gets a row only after `admit_after` occurrences.
 
-A key's hash selects a block of 16 slots. A slot has a key's 24-bit tag and its count, so a key inherits the count of
-another one less than once in a million occurrences, whatever the size of a step. A block keeps the keys that occurred
-most recently. Blocks are in the order of the hashes and never span buckets, so the result does not depend on the parts.
+A key's hash selects a block of 16 slots. Each slot holds a key's 24-bit tag and its count. A key therefore inherits
+another key's count less than once in a million occurrences, whatever the size of a step. A block keeps the keys that
+occurred most recently. Blocks are ordered by hash and never span buckets, so the result does not depend on how the
+table is divided among groups.
 
-Tables that are not revised use each block as a counting Bloom filter instead, and a revised table continues with such a
-block until it is empty or crowded. At least half of its bytes are zero, whereas a block of slots has no zero byte.
+Older servers use each block as a counting Bloom filter instead. A table follows that rule until it is "revised", which
+happens once all servers are upgraded. A revised table still uses an existing Bloom filter block until that block is
+empty or crowded. The two formats are easy to distinguish: at least half of a Bloom filter's bytes are zero, and a block
+of slots has no zero byte.
 """
 
 from __future__ import annotations
@@ -31,28 +34,31 @@ _TAG_BITS = 24
 
 
 def first_block_from(spec: TableSpec, start: int) -> int:
-    """The number of blocks that begin below the hash `start`."""
+    """Return the number of blocks that begin below the hash `start`."""
     return -(-start * spec.buckets * spec.bucket_blocks >> 64)
 
 
 def start_of_block(spec: TableSpec, block: int) -> int:
-    """The highest hash whose `first_block_from` is `block`."""
+    """Return the highest hash whose `first_block_from` is `block`."""
     return (block << 64) // (spec.buckets * spec.bucket_blocks)
 
 
 class AdmissionFilter:
-    """The blocks of one part. Not thread-safe."""
+    """The counting blocks for one range of buckets. This class is not thread-safe."""
 
     def __init__(self, spec: TableSpec, buckets: range) -> None:
         self._spec = spec
         self.first_block = buckets.start * spec.bucket_blocks
         self.blocks: npt.NDArray[np.uint8] = reserved((len(buckets) * spec.bucket_blocks, COUNTERS_PER_BLOCK), np.uint8)
         self.overflowed = False
-        """Whether a step has had so many new keys that a tenth of them found no slot. It is not replicated."""
+        """True once a step had so many new keys that over a tenth of them found no slot. It is not replicated."""
 
     def passes(self, hashes: Hashes, counts: Bytes, step: int, *, revised: bool) -> tuple[Passed, OldBlocks]:
-        """Count all distinct keys of a step that have no row. Returns which of them have occurred often enough, and
-        the numbers and old contents of the blocks that this changed."""
+        """Count the distinct keys of a step that have no row.
+
+        Return a mask of the keys that have occurred often enough, and the numbers and old contents of the changed
+        blocks.
+        """
         total = np.uint64(self._spec.filter_blocks)
         numbers = ((hashes >> np.uint64(32)) * total >> np.uint64(32)).view(np.int64) - self.first_block
         touched, inverse = np.unique(numbers, return_inverse=True)
@@ -68,7 +74,7 @@ class AdmissionFilter:
     def _count_in_slots(
         self, step: int, blocks: Bytes, places: Indices, hashes: Hashes, counts: Bytes
     ) -> tuple[Passed, Bytes]:
-        """`places`: the position of each key's block in `blocks`."""
+        """Count keys in blocks of slots. `places` is the position of each key's block in `blocks`."""
         slots = np.where(blocks.all(axis=1, keepdims=True), blocks.view("<u4"), _EMPTY)
         low = hashes.astype(np.uint32)
         tags = (low % 254 + 1) | (low // 254 % 254 + 1) << 8 | (low // 254**2 % 254 + 1) << 16
@@ -77,7 +83,8 @@ class AdmissionFilter:
         totals[keys] += slots[places[keys], columns] >> _TAG_BITS
         slots[places[keys], columns] = _EMPTY
         passed: Passed = totals >= self._spec.admit_after
-        # If a block overflows, the highest counts stay. Ties are drawn again in each step, so no key always loses.
+        # If a block overflows, the highest counts stay. Ties are broken differently in each step, so no key always
+        # loses.
         waiting = np.flatnonzero(~passed)
         draws = (mixed(hashes[waiting] ^ np.uint64(step)) >> np.uint64(40)).view(np.int64)
         order = places[waiting] << 32 | (ADMIT_AFTER_MAX - totals[waiting].astype(np.int64)) << 24 | draws
@@ -93,10 +100,13 @@ class AdmissionFilter:
     def _count_in_bloom_filter(
         self, blocks: Bytes, places: Indices, hashes: Hashes, counts: Bytes
     ) -> tuple[Passed, Bytes]:
-        """A key has three counters, and its count is the smallest of them. A key that passes takes its count out again.
-        A block that is more than half in use is cleared."""
+        """Count keys in Bloom filter blocks.
+
+        A key has three counters, and its count is the smallest of them. When a key is admitted, its count is subtracted
+        again. A block is cleared if more than half of its counters are in use.
+        """
         counters = blocks.astype(np.int32).reshape(-1)
-        # Three different counters: a start and an odd stride.
+        # A start position and an odd stride select three different counters.
         bits = hashes.view(np.int64)[:, None]
         own = places[:, None] * COUNTERS_PER_BLOCK + (((bits & 63) + np.arange(3) * ((bits >> 6) & 63 | 1)) & 63)
         np.add.at(counters, own.reshape(-1), counts.astype(np.int32).repeat(3))

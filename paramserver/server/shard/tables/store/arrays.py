@@ -1,8 +1,8 @@
-"""The arrays that hold a part's rows, and the loops over them.
+"""Holds the rows of an embedding table in arrays, and implements the loops that read and update them.
 
-The *fingerprint* of a set of rows is the sum, modulo 2**64, of a hash of each row's key, step and values. It does not
-depend on row numbers, the fingerprints of parts add up to the table's, and a step adjusts it only for the rows that it
-writes.
+Each row has a hash of its key, step and values. The "fingerprint" of a set of rows is the sum of these hashes modulo
+2**64. It does not depend on where the rows are stored, and the fingerprints of all groups add up to the table's. A step
+adjusts the fingerprint only for the rows that it writes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from paramserver.server.shard.tables.store.index import Index
 from paramserver.server.shard.tables.store.memory import reserved
 
 FREE = -1
-"""The step of a row number whose row was evicted."""
+"""The value in `steps` that marks an unused row, after an eviction."""
 
 
 @lru_cache(maxsize=64)
@@ -43,7 +43,7 @@ def _multipliers(width: int) -> npt.NDArray[np.uint32]:
 
 
 def fingerprint_of(hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat) -> int:
-    """The fingerprint of these rows."""
+    """Return the fingerprint of these rows."""
     multipliers = _multipliers(values.shape[1])
     if kernels.native is not None:
         return int(kernels.native.rows_fingerprint(multipliers, hashes, steps, values))
@@ -52,12 +52,12 @@ def fingerprint_of(hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat) -
 
 
 class RowArrays:
-    """Rows by row number. Not thread-safe."""
+    """The rows, indexed by row number. This class is not thread-safe."""
 
     def __init__(self, spec: TableSpec, capacity: int) -> None:
         self.spec = spec
         self.used = 0
-        """Row numbers from here on have never held a row."""
+        """The lowest row number that has never been used."""
         self.fingerprint = 0
         self._free_count = 0
         self.reserve(capacity)
@@ -74,7 +74,7 @@ class RowArrays:
         self.index = index
         self.hashes: Hashes = index.hashes
         self.steps: npt.NDArray[np.int64] = steps
-        """When each row was last updated, by the store's clock."""
+        """The time of each row's last update, in steps or in updates (see `RowStore.counts_updates`)."""
         self.values: Flat = values
         self._free: Positions = free
         self._native = (values, steps, index.hashes, _multipliers(spec.width), spec.dim, *initial_parameters(spec))
@@ -83,7 +83,7 @@ class RowArrays:
         return self.used - self._free_count
 
     def allocate(self, count: int) -> Positions:
-        """Row numbers for `insert`."""
+        """Return `count` unused row numbers for `insert`."""
         reused = min(count, self._free_count)
         self._free_count -= reused
         fresh = np.arange(self.used, self.used + count - reused, dtype=np.int32)
@@ -114,7 +114,7 @@ class RowArrays:
         self._free_count += len(rows)
 
     def gather(self, rows: Positions, hashes: Hashes, out: Flat) -> None:
-        """Write the weights of these rows to `out`, and the initial weights where the row is -1."""
+        """Write the weights of these rows to `out`. A key with row number -1 gets its initial weights."""
         if kernels.native is not None:
             kernels.native.rows_gather(self._native, rows, hashes, out)
             return
@@ -125,7 +125,10 @@ class RowArrays:
     def update(
         self, rule: RowUpdateRule, step: int, rows: Positions, hashes: Hashes, gradients: Flat, before: Flat
     ) -> None:
-        """Update distinct rows. `before` receives their old values, or only initial weights where the row is -1."""
+        """Update distinct rows, and write their old values to `before`.
+
+        A key with row number -1 is not updated, and `before` gets only its initial weights.
+        """
         if kernels.native is not None:
             self._account(kernels.native.rows_update(self._native, rule, step, rows, hashes, gradients, before))
             return

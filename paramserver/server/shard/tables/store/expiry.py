@@ -11,12 +11,15 @@ from paramserver.server.shard.tables.store.arrays import FREE, RowArrays
 
 _SCAN_STEPS = 64
 _ENTRY_COST = 32
-"""The memory of one step's entry in the log, in hashes."""
+"""The memory overhead of one `EvictionLog` entry, in units of one hash."""
 
 
 class Expiry:
-    """Scans all rows once per 64 steps for those that could expire before the next scan. The time of a scan changes no
-    result."""
+    """Finds expired rows without scanning the table in every step.
+
+    At least once per 64 steps, it scans all rows for those that could expire before the next scan. The timing of scans
+    does not affect the results.
+    """
 
     def __init__(self, arrays: RowArrays) -> None:
         self._arrays = arrays
@@ -25,11 +28,11 @@ class Expiry:
         self._scanned_below = 0
 
     def forget(self) -> None:
-        """Rows were loaded, which the last scan has not seen."""
+        """Force a new scan, because rows or rules have changed since the last one."""
         self._scanned_below = 0
 
     def due(self, step: int) -> Positions:
-        """The rows that expire at the end of `step`, by the store's clock. Call it for every step of that clock."""
+        """Return the rows that expire at the end of `step`. Call this for every tick of the store's clock."""
         after = self._arrays.spec.expire_after_steps
         oldest, steps = step - after, self._arrays.steps[: self._arrays.used]
         if oldest >= self._scanned_below:
@@ -55,7 +58,7 @@ class EvictionLog:
         self.reserve(capacity)
 
     def reserve(self, capacity: int) -> None:
-        """Set the memory limit for a part of this many rows."""
+        """Set the memory limit to suit a store of `capacity` rows."""
         limit = max(capacity // 8, 1 << 16)
         self._room, self._limit = self._room + limit - self._limit, limit
 

@@ -1,8 +1,10 @@
-"""A part's rows by row number as they were at one moment, while training updates them in place.
+"""Preserves a table's rows as they were at one moment, while training updates them in place.
 
-Before a row first changes, the store calls `keep`, which copies it. Copying chunks instead would copy nearly all of
-them in one step. A reader takes no lock: it reads the live arrays first, and then replaces every row that has been
-kept, which includes any row that changed while it was reading.
+The store calls `keep` before it changes a row, and `keep` copies the row the first time. Copying is per row because one
+step would touch nearly every larger chunk.
+
+Readers take no lock. A reader first reads the live arrays, and then replaces every row that has a copy. Any row that
+changed during the read has a copy by then.
 """
 
 from __future__ import annotations
@@ -22,11 +24,11 @@ from paramserver.server.shard.tables.store.memory import reserved
 from paramserver.server.shard.tables.store.state import OldRows
 
 MEMORY_BYTES = 64 << 20
-"""The values of kept rows beyond this size go to a temporary file."""
+"""The memory for copied rows. Further copies go to a temporary file."""
 
 
 class FrozenRows:
-    """One thread at a time may call `keep`, and any thread may read."""
+    """The rows at one moment. Only one thread at a time may call `keep`, but any thread may read."""
 
     def __init__(self, live: RowArrays, spill: Path | None) -> None:
         self.used = used = live.used
@@ -34,7 +36,7 @@ class FrozenRows:
         self._spill = spill
         self._row_bytes = 4 * live.spec.width
         self._places: Positions = reserved((used,), np.int32)
-        """By row number: the position among the kept rows plus one, or 0."""
+        """For each row number, 1 plus the position of the row's copy, or 0 if it has no copy."""
         self._hashes: Hashes = reserved((used,), HASH)
         self._steps: npt.NDArray[np.int64] = reserved((used,), STEP)
         in_memory = used if spill is None else min(used, MEMORY_BYTES // self._row_bytes)
@@ -43,7 +45,7 @@ class FrozenRows:
         self.kept = 0
 
     def keep(self, rows: Positions, from_hash: int) -> None:
-        """Copy those of these rows that have no copy yet, unless their hash is below `from_hash`. Raises OSError."""
+        """Copy the rows that have no copy yet, except those whose hash is below `from_hash`. Raises OSError."""
         rows = rows[(rows >= 0) & (rows < self.used)]
         rows = rows[self._places.take(rows) == 0]
         hashes = self._live.hashes.take(rows)
@@ -60,7 +62,7 @@ class FrozenRows:
         self._places[rows] = np.arange(start + 1, stop + 1, dtype=np.int32)
 
     def put(self, old: OldRows) -> None:
-        """Use these old contents in place of the live rows. Only without a spill directory."""
+        """Use these old contents in place of the live rows. This requires that `spill` is None."""
         stored = old.rows >= 0
         part = slice(self.kept, self.kept + int(np.count_nonzero(stored)))
         self._hashes[part], self._steps[part] = old.hashes[stored], old.steps[stored]
@@ -74,14 +76,14 @@ class FrozenRows:
         self._file.append(values.reshape(-1).view(np.uint8).data)
 
     def keys(self, rows: Positions | slice) -> tuple[Hashes, npt.NDArray[np.int64]]:
-        """The hashes and steps of these rows."""
+        """Return the hashes and steps of these rows."""
         hashes, steps = self._live.hashes[rows].copy(), self._live.steps[rows].copy()
         changed, places = self._changed(rows)
         hashes[changed], steps[changed] = self._hashes[places], self._steps[places]
         return hashes, steps
 
     def values(self, rows: Positions) -> Flat:
-        """The weights and optimizer state of these rows."""
+        """Return the weights and optimizer state of these rows."""
         values = taken(self._live.values, rows)
         changed, places = self._changed(rows)
         near = places < len(self._values)

@@ -1,7 +1,7 @@
-"""The index from a key's hash to its row number: open addressing with linear probing, at a fixed size.
+"""Maps a key's hash to its row number, with a fixed-size hash table that uses linear probing.
 
 A cell holds a row number plus one, or 0 if it is empty, so no key is reserved. Removal leaves no tombstones. Row
-numbers and the order of cells differ between replicas, and must not reach any result.
+numbers and the order of cells differ between replicas, so they must never affect a result.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from paramserver.server.shard.tables.store.memory import reserved
 
 
 class Index:
-    """Not thread-safe."""
+    """The hash table. This class is not thread-safe."""
 
     def __init__(self, capacity: int) -> None:
         self.hashes: Hashes = reserved((max(capacity, 1),), HASH)
-        """By row number. The owner writes a row's hash before it calls `add`."""
+        """The hash of each row. The caller must write a row's hash here before it calls `add`."""
         self.cells: Positions = reserved((capacity + capacity // 2 + 2,), np.int32)
 
     def find(self, hashes: Hashes) -> Positions:
-        """The row of each hash, or -1."""
+        """Return the row number of each hash, or -1 if it has no row."""
         if kernels.native is None:
             return self.cells.take(self._cells_of(hashes)) - np.int32(1)
         rows = np.empty(len(hashes), np.int32)
@@ -38,7 +38,7 @@ class Index:
         cells, entries = self._homes(self.hashes.take(rows)), rows + np.int32(1)
         while len(entries):
             free = self.cells.take(cells) == 0
-            self.cells[cells[free]] = entries[free]  # of several rows that want a cell, one gets it
+            self.cells[cells[free]] = entries[free]  # If several rows compete for a cell, one of them wins.
             lost = self.cells.take(cells) != entries
             cells, entries = self._after(cells[lost]), entries[lost]
 
@@ -46,7 +46,7 @@ class Index:
         """Remove distinct rows that are in the index."""
         cells = self._cells_of(self.hashes.take(rows))
         self.cells[cells] = 0
-        # A gap would hide the entries behind it, so those are inserted again.
+        # An empty cell would end the search for the entries after it, so those entries are inserted again.
         displaced = [np.empty(0, np.int32)]
         while len(cells):
             cells = self._after(cells)
@@ -56,7 +56,7 @@ class Index:
         self.add(np.concatenate(displaced))
 
     def _cells_of(self, hashes: Hashes) -> npt.NDArray[np.int64]:
-        """The cell that holds each hash, or the empty cell at which its search ends."""
+        """Return the cell that holds each hash, or the empty cell at which its search ends."""
         result = cells = self._homes(hashes)
         left = np.arange(len(hashes))
         while len(left):
@@ -67,7 +67,7 @@ class Index:
         return result
 
     def _homes(self, hashes: Hashes) -> npt.NDArray[np.int64]:
-        # The top bits of a hash select the part, so they are mixed with the others first.
+        # The top bits of a hash select the group and so vary little here. Mix in the other bits first.
         top = (hashes * GOLDEN) >> np.uint64(32)
         return ((top * np.uint64(len(self.cells))) >> np.uint64(32)).view(np.int64)
 

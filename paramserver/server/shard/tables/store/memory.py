@@ -1,4 +1,4 @@
-"""Large arrays of zeros that take memory only where they are written."""
+"""Allocates large arrays of zeros that use physical memory only where they are written."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ _HUGE_PAGES_BYTES_MIN = 8 << 20
 
 
 def reserved(shape: tuple[int, ...], dtype: npt.DTypeLike) -> npt.NDArray[Any]:
-    """An array of zeros in a mapping of its own, which returns to the system when the array is dropped.
+    """Return an array of zeros. A large array gets its own memory mapping, which is freed with the array.
 
-    `np.zeros` may take it from the heap, which the server keeps untrimmed."""
+    `np.zeros` may allocate from the heap, which the server does not shrink automatically.
+    """
     size = math.prod(shape) * np.dtype(dtype).itemsize
     if size < _MAPPED_BYTES_MIN:
         return np.zeros(shape, dtype)
     mapping = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if size >= _HUGE_PAGES_BYTES_MIN:
-        with contextlib.suppress(AttributeError, OSError):  # the system has no huge pages
+        with contextlib.suppress(AttributeError, OSError):  # The system may not support huge pages.
             mapping.madvise(mmap.MADV_HUGEPAGE)
     return np.frombuffer(mapping, dtype).reshape(shape)

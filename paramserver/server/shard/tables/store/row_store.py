@@ -1,9 +1,11 @@
-"""The rows of one part of a table.
+"""Stores one group's share (part) of an embedding table, and provides read-only views of it.
 
-Invariants: a step is applied atomically and never fails for its content; a lookup changes nothing; results depend only
-on the spec and the batches, not on the part's range, the pieces, row numbers or open views.
+A step is applied atomically and never fails because of its values. A lookup changes nothing. Results depend only on the
+table's spec and the gradients. They do not depend on how the table or a step is divided, on row numbers, or on open
+views.
 
-A store that is not *revised* follows the first rules for FTRL, admission and expiry, as older servers and logs need.
+A store is "revised" once it follows the current rules for FTRL, admission and expiry. Until then it follows the
+original rules, to match older servers and their logs.
 """
 
 from __future__ import annotations
@@ -49,18 +51,12 @@ from paramserver.server.shard.tables.store.state import (
 __all__ = ["PartCounters", "PartView", "RowStore", "StepGone", "ViewLost"]
 
 
-# A view: one part of a table at one step, for snapshots, checkpoints and readers, while training continues.
-#
-# Pages list rows in the order of their hashes, so they are the same on every replica and a reader can resume on
-# another. A view needs up to 24 bytes per row and `frozen.MEMORY_BYTES`, plus a copy of the admission filter.
-
-
 _SCAN_ROWS = 1 << 17
 _ORDERS_KEPT = 4
 
 
 class _Order:
-    """The rows that were updated in step `since` or later, grouped by bucket. One bucket at a time is sorted."""
+    """The rows that were updated in step `since` or later, grouped by bucket. Each bucket is sorted on demand."""
 
     def __init__(self, spec: TableSpec, frozen: FrozenRows, since: int) -> None:
         self.evicted: Hashes = np.empty(0, HASH)
@@ -86,7 +82,14 @@ class _Order:
 
 
 class PartView:
-    """Created by `RowStore.view`. Any thread may read it. Reads raise ViewLost once it is closed or lost."""
+    """A store's rows at one step, which snapshots, checkpoints and other readers use while training continues.
+
+    `RowStore.view` creates a view, and any thread may read it. Reads raise `ViewLost` once the view is closed or could
+    not preserve a row.
+
+    Pages list rows in hash order. They are therefore identical on every replica, and a reader can resume on another
+    replica. A view needs up to 24 bytes per row, `frozen.MEMORY_BYTES`, and a copy of the admission filter.
+    """
 
     def __init__(self, store: RowStore, spill: Path | None) -> None:
         self.spec, self.buckets, self.step = store.spec, store.buckets, store.step
@@ -98,7 +101,7 @@ class PartView:
         self._frozen: FrozenRows | None = FrozenRows(store.arrays, spill)
         self._why_lost = "was closed"
         self._removed = [np.empty(0, np.int32)]
-        """Row numbers that were evicted after this step, so that the index no longer finds them."""
+        """The numbers of rows that were evicted after this view's step. The store's index no longer finds them."""
         self._needed_from = 0
         self._orders: dict[int | None, _Order] = {}
         self._ordering = threading.Lock()
@@ -110,19 +113,19 @@ class PartView:
         self.close()
 
     def close(self) -> None:
-        """Release the view's memory and file. It may be called again."""
+        """Release the view's memory and file. It is safe to call this twice."""
         with self._store.lock:
             if self in self._store.views:
                 self._store.views.remove(self)
             frozen, self._frozen, self._orders = self._frozen, None, {}
-        del frozen  # unmapping takes time, so it happens outside the lock
+        del frozen  # Unmapping is slow, so it happens outside the lock.
 
     def lose(self, why: str) -> None:
-        """The rows are about to change without a copy, so all reads must fail."""
+        """Make all further reads fail, because rows are about to change without being copied."""
         self._frozen, self._why_lost = None, why
 
     def rewind(self, undo: Undo) -> None:
-        """Turn a new view into one of the previous step."""
+        """Move a newly created view back to the previous step."""
         self.step, self.counters, self.fingerprint, self.previous = self.step - 1, undo.counters, undo.fingerprint, None
         self.evictions = tuple(entry for entry in self.evictions if entry[0] < self.step)
         self._removed += undo.evicted
@@ -132,7 +135,7 @@ class PartView:
             self._blocks[undo.blocks[0]] = undo.blocks[1]
 
     def keep(self, rows: Positions, *, removed: bool) -> None:
-        """The store calls this, with its lock held, before it changes these rows. It never raises."""
+        """Copy these rows before the store changes them. The store holds its lock. This method never raises."""
         if (frozen := self._frozen) is None:
             return
         try:
@@ -147,7 +150,7 @@ class PartView:
                 self._removed = [np.unique(np.concatenate(self._removed))]
 
     def lookup(self, hashes: Hashes) -> Flat:
-        """The weights of these keys."""
+        """Return the weights of these keys."""
         frozen, hashes = self._rows(), np.ascontiguousarray(hashes, HASH)
         with self._store.lock:
             rows, removed = self._store.arrays.index.find(hashes), np.concatenate(self._removed)
@@ -165,10 +168,11 @@ class PartView:
         return weights
 
     def page(self, start: int = 0, since: int | None = None, max_bytes: int = PAGE_BYTES, state: bool = True) -> Page:
-        """The rows from the hash `start` on, in about `max_bytes`.
+        """Return about `max_bytes` of rows, starting at the hash `start`.
 
-        With `since`, only the rows and evictions of that step and later ones; raises StepGone if the evictions are no
-        longer known. Without `state`, only weights."""
+        With `since`, the page has only the rows and evictions from that step onward. This raises `StepGone` if those
+        evictions are no longer known. If `state` is false, the page has weights but no optimizer state.
+        """
         spec, frozen = self.spec, self._rows()
         order = self._order(frozen, since)
         start, end = max(start, spec.first_hash(self.buckets.start)), spec.first_hash(self.buckets.stop)
@@ -193,11 +197,11 @@ class PartView:
             first_block,
             self._blocks[first_block - self._first_block : stop_block - self._first_block],
         )
-        self._rows()  # if the view was lost meanwhile, the page may mix two steps
+        self._rows()  # Raise if the view was lost meanwhile, because the page may then mix two steps.
         return page
 
     def drain(self) -> Iterator[Page]:
-        """All pages, for a view's only reader. Rows that have been read are no longer copied when they change."""
+        """Yield all pages to the view's only reader. Rows that have been read are no longer copied when they change."""
         start: int | None = 0
         while start is not None:
             page = self.page(start)
@@ -206,7 +210,7 @@ class PartView:
             yield page
 
     def intact(self) -> bool:
-        """Whether the rows in memory still match the fingerprint. It reads all of them."""
+        """Return whether the rows in memory still match the fingerprint. This reads all rows."""
         frozen, total = self._rows(), 0
         size = max(1, PAGE_BYTES // (4 * self.spec.width))
         for start in range(0, frozen.used, size):
@@ -231,18 +235,19 @@ class PartView:
             if since not in orders:
                 if len(orders) >= _ORDERS_KEPT:
                     del orders[next(iter(orders))]
-                # A clock that counts updates has advanced by at most one per step, so no changed row is left out.
+                # If rows are stamped with the number of updates, convert `since` to that clock. It advances at most
+                # once per step, so no changed row is missed.
                 behind = self.step - self.counters.updates if self._counts_updates else 0
                 order = orders[since] = _Order(self.spec, frozen, max(0, (since or 0) - behind))
                 recent = [hashes for step, hashes in self.evictions if since is not None and step >= since]
                 if recent:
-                    # A key that has a row again is among the changed rows.
+                    # An evicted key that has a row again is reported only as a changed row.
                     stored = np.concatenate([order.bucket(bucket)[0] for bucket in self.buckets])
                     order.evicted = np.setdiff1d(np.concatenate(recent), stored)
             return orders[since]
 
     def _rows_between(self, order: _Order, start: int, stop: int, most: int) -> tuple[Positions, int]:
-        """At most `most` rows with hashes from `start` and below `stop`, and the hash at which they end."""
+        """Return up to `most` rows with hashes in [start, stop), and the hash at which the next page starts."""
         found = [np.empty(0, np.int32)]
         for bucket in range(start * self.spec.buckets >> 64, -(-stop * self.spec.buckets >> 64)):
             hashes, rows = order.bucket(bucket)
@@ -255,7 +260,10 @@ class PartView:
 
 
 class RowStore:
-    """Thread-safe. It reserves address space for a full part, and uses memory as rows arrive."""
+    """The rows of one part. This class is thread-safe.
+
+    It reserves address space for the maximum number of rows, but uses memory only as rows arrive.
+    """
 
     def __init__(self, spec: TableSpec, buckets: range, step: int = 0, *, revised: bool = True) -> None:
         capacity = spec.bucket_rows * len(buckets)
@@ -271,7 +279,7 @@ class RowStore:
         self.filter = AdmissionFilter(spec, buckets)
         self.evictions = EvictionLog(capacity, step)
         self.previous: tuple[OldWeights, ...] | None = None
-        """What the last step changed, or None before the first step."""
+        """The old weights of the rows that the last step changed, or None before the first step."""
         self.lock = threading.Lock()
         self.views: list[PartView] = []
         self._undo: Undo | None = None
@@ -281,40 +289,42 @@ class RowStore:
 
     @property
     def fingerprint(self) -> int:
-        """A hash of all rows. Those of a table's parts add up, modulo 2**64, to a value independent of the parts."""
+        """A hash of all rows. The sum over a table's parts, modulo 2**64, does not depend on how it is divided."""
         return self.arrays.fingerprint
 
     @property
     def full(self) -> bool:
-        """Whether some bucket admits no more rows."""
+        """Whether any bucket is full."""
         return bool(self._bucket_rows.max() >= self.spec.bucket_rows)
 
     @property
     def turns_keys_away(self) -> bool:
-        """Whether new keys lose their gradients. Expiry may have made a little room since the last one did."""
+        """Whether gradients of new keys are being dropped. Expiry may have freed a few rows since then."""
         return self.rejecting or (self.full and self.counters.rejected > 0)
 
     @property
     def counts_updates(self) -> bool:
-        """Whether the clock of the rows counts updates instead of steps, so that a frozen table does not age."""
+        """Whether rows age by updates instead of steps, so that the rows of a frozen table do not expire."""
         return self.revised and bool(self.spec.expire_after_steps)
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate of the memory in use, without open views."""
+        """An estimate of the memory in use, excluding open views."""
         arrays = self.arrays
         previous = sum(old.hashes.nbytes + old.weights.nbytes for old in self.previous or ())
         tables = arrays.index.cells.nbytes + self.filter.blocks.nbytes
         return arrays.used * (16 + 4 * self.spec.width) + tables + previous
 
     def digest(self) -> bytes:
-        """A digest of the step, rows and counters, which is the same on all replicas. It takes constant time."""
+        """Return a digest of the step, rows and counters, in constant time. It is the same on all replicas."""
         with self.lock:
             return digest_of(self.step, self.fingerprint, self.counters)
 
     def lookup(self, hashes: Hashes, step: int | None = None, out: Flat | None = None) -> tuple[int, Flat]:
-        """The step that was read, and the weights of these keys. Raises StepGone unless `step` is None, the current
-        step or the previous one."""
+        """Return the step that was read and the weights of these keys.
+
+        Raises `StepGone` unless `step` is None, the current step or the previous step.
+        """
         hashes = np.ascontiguousarray(hashes, HASH)
         out = np.empty((len(hashes), self.spec.dim), FLOAT) if out is None else out
         with self.lock:
@@ -330,8 +340,10 @@ class RowStore:
         return step, out
 
     def apply(self, pieces: Sequence[RowGradients], divisor: float = 1.0, learning_rate: float | None = None) -> None:
-        """Apply one step, whose summed gradients are divided by `divisor`. Raises ValueError, before any change, if the
-        keys of the pieces do not ascend or belong to another part."""
+        """Apply one step, dividing its summed gradients by `divisor`.
+
+        Raises ValueError, before any change, if the keys are not in ascending order or belong to another part.
+        """
         hashes = np.concatenate([np.empty(0, HASH), *(piece.hashes for piece in pieces)])
         check_hashes(self.spec, hashes, self.buckets)
         before = np.empty((len(hashes), self.spec.width), FLOAT)
@@ -362,8 +374,10 @@ class RowStore:
             self._end_step(self._begin_step(), None if self.counts_updates else self.step)
 
     def revise(self, spec: TableSpec) -> None:
-        """Follow the revised rules from now on, with a spec whose `max_rows` may be higher. Growing copies all rows,
-        and a larger admission filter starts empty."""
+        """Switch to the revised rules, with a spec whose `max_rows` may be higher.
+
+        Growing copies all rows. If the admission filter grows too, it starts empty.
+        """
         with self.lock:
             before, self.spec, self.revised = self.spec, spec, True
             self._expiry.forget()
@@ -377,15 +391,17 @@ class RowStore:
                     self._undo.blocks = None
 
     def view(self, spill: Path | None = None) -> PartView:
-        """Freeze the current step. The caller must close the view. `spill` is a directory for a temporary file."""
+        """Return a view of the current step, which the caller must close. It may create a file in `spill`."""
         with self.lock:
             view = PartView(self, spill)
             self.views.append(view)
             return view
 
     def previous_view(self, step: int) -> PartView | None:
-        """A view of the step before the current one, if that is `step`. The next step closes it. None if the store has
-        applied no step since it was created or restored."""
+        """Return a view of `step` if that is the previous step, or else None. The next step invalidates the view.
+
+        The result is also None if the store has applied no step since it was created or restored.
+        """
         with self.lock:
             if step != self.step - 1 or self._undo is None:
                 return None
@@ -395,8 +411,10 @@ class RowStore:
             return self._previous_view
 
     def load(self, page: Page) -> None:
-        """Store the rows of a page, replacing any with the same keys. Raises ValueError, before any change, if they
-        belong to another part or do not fit."""
+        """Store the rows of a page, replacing any rows with the same keys.
+
+        Raises ValueError, before any change, if the rows belong to another part or do not fit.
+        """
         spec, name = self.spec, f"table {self.spec.name!r}"
         check_hashes(spec, page.hashes, self.buckets)
         if page.values.shape[1] not in (spec.dim, spec.width):
@@ -423,7 +441,7 @@ class RowStore:
     def _admitted(
         self, new: npt.NDArray[np.intp], hashes: Hashes, pieces: Sequence[RowGradients], undo: Undo
     ) -> npt.NDArray[np.intp]:
-        """Of the positions of keys without a row, those that get one."""
+        """Return those positions in `new` whose keys get a row in this step."""
         if self.spec.counted and len(new):
             counts = np.concatenate([piece.counts for piece in pieces if piece.counts is not None])
             passes, undo.blocks = self.filter.passes(hashes[new], counts[new], self.step, revised=self.revised)
@@ -446,7 +464,7 @@ class RowStore:
         return self._undo
 
     def _end_step(self, undo: Undo, now: int | None) -> None:
-        """`now`: the step by the clock of the rows, or None if that clock does not count it."""
+        """Evict expired rows and advance the step. `now` is the rows' clock, or None if this step does not age them."""
         if self.spec.expire_after_steps and now is not None and len(rows := self._expiry.due(now)):
             rows = rows[self.arrays.hashes[rows].argsort()]
             evicted = OldRows(rows, self.arrays.hashes[rows], self.arrays.steps[rows], self.arrays.values[rows])

@@ -1,8 +1,11 @@
-"""One part as a stream of chunks inside a data group's snapshot, and back.
+"""Serializes a `RowStore` as chunks for a data group's snapshot, and restores it.
 
-Little-endian: the head `_HEAD`; for each set of weights before the last step a u64 count, hashes and weights; for each
-step in the eviction log a u64 step, a u64 count and hashes; then pages, each behind its u32 length, until one has no
-successor.
+The format is little-endian and contains, in order:
+
+    the header `_HEAD`
+    for each set of weights that the last step replaced: a u64 count, the hashes and the weights
+    for each step in the eviction log: a u64 step, a u64 count and the hashes
+    pages of rows, each after its u32 length, up to the page that has no successor
 """
 
 from __future__ import annotations
@@ -21,14 +24,15 @@ from paramserver.numerics.types import FLOAT
 from paramserver.server.shard.tables.store.row_store import PartView, RowStore
 from paramserver.server.shard.tables.store.state import OldWeights, PartCounters
 
-# Step, fingerprint, first step of the eviction log, its length, sets of old weights (-1: no step yet), counters.
+# The fields are: step, fingerprint, first step of the eviction log, length of that log, number of sets of old weights
+# (-1 before the first step), and the counters.
 _HEAD = struct.Struct("<QQQQq6Q")
 _NUMBER = struct.Struct("<Q")
 _LENGTH = struct.Struct("<I")
 
 
 def dump(view: PartView) -> Iterator[Buffer]:
-    """The chunks of a view that has no other reader. The view is closed at the end. Raises ViewLost."""
+    """Yield the chunks of a view that has no other reader, and then close the view. Raises `ViewLost`."""
     with view:
         previous = -1 if view.previous is None else len(view.previous)
         log = (view.evictions_from, len(view.evictions))
@@ -45,7 +49,7 @@ def dump(view: PartView) -> Iterator[Buffer]:
 
 
 def restore(spec: TableSpec, buckets: range, take: Callable[[int], bytes], *, revised: bool = True) -> RowStore:
-    """The part that `dump` wrote. `take(n)` returns the next n bytes or raises. Raises ValueError for corrupt data."""
+    """Rebuild the store that `dump` wrote. `take(n)` returns the next n bytes. Raises ValueError for corrupt data."""
 
     def number() -> int:
         return int(_NUMBER.unpack(take(_NUMBER.size))[0])

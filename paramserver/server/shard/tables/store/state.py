@@ -1,4 +1,4 @@
-"""The small values that describe a part at one step, and the errors of reading it."""
+"""Defines the counters, undo records and errors of a `RowStore`, which holds one group's part of a table."""
 
 from __future__ import annotations
 
@@ -34,12 +34,15 @@ class PartCounters:
 
 
 def digest_of(step: int, fingerprint: int, counters: PartCounters) -> bytes:
-    """The digest of a part."""
+    """Return the digest of a part."""
     return digest([struct.pack("<8Q", step, fingerprint, *astuple(counters))])
 
 
 class OldRows(NamedTuple):
-    """Rows as they were before the last step. Row number -1 is a key without a row, and step `FREE` a new row."""
+    """Rows as they were before the last step.
+
+    Row number -1 marks a key that has no row. The step `FREE` marks a row that the last step created.
+    """
 
     rows: Positions
     hashes: Hashes
@@ -49,7 +52,7 @@ class OldRows(NamedTuple):
 
 @dataclass(slots=True)
 class Undo:
-    """Everything that the last step replaced. A checkpoint needs it if a job ends before all parts have that step."""
+    """Everything that the last step replaced. A checkpoint needs it if a job ends before all groups apply that step."""
 
     counters: PartCounters
     fingerprint: int
@@ -59,14 +62,14 @@ class Undo:
 
 
 class OldWeights(NamedTuple):
-    """The weights that these keys, in ascending order of their hashes, had before the last step."""
+    """The weights that these keys had before the last step, in ascending order of hashes."""
 
     hashes: Hashes
     weights: Flat
 
 
 class StepGone(Exception):
-    """The part cannot serve the requested step. `step` is the part's own."""
+    """The store cannot serve the requested step. `step` is the store's current step."""
 
     def __init__(self, message: str, step: int) -> None:
         super().__init__(message)
