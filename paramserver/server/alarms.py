@@ -1,7 +1,6 @@
-"""What is wrong on this node, in words: for its log, and for whoever asks for its status.
+"""Describes this node's current problems, for its log and its status.
 
-Owns the sentences. Invariant: each says what it costs, and what to do where something can be done. Must not know: what
-to do about it by itself.
+Each alarm states the consequence of the problem, and the remedy if there is one. This module repairs nothing.
 """
 
 from __future__ import annotations
@@ -22,7 +21,10 @@ LOOK_AT_DISK_S = 1.0
 
 
 class Alarms:
-    """`removed`: this node was removed from the cluster. `others`: what other parts of the node complain about."""
+    """Collects the alarms of one node.
+
+    `removed` returns whether this node was removed from the cluster. `others` returns the alarms of other components.
+    """
 
     def __init__(
         self,
@@ -42,7 +44,7 @@ class Alarms:
         self._others = others
 
     def lines(self) -> list[str]:
-        """All there are now."""
+        """Return all current alarms."""
         lines = [self._full_disk()] if self._writer.full() else []
         for group, hosted in self._groups.hosted.items():
             status = hosted.handle.status()
@@ -67,7 +69,7 @@ class Alarms:
     # --- a full disk
 
     async def tell_full_disk(self) -> None:
-        """Once each time it becomes full, and once when there is room again."""
+        """Log a message whenever the disk becomes full or has free space again."""
         told = False
         while True:
             full = self._writer.full()
@@ -86,7 +88,7 @@ class Alarms:
         )
 
     def _way_out(self) -> str:
-        """Orders to the cluster are writes of group 0."""
+        """Return the remedy for a full disk. A drain cannot be logged while this node leads the metadata group."""
         if self._groups.leader(CATALOGUE_GROUP)[0] == self._config.node:
             return "stop this server (SIGTERM); it leads group 0, so a drain cannot be recorded"
         return f"paramserver node drain {self._config.node} --leaders-only --servers ..."

@@ -1,7 +1,7 @@
-"""The parts of a server above Raft and below its sockets, wired together: one way for the product and the simulator.
+"""Connects a server's state machines, leaders and services, for both real servers and the simulator.
 
-Owns the parts, and the state machine and listener of each replica. Invariant: whatever differs between the two comes in
-through the constructor, so the simulator tests the wiring that users run. Must not know: threads, files, sockets.
+Everything that differs between the two, such as threads, files and sockets, is passed to the constructor. The simulator
+therefore tests the same wiring that users run.
 """
 
 from __future__ import annotations
@@ -53,9 +53,16 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 
 class Assembly:
-    """One server's parts. `members()`: the nodes whose data folders are known here. `save`: makes group 0's directory
-    durable. `on_alarm(line)`, `on_leading(group, term)`: for people. The others are as in `Hosting`, `CatalogueLeader`,
-    `DataService` and `AdminService`."""
+    """The components of one server.
+
+    Other arguments are described in `Hosting`, `CatalogueLeader`, `DataService` and `AdminService`.
+
+    Args:
+        members: Returns the nodes whose data directories this node knows.
+        save: Durably stores the list of nodes and groups that the metadata group sent.
+        on_alarm: Called with the text of each alarm.
+        on_leading: Called with (group, term) when this node starts to lead a group.
+    """
 
     def __init__(
         self,
@@ -189,16 +196,19 @@ class Assembly:
 
     @property
     def waiting(self) -> bool:
-        """This node's folder came after the bootstrap, and group 0 has not admitted it yet."""
+        """Whether this node is joining an existing cluster, and the metadata group has not admitted it yet."""
         return self._folder.joined and not self.hosting.admitted.is_set()
 
     def shards_here(self) -> list[Shard]:
-        """Every model's blocks in the groups of this node."""
+        """Return the shards of all data groups on this node."""
         machines = [hosted.machine for _, hosted in sorted(self.groups.hosted.items())]
         return [shard for one in machines if isinstance(one, ShardMachine) for shard in one.shards.values()]
 
     def handlers(self, clients: MethodHandlers, nodes: MethodHandlers) -> tuple[grpc.GenericRpcHandler, ...]:
-        """All services. `clients` bounds the calls of clients; `nodes`, for other servers and operators, does not."""
+        """Return the handlers of all services.
+
+        `clients` applies the limits for clients. `nodes` serves other servers and operators, without those limits.
+        """
         me = self._identity
         return (
             CatalogueService(
@@ -220,7 +230,7 @@ class Assembly:
         )
 
     def new_replica(self, group: GroupId, replica: ReplicaId) -> tuple[StateMachine, GroupListener]:
-        """An empty state machine, and the listener of its group."""
+        """Create an empty state machine and a listener for a replica of `group`."""
         if group == CATALOGUE_GROUP:
             self.catalogue.reset()
             return self.catalogue, LeadershipListener(group, self.catalogue_leader, self.board)

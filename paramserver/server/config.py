@@ -1,7 +1,7 @@
-"""What a server is told at its start.
+"""Defines and validates a server's configuration.
 
-Owns `NodeConfig`. Invariant: a configuration in which `validate` finds no problem can be started, as far as that can be
-known without touching ports and disks. Must not know: command lines, how anything is built.
+If `NodeConfig.validate` finds no problem, the server can start, unless a port or the disk prevents it. Validation
+touches neither.
 """
 
 from __future__ import annotations
@@ -30,113 +30,133 @@ DURABILITY = defaults.DURABILITY
 REPLICATED = "replicated"
 SOCKET_PATH_BYTES_MAX = 107
 CALLS_MAX = 6144
-"""Of clients; the rest up to what gRPC is told to take is kept for nodes among each other."""
+"""The highest allowed `calls_max`. The rest of gRPC's call limit is reserved for calls between nodes."""
 STREAM_WINDOW_BYTES_MAX = 64 << 20
 WINDOW_BYTES_MIN = 64 << 10
 READER_TIMEOUT_MS_MIN = 10
 NUMBER_MAX = 2**40
 FOLLOWER_BEHIND_BYTES = 32 << 20
-"""A follower hears of commits later than its leader knows of them: twice what is on its way to it."""
+"""Extra room for uncommitted entries on a follower, which learns of commits later than its leader. It is twice the data
+that can be in flight to the follower.
+"""
 
 TOKEN_TRUST_MS_MIN = 30_000
-"""Several times what an election takes on a busy machine, and between two words of group 0's leader."""
+"""The lowest nonzero `token_trust_ms`. It is several times as long as an election on a busy machine, and as the
+interval between messages from the metadata group's leader.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """One server. Times in milliseconds, sizes in bytes."""
+    """The configuration of one server. Times are in milliseconds, and sizes are in bytes."""
 
     node: int
     """This server's number in `members`."""
     members: Mapping[int, str] = field(default_factory=dict)
-    """Node -> host:port, the same list on every node: the cluster's id derives from it. It stays what the
-    cluster was begun with, whoever comes and goes later."""
+    """The host:port of each founding node. The cluster's id derives from this list, so it must be the same on every
+    node. It stays unchanged when nodes are added or removed later.
+    """
     join: str = ""
-    """host:port where this server is reached, which was not there at the beginning: it waits until it is admitted."""
+    """The host:port of this server, if it joins an existing cluster. The server waits until it is admitted."""
     data_dir: str = ""
-    """This node's folder. Made when it is missing; one of another node or cluster is refused."""
+    """This node's data directory. It is created if missing, and rejected if it belongs to another node or cluster."""
     token: str = ""
-    """Sets clusters with the same member list apart."""
+    """A string that distinguishes clusters with the same member list."""
     groups: int = 0
-    """Data groups, over which the blocks of models are spread; 0: as many as members. The same on every node, and for
-    good: the cluster's id derives from it too."""
+    """The number of data groups over which models are spread, or 0 for one per member. The cluster's id derives from
+    it, so it must be the same on every node and cannot change.
+    """
     grow_to: int = 0
-    """Without `groups`: a new cluster gets enough groups for this many servers (`growth.py`)."""
+    """If `groups` is not set, a new cluster gets enough groups for this many servers (`growth.py`)."""
     listen: str = ""
-    """host:port to bind; this node's address in `members` when empty."""
+    """The host:port to bind. The default is this node's address."""
     peer_listen: str = ""
-    """host:port to bind for what nodes say to each other; `listen`'s host and any free port when empty: peers are told
-    the port when they first meet."""
+    """The host:port to bind for traffic between nodes. The default is any free port on the host of `listen`. Peers
+    learn the port when they connect.
+    """
     lane_listen: str = ""
-    """host:port to bind for workers' lanes, on which gradients and weights travel; `listen`'s host and any free port
-    when empty: workers are told the port. One that does not get through sends them over gRPC."""
+    """The host:port to bind for workers' data connections (lanes), which carry gradients and weights. The default is
+    any free port on the host of `listen`. Workers learn the port from the server, and use gRPC if they cannot reach it.
+    """
     metrics_listen: str = ""
-    """host:port to bind for whoever watches this node over HTTP; empty: nobody does."""
+    """The host:port to bind for monitoring over HTTP, or empty to disable it."""
     dial: Mapping[str, str] = field(default_factory=dict)
-    """Address of another node as everybody knows it -> where this node dials instead (a proxy, a tunnel). Only how this
-    node reaches others: what the cluster's id derives from, and what workers are told, stay as they are."""
+    """Maps another node's public address to the address that this node dials instead, such as a proxy or a tunnel. It
+    affects neither the cluster's id nor the addresses that workers receive.
+    """
     allow_remote: bool = False
-    """Bind an address that is not loopback in plain text, which anybody there can read and change."""
+    """Allow binding an address other than loopback without TLS. Anyone who can reach it can read and change all data.
+    """
     tls: Tls | None = None
-    """This node's certificate, and the CA of everybody's. On all nodes, or on none."""
+    """This node's certificate and the cluster's CA. Either all nodes use TLS, or none does."""
     require_tls: bool = False
-    """Do not start without."""
+    """Fail to start if TLS is not configured."""
     fault_injection: str = ""
-    """Path of a Unix socket on which whoever may open it makes this server's disk, clock, lanes and interpreter fail.
-    For tests of the whole system only; refused unless the server binds loopback, and shown in its status."""
+    """The path of a Unix socket that injects faults into this server's disk, clock, data connections and interpreter.
+    It is for system tests only, requires loopback addresses, and is reported in the server's status.
+    """
     heartbeat_ms: int = defaults.HEARTBEAT_MS
     election_timeout_ms: int = defaults.ELECTION_TIMEOUT_MS
-    """A follower that hears nothing for this long, and a random part of its spread more, campaigns."""
+    """A follower starts an election after it has heard nothing for this long, plus a random delay."""
     prefer_after_ms: int = defaults.PREFER_AFTER_MS
-    """A leader hands its group to the first of the group's voters when that has been well for this long; 0: never."""
+    """A leader transfers leadership to its group's first voter once that voter has been healthy for this long. 0
+    disables the transfer.
+    """
     lease_ms: int = defaults.LEASE_MS
     """How long a silent worker keeps its rank."""
     token_trust_ms: int = defaults.TOKEN_TRUST_MS
-    """How long access tokens hold here without word from group 0's leader, which may have revoked them; 0: for ever."""
+    """How long access tokens stay valid without a message from the metadata group's leader, which may have revoked
+    them. 0 means forever.
+    """
     zone: str = ""
-    """Where this server stands, for workers that pull from near replicas; empty: nowhere in particular."""
+    """This server's location, which lets workers pull from nearby replicas. It may be empty."""
     protocol: str = defaults.PROTOCOL
-    """The consensus protocol, `raft` or `paxos`. The same on every node, and permanent."""
+    """The consensus protocol, `raft` or `paxos`. It must be the same on every node and cannot change."""
     durability: str = defaults.DURABILITY
-    """When an update is acknowledged: `fsync`, once a majority has it on its disks; `replicated`, once a
-    majority has written it, which a machine that stops may forget. The same on every node: each judges for itself what
-    it may have forgotten, so that a mixture promises as little as its weakest majority."""
+    """When an update is acknowledged. With `fsync`, a majority must have it on disk. With `replicated`, a majority must
+    have written it, but a machine that crashes may lose it. Use the same value on every node: a mixed cluster
+    guarantees only as much as its weakest majority.
+    """
     segment_bytes: int = defaults.SEGMENT_BYTES
-    """A segment of the write-ahead log."""
+    """The size of one segment of the write-ahead log."""
     snapshot_log_bytes_min: int = defaults.SNAPSHOT_LOG_BYTES_MIN
-    """No snapshot before the log since the last one is this long."""
+    """No snapshot is taken until the log has grown by this much since the last snapshot."""
     snapshot_log_bytes_max: int = defaults.SNAPSHOT_LOG_BYTES_MAX
-    """A snapshot when the log since the last one is this long, or as long as the state where that is larger, though it
-    be less than eight times the state: so much disk the log of a group takes, and a start reads all of it."""
+    """A snapshot is normally taken when the log has grown to eight times the state. It is taken earlier if the log
+    reaches both this size and the size of the state. This limits a group's disk use, and how much log a restart reads.
+    """
     window_blocks: int = defaults.WINDOW_BLOCKS
-    """Blocks of a model and group whose sums may be open at once; a rank that is further ahead is held back."""
+    """The number of blocks per model and group whose sums may be open at once. A rank that is further ahead waits."""
     window_bytes: int = defaults.WINDOW_BYTES
-    """Contributions in open sums, of all groups and models here."""
+    """The memory for gradients in open sums, across all groups and models of this node."""
     uncommitted_bytes_max: int = defaults.UNCOMMITTED_BYTES_MAX
-    """What a group has proposed and not committed; beyond it sums wait. A follower holds as much that is not known
-    committed, and FOLLOWER_BEHIND_BYTES more."""
+    """The limit on a group's proposed but uncommitted data. At this limit, sums wait. A follower allows
+    FOLLOWER_BEHIND_BYTES more.
+    """
     stream_window_bytes: int = defaults.STREAM_WINDOW_BYTES
-    """What may arrive on a stream ahead of being read. A long link carries at most this much a round trip."""
+    """The flow control window of a stream. A high-latency link carries at most this much per round trip."""
     streams_max: int = defaults.STREAMS_MAX
-    """Push streams of this node."""
+    """The maximum number of push streams on this node."""
     pulls_max: int = defaults.PULLS_MAX
-    """Pulls served at a time, waiting ones too."""
+    """The maximum number of concurrent pulls, including pulls that wait for a version."""
     calls_max: int = defaults.CALLS_MAX
-    """Calls and streams of clients served at a time."""
+    """The maximum number of concurrent calls and streams from clients."""
     connections_max: int = defaults.CONNECTIONS_MAX
-    """Connections of clients that are served at a time."""
+    """The maximum number of client connections that are served at once."""
     identity_percent: int = defaults.IDENTITY_PERCENT
-    """Of the four bounds above, for one identity: a token, or else a certificate, or else a host."""
+    """The share of each of the four limits above that one client may use. A client is identified by its token, or else
+    its certificate, or else its host.
+    """
     pulls_bytes_max: int = defaults.PULLS_BYTES_MAX
-    """Blocks being written to pulls."""
+    """The memory for blocks that are being sent to pulls."""
     replies_bytes_max: int = defaults.REPLIES_BYTES_MAX
-    """Weights that wait to be written to push streams."""
+    """The memory for weights that wait to be sent on push streams."""
     reader_timeout_ms: int = defaults.READER_TIMEOUT_MS
-    """A reader that takes nothing of what waits for it for so long is ended."""
+    """A client is disconnected if it reads none of its pending data for this long."""
 
     @property
     def address(self) -> str:
-        """Where other nodes and workers reach this one."""
+        """The address at which other nodes and workers reach this node."""
         return self.join or self.members.get(self.node, "")
 
     @property
@@ -145,28 +165,28 @@ class NodeConfig:
 
     @property
     def peer_bind(self) -> str:
-        """Port 0: any."""
+        """The address to bind for peers. Port 0 selects any free port."""
         return self.peer_listen or f"{self.bind.rpartition(':')[0]}:0"
 
     @property
     def open_to_all(self) -> bool:
-        """Whoever reaches one of the ports can read and change everything."""
+        """Whether a port other than loopback lacks TLS, so that anyone who reaches it can read and change all data."""
         binds = (split_address(bind) for bind in (self.bind, self.peer_listen, self.lane_listen))
         return self.tls is None and any(host is not None and not is_loopback(host[0]) for host in binds)
 
     @property
     def host_names(self) -> frozenset[str]:
-        """Of all members and this machine, as browsers write them."""
+        """The host names of all members and of this machine, in lower case as browsers send them."""
         binds = (split_address(bind) for bind in (*self.members.values(), self.bind, self.metrics_listen))
         return frozenset(name.lower() for name in (socket.gethostname(), *(host[0] for host in binds if host)))
 
     @property
     def lane_bind(self) -> str:
-        """Port 0: any."""
+        """The address to bind for data connections. Port 0 selects any free port."""
         return self.lane_listen or f"{self.bind.rpartition(':')[0]}:0"
 
     def validate(self) -> list[str]:
-        """All problems at once, a line each."""
+        """Return all problems of this configuration, one line each."""
         problems = [*self._identity_problems(), *self._address_problems()]
         if not self.data_dir:
             problems.append("data_dir is missing: choose a directory for this node's log and snapshots")
@@ -182,8 +202,7 @@ class NodeConfig:
 
     @property
     def patience(self) -> float:
-        """How many times longer than usual an answer of another node is waited for: who raises the election timeout has
-        long links."""
+        """The factor that scales timeouts for calls to other nodes. A long election timeout indicates slow links."""
         return max(1.0, self.election_timeout_ms / 1000)
 
     def runtime_options(self) -> RuntimeOptions:
@@ -230,7 +249,7 @@ class NodeConfig:
 
     def _raft(self) -> RaftConfig:
         usual = default_raft()
-        # What spreads campaigns scales with the timeout, so that a slower cluster elects as calmly as a fast one.
+        # The random election delays scale with the timeout, so that split votes stay equally rare in a slow cluster.
         scale = self.election_timeout_ms / usual.election_timeout_ms
         return replace(
             usual,
@@ -239,8 +258,8 @@ class NodeConfig:
             election_spread_ms=max(1, round(usual.election_spread_ms * scale)),
             place_delay_ms=max(1, round(usual.place_delay_ms * scale)),
             recover_after_ms=max(1, round(usual.recover_after_ms * scale)),
-            # Over a long link the first to campaign needs a round trip and a half until the next one hears of it; else
-            # both go on splitting the votes.
+            # On a slow link, the next candidate hears of the first candidate only after one and a half round trips.
+            # With a shorter delay, the two would keep splitting the vote.
             hint_delay_ms=max(usual.hint_delay_ms, (self.election_timeout_ms - usual.election_timeout_ms) // 2),
             uncommitted_bytes_max=self.uncommitted_bytes_max,
             follower_bytes_max=self.uncommitted_bytes_max + FOLLOWER_BEHIND_BYTES,
@@ -346,12 +365,13 @@ class NodeConfig:
         try:
             self.wal_options().validate()
         except ValueError as error:
-            return [str(error).partition("; reserve_bytes")[0]]  # follows from segment_bytes
+            # Omit `reserve_bytes`, which is derived from `segment_bytes`.
+            return [str(error).partition("; reserve_bytes")[0]]
         return []
 
 
 def split_address(address: str) -> tuple[str, int] | None:
-    """(host, port), or None for what is none."""
+    """Return (host, port), or None if `address` is invalid."""
     host, colon, port = address.rpartition(":")
     if not colon or not host or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
         return None
@@ -371,6 +391,6 @@ def is_loopback(host: str) -> bool:
     except ValueError:
         pass
     try:
-        return socket.inet_aton(name)[0] == 127  # 127.1 and the like
+        return socket.inet_aton(name)[0] == 127  # This accepts short forms such as 127.1.
     except OSError:
         return False

@@ -1,4 +1,4 @@
-"""The default of each server flag that has one. This module imports nothing, so that `--help` can read it quickly."""
+"""Defines the defaults of the server's flags. This module imports nothing, so that `--help` can load it quickly."""
 
 _MIB = 1 << 20
 

@@ -1,10 +1,12 @@
-"""The file `directory` of a data folder: what group 0 last told this node of the others, so that it finds them again at
-its next start.
+"""Reads and writes the file `directory`, which lets a restarted node find the other nodes.
 
-Format: "paramserver directory 1", a line with the CRC32C of the rest in hexadecimal, then a serialized `Directory`.
-Invariants: replaced whole and durably (temporary file, fsync, rename, fsync of the folder); one that can't be read
-is refused, never guessed. It is no vote and no promise: losing it costs the way to nodes that came later, until one of
-them calls. Must not know: what is done with it.
+The file is in the node's data directory, and holds the latest list of nodes and groups from the metadata group. It
+consists of the line "paramserver directory 1", a line with the hexadecimal CRC32C of the rest, and a serialized
+`Directory`.
+
+The file is replaced atomically and durably (temporary file, fsync, rename, fsync of the parent). A corrupt file raises
+an error. Losing the file is safe for consensus: the node merely cannot reach nodes that joined later, until one of them
+contacts it.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ _FILE = "directory"
 
 
 def load(filesystem: FileSystem, folder: str) -> pb.Directory | None:
-    """None: group 0 has not told anything yet. Raises `UnknownFormat`, `StorageFailed`."""
+    """Return the saved list, or None if there is none yet. Raises `UnknownFormat` or `StorageFailed`."""
     path = f"{folder}/{_FILE}"
     try:
         if not filesystem.exists(path):
@@ -44,7 +46,7 @@ def load(filesystem: FileSystem, folder: str) -> pb.Directory | None:
 
 
 def save(filesystem: FileSystem, folder: str, directory: pb.Directory) -> None:
-    """Durable when it returns. Raises `StorageFull`, with the one before still there, and `StorageFailed`."""
+    """Save the list durably. Raises `StorageFailed`, or `StorageFull`, which leaves the old file intact."""
     content = directory.SerializeToString(deterministic=True)
     path = f"{folder}/{_FILE}"
     try:

@@ -1,7 +1,7 @@
-"""A node's data folder as its process opens it: locked, known to be this node's, its log recovered.
+"""Opens a node's data directory: locks it, verifies that it belongs to this node, and recovers its log.
 
-Owns the order of that, and what is told of damage. Invariant: nothing is read or written before the folder is locked,
-and a folder that cannot be used is let go again. Must not know: groups, services.
+Nothing is read or written before the lock is held. The lock is released if the directory turns out to be unusable. Any
+corruption that recovery finds is logged.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ log = logging.getLogger("paramserver")
 
 
 class UnusableDirectory(Exception):
-    """One line of cause: the folder is not ours to use."""
+    """The data directory cannot be used. The message gives the cause in one line."""
 
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """The data folder: locked, known to be this node's, its log recovered."""
+    """An open data directory, which is locked, verified and recovered."""
 
     lock: DirectoryLock
     filesystem: FileSystem
@@ -43,24 +43,27 @@ class Disk:
     snapshots: SnapshotFiles
     directory: pb.Directory | None
     listed: ClusterListing
-    """Of this start."""
+    """The cluster's description according to the current configuration."""
     moved: dict[NodeId, tuple[bytes, str]]
-    """Nodes that were listed elsewhere before: (data folder, where it is now)."""
+    """The nodes whose configured address has changed, each with (data directory uuid, new address)."""
 
     def cluster(self) -> ClusterIdentity:
-        """What calls to this node are compared with. Until it takes part it knows no folders:
-        which life of the cluster it will belong to is not decided."""
+        """Return the cluster identity against which incoming calls are checked.
+
+        It lists no data directories until this node is activated, because the node does not know before then which
+        instance of the cluster it will join.
+        """
         folder = self.identity
         folders = {folder.uuid, *folder.peers.values()} if folder.activated else ()
         return ClusterIdentity(folder.cluster, frozenset(folders))
 
     def named(self) -> Metadata:
-        """Of calls to other nodes."""
+        """Return the gRPC metadata that identifies the cluster in calls to other nodes."""
         return self.cluster().metadata()
 
     @classmethod
     def open(cls, config: NodeConfig, filesystem: FileSystem | None = None) -> Disk:
-        """Raises `StorageError`, `UnusableDirectory`."""
+        """Open the configured data directory. Raises `StorageError` or `UnusableDirectory`."""
         folder, filesystem = config.data_dir, filesystem or filesystem_for(config)
         try:
             lock = DirectoryLock(folder)
@@ -106,14 +109,14 @@ class Disk:
 
 
 def filesystem_for(config: NodeConfig) -> FileSystem:
-    """Under `replicated` a write is answered before the disk has it, which takes the page cache."""
+    """Choose the file system. `replicated` durability acknowledges unsynced writes, so it needs the page cache."""
     return OsFileSystem() if config.durability == REPLICATED else DirectFileSystem()
 
 
 def _moved(
     identity: NodeIdentity, listed: ClusterListing, recorded: Mapping[NodeId, str]
 ) -> dict[NodeId, tuple[bytes, str]]:
-    """`recorded`: for folders that do not know yet where nodes were listed."""
+    """Return the nodes whose address has changed. `recorded` is used if the identity file lists no addresses yet."""
     before = identity.listed.addresses or recorded
     folders = {**identity.peers, identity.node: identity.uuid}
     return {
@@ -124,7 +127,7 @@ def _moved(
 
 
 def _tell_damage(recovery: Recovery) -> None:
-    """What was found wrong in the log, and what it costs. Replicas that must not run tell of themselves."""
+    """Log the corruption that recovery found, and its consequences. Replicas that cannot run report that elsewhere."""
     hit = {number: group for number, group in sorted(recovery.groups.items()) if group.damage}
     costs = "" if hit or recovery.damage else "; no needed data was lost"
     for warning in recovery.warnings:

@@ -1,8 +1,9 @@
-"""What a server does about the files and sockets that it may have open at most.
+"""Keeps a server working when it reaches its limit of open files and sockets.
 
-Owns the alarm, and the closing of connections that nobody uses while there is no descriptor left: a connection that is
-refused comes again, a log that cannot be written does not. Invariant: only connections are closed on which no call was
-served for a whole look. Must not know: what the log or a peer needs them for (`paramserver.consensus.descriptors`).
+When no file descriptor is left, the server raises an alarm and closes idle connections. A client can reconnect, but a
+failed write to the log cannot be retried. A connection is closed only if it was idle in two consecutive checks.
+
+`paramserver.consensus.descriptors` reserves descriptors for the log and for peers.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ log = logging.getLogger("paramserver")
 
 LOOK_S = 0.5
 TOLD_S = 10.0
-"""The alarm stays so much longer: whoever asks for it needs a connection, too."""
+"""How long the alarm stays after the shortage ends. A status request needs a connection too, so it may come late."""
 RESERVED = 32
-"""Held for the log, for snapshots and for other nodes."""
+"""The descriptors that are reserved for the log, snapshots and other nodes."""
 OWN = 96
-"""What a node has open itself, the reserve included; the rest is for clients."""
+"""The descriptors that a node needs for itself, including the reserve. Clients can use the rest."""
 REPAIR = "raise the limit (ulimit -n, or LimitNOFILE= in a systemd unit), or connect fewer clients"
 
 
 def begin(connections_max: int) -> None:
-    """Have this process open as many files as it may, and say so if these are few."""
+    """Raise this process's limit of open files as far as possible, and warn if it is still too low."""
     allowed = raise_limit()
     RESERVE.keep(min(RESERVED, allowed // 8))
     if allowed < connections_max + OWN:
@@ -42,24 +43,27 @@ def begin(connections_max: int) -> None:
 
 
 def for_clients(connections_max: int) -> int:
-    """How many of their connections can be served."""
+    """Return how many client connections the limit allows."""
     return min(connections_max, max(limit() - OWN, limit() // 4, 1))
 
 
 def for_lanes(streams_max: int) -> int:
-    """How many data connections can be served. Further streams use their client's gRPC connection."""
+    """Return how many data connections the limit allows. Further streams use their client's gRPC connection."""
     return min(streams_max, max(limit() // 2, 1))
 
 
 class OpenFiles:
-    """`port`: where clients connect. `served`: connections on which a call is served now."""
+    """Watches for a shortage of descriptors.
+
+    `port` is the port for clients. `served` returns the connections that have a call in progress.
+    """
 
     def __init__(self, *, node: int, port: int, served: Callable[[], set[Connection]]) -> None:
         self._node = node
         self._port = port
         self._served = served
         self._idle: set[Connection] = set()
-        """At the last look."""
+        """The connections that were idle at the last check."""
         self._used_up = False
         self._told_until_s = 0.0
 

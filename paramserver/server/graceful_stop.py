@@ -1,7 +1,6 @@
-"""A node that stops gives its leaderships away first: a planned stop costs transfers and no election (C6
-planned-transfer).
+"""Transfers a node's leaderships before it stops, so that a planned stop needs no election (C6 planned-transfer).
 
-Invariant: it waits for a bounded time, whatever the others do. Must not know: what else a stop takes.
+The wait is limited, even if other nodes do not respond.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from paramserver.server.catalogue.state import NodeRecord, NodeState
 log = logging.getLogger("paramserver")
 
 HAND_OVER_S = 1.0
-"""What a stopping node gives its leaderships to go to others; then it stops all the same."""
+"""How long a stopping node waits for its leadership transfers."""
 
 
 async def hand_over(
@@ -26,14 +25,20 @@ async def hand_over(
     nodes: Mapping[NodeId, NodeRecord],
     patience: float = 1.0,
 ) -> None:
-    """`groups`: all that are here. `connected`: who can take over. `nodes`: as far as group 0 told of them.
-    `patience`: as `NodeConfig.patience`."""
+    """Transfer every group that this node leads to its best connected voter.
+
+    Args:
+        groups: All groups on this node.
+        connected: The nodes that this node can reach.
+        nodes: The known records of nodes, used to prefer nodes that may lead.
+        patience: The factor for the timeout (`NodeConfig.patience`).
+    """
     waiting: set[GroupId] = set()
     over = asyncio.Event()
     over.set()
 
     def fit(number: NodeId) -> bool:
-        """It may lead."""
+        """Return whether the node is allowed to lead."""
         known = nodes.get(number)
         return known is None or known.state is NodeState.ACTIVE
 

@@ -1,7 +1,8 @@
-"""Chooses the number of data groups under `--grow-to`, without changing the id of an existing cluster.
+"""Chooses the number of data groups for `--grow-to`, without changing the id of an existing cluster.
 
-The id depends on that number. A data directory knows its own, and an empty one assumes a new cluster until a member
-reports the id of a cluster with the default number.
+The cluster's id depends on that number. An existing data directory has the number stored. With an empty directory, the
+server assumes that the cluster is new. If a member then reports an existing cluster with the default number of groups,
+the server restarts with that number.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ log = logging.getLogger("paramserver")
 
 
 def met_existing_cluster(config: NodeConfig, refusal: str) -> bool:
-    """Whether a member rejected this node because its cluster has the default number of groups."""
+    """Return whether a member rejected this node because its cluster has the default number of groups."""
     return bool(config.grow_to) and f"expected {cluster_id(config.members, config.token).hex()}" in refusal
 
 
 class Growth:
-    """Create it before the data directory is opened."""
+    """Applies `--grow-to` to one start of the server. Create it before the data directory is opened."""
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
         self._directory = Path(config.data_dir)
         self._before: set[Path] | None = None
-        """What the data directory contained, if it was new."""
+        """The files that a new data directory contained before this start, or None if `--grow-to` was not applied."""
 
     def chosen(self) -> NodeConfig:
-        """The configuration with its number of groups. Raises `StorageError`."""
+        """Return the configuration with its number of groups filled in. Raises `StorageError`."""
         config = self._config
         if config.groups or not config.grow_to:
             return config
@@ -51,7 +52,7 @@ class Growth:
         return replace(config, groups=groups_for(len(config.members), config.grow_to))
 
     def restart_if_cluster_exists(self, refusal: str) -> None:
-        """Replace this process if `refusal` shows that its new directory belongs to a cluster with default groups."""
+        """Re-execute the server with the default number of groups, if `refusal` shows that such a cluster exists."""
         config = self._config
         if self._before is None or not met_existing_cluster(config, refusal):
             return

@@ -1,9 +1,11 @@
-"""Creates and deletes this node's replicas, and connects it to other nodes, as group 0 orders.
+"""Creates and deletes this node's replicas, and connects to other nodes, as the metadata group (group 0) orders.
 
-Owns the list of hosted replicas. At the start these are the bootstrap's, unless they were deleted since, and those that
-orders created. Invariants: a data folder that joined after the bootstrap hosts none of the bootstrap's replicas; a
-directory is on disk before it is acted on, and an older one changes nothing. Must not know: gRPC, why something is
-ordered, what a replica holds.
+A founding node starts with its replicas from the cluster's initial layout, except those that were deleted since. Every
+node also starts the replicas that earlier orders created. A node that joined later never hosts replicas of the initial
+layout.
+
+In this module, a "directory" is the versioned list of nodes, groups and access tokens that group 0 sends. It is saved
+before it takes effect, unless the disk is full. An older version is ignored.
 """
 
 from __future__ import annotations
@@ -28,22 +30,22 @@ from paramserver.v1 import paramserver_pb2 as pb
 log = logging.getLogger("paramserver")
 
 NewReplica: TypeAlias = Callable[[GroupId, ReplicaId], tuple[StateMachine, GroupListener]]
-"""Makes a new, empty state machine for a replica, and the listener of its group."""
+"""Creates an empty state machine and a listener for a replica."""
 REPLICA_TIMEOUT_MS = 10_000
-"""For a replica to be created or deleted durably."""
+"""How long an order waits for a replica to be created or deleted durably."""
 
 
 class Peers(Protocol):
-    """The transport, as far as nodes come and go."""
+    """The methods of the transport that add and remove nodes."""
 
     async def admit(self, node: NodeId, address: str, uuid: bytes) -> None:
-        """Accept that node, with that data folder and no other. Durable when it returns."""
+        """Durably accept this node, but only with the data directory `uuid`."""
 
     async def dismiss(self, node: NodeId) -> None: ...
 
 
 class HostedDirectory(Protocol):
-    """`paramserver.consensus.storage.identity.NodeIdentity`, as far as it is used here."""
+    """The part of `paramserver.consensus.storage.identity.NodeIdentity` that this module uses."""
 
     @property
     def uuid(self) -> bytes: ...
@@ -58,8 +60,7 @@ class HostedDirectory(Protocol):
 
 
 class Hosting:
-    """`save`: makes a directory durable (touches the disk). `replica_gone(group)`: the replica was deleted, or could
-    not be made. `changed(version)`: the nodes or the members of groups have changed."""
+    """Manages the replicas of one node."""
 
     def __init__(
         self,
@@ -76,9 +77,16 @@ class Hosting:
         taken_up: Callable[[], None] = lambda: None,
         tokens: Callable[[tuple[AccessToken, ...], bool], None] = lambda *_: None,
     ) -> None:
-        """`tokens`: is told all access tokens of the cluster, and whether it is told again every few seconds.
-        `taken_up`: called when group 0 has the present address of every node on record (touches the disk).
-        `blocking`: runs what touches the disk outside the event loop."""
+        """Create the manager. No replica runs until `begin` is called.
+
+        Args:
+            save: Stores a directory durably.
+            replica_gone: Called with the group when its replica was deleted or could not be created.
+            changed: Called with the directory's version after a directory has taken effect.
+            blocking: Runs disk I/O outside the event loop. `save` and `taken_up` run through it.
+            taken_up: Called once group 0 has recorded the current address of every node.
+            tokens: Called with all access tokens, and whether group 0 resends them every few seconds.
+        """
         self._blocking = blocking
         self._taken_up = taken_up
         self._tokens = tokens
@@ -96,18 +104,18 @@ class Hosting:
         """Set once group 0 has admitted this node to the cluster, now or before a restart."""
         self._begun = False
         self._repeats = False
-        """As in the saved directory. An upgrade of group 0's leader changes it without a new version."""
+        """The saved directory's `repeats` flag. An upgrade of group 0's leader can change it within one version."""
         self._under_way: dict[GroupId, tuple[int, asyncio.Task[None]]] = {}
-        """For each group the replica that is being created (its id) or deleted (its negative id): one at a time."""
+        """The one operation in progress per group, as (replica id, task). A negative id means a deletion."""
         self.removed = False
-        """Group 0 has removed this node's data folder from the cluster."""
+        """True once group 0 has removed this node's data directory from the cluster."""
         if folder.activated:
             self.admitted.set()
 
     # --- the start
 
     async def remember(self, directory: pb.Directory) -> None:
-        """Take over the directory that was saved before the restart."""
+        """Apply the directory that was saved before the restart."""
         nodes, members = _parts(directory)
         self._repeats = directory.repeats
         self._tokens(tuple(protos.to_token(token) for token in directory.tokens), directory.repeats)
@@ -119,7 +127,7 @@ class Hosting:
         await self._reach(nodes)
 
     def begin(self) -> None:
-        """Start the replicas in this folder, or the bootstrap's if it is new. From now on orders are carried out."""
+        """Start this node's replicas, and begin to accept orders."""
         self._begun = True
         for group, creation in self._runtime.creations.items():
             self._add(group, creation.replica, creation.configuration)
@@ -192,7 +200,7 @@ class Hosting:
     async def _told(
         self, version: int, nodes: Iterable[NodeRecord], members: dict[GroupId, GroupMembers]
     ) -> tuple[NodeRecord, ...]:
-        """Update the groups. Returns the nodes with their present addresses."""
+        """Pass the directory to `Groups`, and return the nodes with their current addresses."""
         moved = bool(self._groups.moved)
         self._groups.told(version, nodes, members)
         if moved and not self._groups.moved:
@@ -200,8 +208,10 @@ class Hosting:
         return tuple(self._groups.nodes.values())
 
     async def _keep(self, told: pb.Directory) -> None:
-        """Save the directory. On a full disk go on without: group 0 sends it again after a restart, and it may hold the
-        change that relieves this node."""
+        """Save the directory, but continue if the disk is full.
+
+        The directory may contain the change that relieves this node, and group 0 sends it again after a restart.
+        """
         try:
             await self._blocking(lambda: self._save(told))
         except StorageFull as error:
@@ -214,8 +224,10 @@ class Hosting:
         await self._once(group, -replica, lambda: self._delete(group, replica))
 
     async def _once(self, group: GroupId, what: int, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Carry out an order to its end, even if the caller stops waiting. The same order again waits for that end;
-        another one for the group is refused until then."""
+        """Run an order to completion, even if the caller stops waiting.
+
+        A repeat of the order waits for the same task. A different order for the group is rejected until the task ends.
+        """
         if not self._begun:
             raise Refusal(Reason.NOT_READY, f"node {self._groups.node} is starting", group=group, retry_after_ms=100)
         under_way = self._under_way.get(group)
@@ -238,7 +250,9 @@ class Hosting:
     def _ended(self, group: GroupId, task: asyncio.Task[None]) -> None:
         del self._under_way[group]
         if not task.cancelled():
-            task.exception()  # every caller that waited was told; if there was none, the order comes again
+            # Mark the exception as retrieved. Waiting callers have received it, and otherwise group 0 repeats the
+            # order.
+            task.exception()
 
     async def _create(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
         hosted = self._groups.hosted.get(group)
@@ -284,7 +298,7 @@ class Hosting:
     # --- nodes
 
     def _avoid(self, nodes: Iterable[NodeRecord]) -> None:
-        """Draining nodes, and nodes barred from leading, get no leadership and hand over what they have."""
+        """Tell the runtime which nodes must not lead, such as draining nodes."""
         self._runtime.avoid(node.node for node in nodes if node.state is not NodeState.ACTIVE)
 
     async def _reach(self, nodes: Iterable[NodeRecord]) -> None:
@@ -297,7 +311,7 @@ class Hosting:
                 await self._peers.admit(node.node, node.address, node.node_uuid)
 
     def _follow(self, configuration: Configuration, _committed: bool) -> None:
-        """Connect to members that a configuration names, in case group 0 has not told this node of them yet."""
+        """Connect to the members of a configuration that group 0 has not announced to this node yet."""
         for home in configuration.homes:
             known = self._groups.nodes.get(home.node)
             if known is None and home.uuid and home.address and home.node != self._groups.node:
@@ -308,7 +322,7 @@ class Hosting:
 
     async def _admit(self, node: NodeId, address: str, uuid: bytes) -> None:
         async with self._turn:
-            if node not in self._groups.nodes:  # group 0 has not told us of it meanwhile
+            if node not in self._groups.nodes:  # Group 0 may have announced the node meanwhile.
                 await self._peers.admit(node, address, uuid)
 
     def _note_removal(self, me: NodeRecord) -> None:

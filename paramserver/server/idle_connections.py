@@ -1,8 +1,10 @@
-"""Closes connections on which nothing is asked, where one host has more connections than its share.
+"""Closes the idle connections of any host that has more than its share of connections.
 
-gRPC takes every connection and tells of none before a call comes on it, so the kernel is asked, and only while so many
-files are open that a host may have too many. Invariants: a connection is closed only if no call was served on it for a
-whole look; hosts within their share lose none. Must not know: tokens and certificates, which come with a call.
+gRPC accepts every connection and does not report it until a call arrives. This module therefore lists connections
+through the kernel, but only when enough files are open that a host could exceed its share. Clients are identified by
+host, because tokens and certificates are visible only in calls.
+
+A connection is closed only if it was idle in two consecutive checks. A host within its share loses no connections.
 """
 
 from __future__ import annotations
@@ -18,12 +20,14 @@ from paramserver.server.rpc.connections import Connection, connections, descript
 log = logging.getLogger("paramserver")
 
 LOOK_S = 5.0
-"""On a busy machine it takes seconds from a new connection to its first call."""
+"""The interval between checks. On a busy machine, a new connection can take seconds to make its first call."""
 
 
 class IdleConnections:
-    """`port`: where clients connect. `share`: connections that a host may have. `served`: those on which a call is
-    served now."""
+    """Checks the connections to `port`, of which each host may have `share`.
+
+    `served` returns the connections that have a call in progress.
+    """
 
     def __init__(self, *, port: int, share: int, served: Callable[[], set[Connection]], counters: Counters) -> None:
         self._port = port
@@ -31,7 +35,7 @@ class IdleConnections:
         self._served = served
         self._counters = counters
         self._idle: set[Connection] = set()
-        """At the last look."""
+        """The connections that were idle at the last check."""
 
     async def run(self) -> None:
         while True:
@@ -42,7 +46,7 @@ class IdleConnections:
                 self._idle.clear()
 
     async def look(self) -> None:
-        # On a thread: with thousands of them it takes longer than votes should wait.
+        # Listing thousands of connections on the event loop would delay votes, so it runs on a thread.
         found = await asyncio.to_thread(connections, self._port)
         idle = found - self._served()
         still, surplus = idle & self._idle, set[Connection]()

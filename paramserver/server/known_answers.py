@@ -44,15 +44,15 @@ _TABLE_OPTIMIZERS: tuple[RowOptimizer, ...] = (
     ftrl(0.1, l1=0.5, l2=0.25),
 )
 _SHORTS = np.arange(1 << 16, dtype="<u2")
-_ELEMENTS = 70_001  # no multiple of any vector's length
+_ELEMENTS = 70_001  # This is not a multiple of any SIMD width, so the kernels' remainder loops run too.
 
 
 class ArithmeticDiffers(ArithmeticError):
-    """The calling thread computes other bits than the rest of the cluster would."""
+    """The calling thread's arithmetic is not bit-identical to the rest of the cluster's."""
 
 
 def check_arithmetic() -> None:
-    """Raises `ArithmeticDiffers` if the calling thread must not apply. Takes some milliseconds."""
+    """Raise `ArithmeticDiffers` if the calling thread computes wrong results. This takes a few milliseconds."""
     tiny = np.array([1e-38, 3e-45], FLOAT)
     if not (np.multiply(tiny, np.float32(0.5)) > 0).all():
         raise ArithmeticDiffers("this thread flushes subnormal numbers to zero (some library set FTZ or DAZ)")
@@ -65,7 +65,7 @@ def check_arithmetic() -> None:
 
 
 def known_answers() -> dict[str, bytes]:
-    """By optimizer, codec, and for the sums: the digest of what it makes of the fixed inputs here, 16 bytes each."""
+    """Compute the 16-byte digest of each optimizer, codec and sum on this machine, by name."""
     answers = {}
     with np.errstate(all="ignore"):
         for kind, optimizer in KINDS.items():
@@ -89,7 +89,7 @@ def _expected() -> dict[str, bytes]:
 
 
 def _sum_digest(contributions: list[Values]) -> bytes:
-    """Released servers digest NaNs as x86 computes them, with the sign bit set."""
+    """Return the digest of a sum. NaNs get the sign bit, as on x86, to match the digests of released servers."""
     total = tree_sum(contributions)
     total.view("<u4")[np.isnan(total)] |= np.uint32(1 << 31)
     return digest([total.tobytes()])
@@ -115,7 +115,7 @@ def _run(optimizer: OptimizerSpec) -> list[bytes]:
 
 
 def _run_table(optimizer: RowOptimizer, *, revised: bool = False) -> bytes:
-    """Three steps in which keys repeat, are admitted and expire."""
+    """Return the digest of a table after three steps in which keys repeat, are admitted and expire."""
     spec = TableSpec(11, optimizer, max_rows=40, admit_after=2, expire_after_steps=2, seed=1, buckets=2)
     store = RowStore(spec, range(spec.buckets), revised=revised)
     for step in range(3):
@@ -132,19 +132,19 @@ def _finite(seed: int) -> Flat:
 
 
 def _numbers(seed: int) -> Flat:
-    """A copy to compute with. A start asks for the same few more than a hundred times."""
+    """Return a writable copy of the inputs for `seed`. They are cached, because a start uses them over 100 times."""
     return _drawn(seed).copy()
 
 
 @cache
 def _drawn(seed: int) -> Flat:
-    """Floats of every size from a fixed integer sequence: no library's generator, which may change."""
+    """Generate floats of all magnitudes from a fixed integer sequence. A library's generator could change."""
     state = np.arange(_ELEMENTS, dtype=np.uint64) + np.uint64(seed * 0x9E3779B97F4A7C15 % 2**64)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
         state = (state ^ (state >> np.uint64(shift))) * np.uint64(factor)
     bits = (state >> np.uint64(32)).astype("<u4")
     values = bits.view(FLOAT).copy()
-    # Half of them of everyday size, so that sums and square roots matter; the others any bit pattern but NaN.
+    # Half of the values have ordinary magnitudes, to exercise sums and square roots. The rest are any bits but NaN.
     ordinary = slice(0, None, 2)
     values[ordinary] = (bits[ordinary].astype("<i4") >> 8).astype(FLOAT) * np.float32(2.0**-20)
     values[np.isnan(values)] = np.float32(1.5)

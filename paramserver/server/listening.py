@@ -54,7 +54,7 @@ def reachable(config: NodeConfig) -> NodeConfig:
 
 
 def _loopback_behind(address: str) -> str:
-    """The loopback address of a host name that has no other address and does not look like loopback, or ""."""
+    """Return the loopback address to which an ordinary host name resolves exclusively, or ""."""
     if is_loopback(split(address)[0]):
         return ""
     found = _resolve(address)
@@ -62,7 +62,7 @@ def _loopback_behind(address: str) -> str:
 
 
 def _remote_addresses(config: NodeConfig) -> list[str]:
-    """The IP addresses of other members that are not on loopback. Members behind a tunnel do not count."""
+    """Return the other members' IP addresses, except loopback addresses and members behind a tunnel."""
     others = [one for node, one in config.members.items() if node != config.node and one not in config.dial]
     return [found for address in others for found in _resolve(address) if not is_loopback(found)]
 

@@ -1,7 +1,8 @@
-"""What the memory of a server is bounded by, computed from its options (docs/operate/limits.md explains each term).
+"""Computes the upper limit on a server's memory from its options, and returns freed memory to the system.
 
-Owns the formula. Invariant: every place that holds payload for clients, peers or the disk is a term; how many workers
-push is not one, but for the streams that stand. Must not know: how any bound is kept.
+Every buffer that holds payload for clients, peers or the disk has a term in the formula (see docs/operate/limits.md).
+The number of workers matters only through their ranks, streams and connections. Other modules enforce the individual
+limits.
 """
 
 from __future__ import annotations
@@ -20,19 +21,21 @@ from paramserver.server.config import FOLLOWER_BEHIND_BYTES, NodeConfig
 
 MIB = 1 << 20
 BASE_BYTES = PROCESS_BYTES
-"""The interpreter, its packages, gRPC's threads and arenas, tables of groups and models."""
+"""The memory for the interpreter, its packages, gRPC's threads and arenas, and the records of groups and models."""
 CALL_BYTES = 64 << 10
-"""A call that waits."""
+"""The memory for one waiting call."""
 CONNECTION_BYTES = 256 << 10
-"""A connection, its read and write buffers in gRPC; those of the kernel count nowhere here."""
+"""The memory for one connection, including gRPC's buffers but not the kernel's."""
 SLACK_PERCENT = 25
-"""What the allocator holds beside the state: buffers between two versions, holes."""
+"""The allocator's overhead on top of the state, from temporary buffers and fragmentation."""
 RETURN_AFTER_S = 2.0
-"""Streams and snapshot transfers of a deleted replica refer to it for a moment, and deletions come in bursts."""
+"""The delay before memory is returned. Streams and snapshot transfers briefly keep a deleted replica alive, and
+deletions come in bursts.
+"""
 
 
 async def return_after(deleted: asyncio.Event) -> None:
-    """Give memory back to the system whenever replicas were deleted. The allocator would otherwise keep it."""
+    """Return memory to the system whenever replicas were deleted. The allocator would otherwise keep it."""
     while True:
         await deleted.wait()
         while deleted.is_set():
@@ -43,7 +46,7 @@ async def return_after(deleted: asyncio.Event) -> None:
 
 
 def capacity(root: Path = Path("/")) -> int:
-    """The bytes of memory that this process may use: the machine's, or the lowest limit of its cgroups."""
+    """Return the bytes of memory that this process may use: the lowest of physical memory and its cgroup limits."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     with contextlib.suppress(OSError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
@@ -70,9 +73,16 @@ def bound(
     calls: int,
     connections: int,
 ) -> dict[str, int]:
-    """Bytes by term. `states`: weights, the version before, and slots, of each replica here. `staged`: the sums that
-    these replicas keep during a step. `shards`: models x groups here. `ranks`, `block_bytes`: the largest of any model.
-    `streams`, `calls`, `connections`: of clients, at most as many as the config allows."""
+    """Return each term of the memory limit, in bytes.
+
+    Args:
+        states: The size of each replica's state, including previous weights and optimizer state.
+        staged: The size of the sums that the replicas store during a step.
+        shards: The number of (model, group) pairs on this node.
+        ranks: The largest number of ranks of any model.
+        block_bytes: The largest block size of any model.
+        streams: The number of client streams. Like `calls` and `connections`, it is limited by `config`.
+    """
     runtime, window = config.runtime_options(), config.stream_window_bytes
     transport = TransportOptions(stream_window_bytes=window)
     chunk = runtime.chunk_bytes_max
@@ -94,9 +104,12 @@ def bound(
 
 
 def log_bytes(config: NodeConfig, *, peers: int) -> int:
-    """Of one group. Payload of applied commands is left to the log on disk, but for the newest, for members that lag a
-    little, and what is read back for those who lag more. Entries also take memory beside their payload, up
-    to an eighth of a large state, which the caller adds. Uncommitted and unapplied entries are counted elsewhere."""
+    """Return the memory for the applied entries in one group's log.
+
+    Most payloads stay on disk only. The newest payloads stay in memory for followers that lag slightly, and older
+    payloads are read back for followers that lag more. The caller adds the per-entry overhead, which is up to an eighth
+    of a large state. Uncommitted and unapplied entries have their own term.
+    """
     runtime = config.runtime_options()
     raft = runtime.raft
     read_back = raft.inflight_stored_bytes_max + raft.append_bytes_max

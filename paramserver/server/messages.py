@@ -1,6 +1,6 @@
-"""Values whose protobuf message has the same fields under the same names, so that nobody writes these down twice.
+"""Converts between a dataclass and a protobuf message that has the same field names.
 
-Fields are numbers, texts, bytes, members of an IntEnum and tuples of numbers. Must not know: what any of them means.
+Fields may be numbers, strings, bytes, members of an IntEnum, or tuples of numbers.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Any, get_origin, get_type_hints
 
 
 def fill(message: Any, value: Any) -> None:
-    """From the value, a dataclass."""
-    message.SetInParent()  # also where all fields are zero
+    """Copy the fields of the dataclass instance `value` into `message`."""
+    message.SetInParent()  # Mark the message as present even if all its fields are zero.
     kind: Any = type(value)
     for name, convert in _fields(kind):
         if convert is tuple:
@@ -24,13 +24,13 @@ def fill(message: Any, value: Any) -> None:
 
 
 def read(kind: Any, message: Any) -> Any:
-    """The value of that dataclass. Raises ValueError for a number that its enum does not have."""
+    """Build an instance of the dataclass `kind` from `message`. Raises ValueError for an unknown enum value."""
     return kind(**{name: convert(getattr(message, name)) for name, convert in _fields(kind)})
 
 
 @cache
 def _fields(kind: Any) -> tuple[tuple[str, Callable[[Any], Any]], ...]:
-    """Each name, and what makes the value of what the message holds."""
+    """Return each field's name, with the function that converts its protobuf value."""
     hints = get_type_hints(kind)
     enums = {name: hint for name, hint in hints.items() if isinstance(hint, type) and issubclass(hint, IntEnum)}
     special = enums | {name: tuple for name, hint in hints.items() if get_origin(hint) is tuple}

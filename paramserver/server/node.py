@@ -1,8 +1,8 @@
-"""A server of the product: threads, files and sockets around the parts of `assembly.py`.
+"""Runs a real server: provides threads, files and sockets for the components in `assembly.py`.
 
-Owns the order in which parts start (groups, peers, service) and stop. Invariants: no group runs before every member
-knows this data folder's uuid; one event loop serves everything, while disk, sums and apply have threads of their
-own. Must not know: what any of the parts does, ports, signals.
+This module defines the order in which components start and stop. No group runs until every member knows the uuid of
+this node's data directory. One event loop serves all requests. Disk I/O, summing and applying run on their own threads.
+`process.py` handles signals and exit codes.
 """
 
 from __future__ import annotations
@@ -76,19 +76,19 @@ from paramserver.server.start_errors import CannotStart, cannot_bind
 log = logging.getLogger("paramserver")
 
 STOP_GRACE_S = 0.3
-"""How long calls in progress may go on at a clean stop."""
+"""How long calls in progress may continue during a clean stop."""
 COMPARE_S = 1.0
-"""Between two checks of blocks that are not updated; LeaderOptions.scrub_period_ms says how many at a time."""
+"""The interval between ticks of the state checks. `LeaderOptions.scrub_period_ms` determines the blocks per tick."""
 CONNECT_CHECK_MS = 5
 CONNECT_MS = 500
-"""How long a starting node waits for connections to its peers before it goes on without them."""
+"""How long a starting node waits for connections to its peers before it continues without them."""
 UNBOUNDED = 1 << 31
 REMIND_S = 10.0
-"""How often a node that waits to be admitted logs it."""
+"""The interval at which a node logs that it is waiting to be admitted."""
 
 
 class Node:
-    """All parts of one server, on one event loop."""
+    """All components of one server, on one event loop."""
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ class Node:
         self._steps = StepFigures(time.monotonic)
         self._incidents = Incidents(config.node, time.monotonic)
         self._state = "is starting: it waits for the other members"
-        """Why this node is not ready; empty while it serves."""
+        """The reason why this node is not ready, or "" while it serves."""
         self._clock = MonotonicClock()
         self._tasks: list[asyncio.Task[None]] = []
         self._mailbox = mailbox = Mailbox(Doorbell(loop))
@@ -248,10 +248,10 @@ class Node:
         self._register_services(limits)
         self._watchers = self._for_watchers() if config.metrics_listen else None
 
-    # --- life
+    # # --- starting and stopping
 
     async def start(self, stop: asyncio.Event) -> None:
-        """Returns once this node serves, or if `stop` is set earlier. Raises `CannotStart`."""
+        """Start the node. Return once it serves, or earlier if `stop` is set. Raises `CannotStart`."""
         if self._disk.directory is not None:
             if self._disk.directory.tokens and self._certificates is None:
                 raise CannotStart("this cluster has access tokens, so its servers need certificates: set --tls-cert")
@@ -301,7 +301,7 @@ class Node:
         )
 
     async def _compare_states(self) -> None:
-        """Have replicas compared, even if nothing is written."""
+        """Periodically sample statistics and tick each shard leader, so that idle replicas are compared too."""
         while True:
             await asyncio.sleep(COMPARE_S)
             self._parts.load.sample(self._clock.now_ms() / 1000)
@@ -311,8 +311,11 @@ class Node:
                 leader.tick(self._clock.now_ms())
 
     async def serve(self, stop: asyncio.Event) -> None:
-        """Run until `stop` is set. Raises `CannotStart` if a member that was away at the start has met a later state
-        of this data folder: then this node must not take part."""
+        """Run until `stop` is set.
+
+        Raises `CannotStart` if a member that was unreachable at the start reports that it has seen a newer state of
+        this data directory. This node must then not participate.
+        """
         stopped = asyncio.create_task(stop.wait())
         outdated = asyncio.create_task(self._transport.outdated())
         await asyncio.wait({stopped, outdated}, return_when=asyncio.FIRST_COMPLETED)
@@ -322,8 +325,10 @@ class Node:
             raise CannotStart(str(outdated.result()))
 
     async def _peers_connected(self) -> None:
-        """Wait a moment for connections. A first campaign that reaches nobody would delay the next one, and move
-        leadership away from the preferred node."""
+        """Wait briefly for connections to the peers.
+
+        If the first election reached no peer, the next election would be delayed, and the preferred node could lose it.
+        """
         peers = set(self._groups.addresses) - {self._config.node}
         for _ in range(CONNECT_MS // CONNECT_CHECK_MS):
             if peers <= self._transport.connected:
@@ -331,8 +336,7 @@ class Node:
             await asyncio.sleep(CONNECT_CHECK_MS / 1000)
 
     async def stop(self) -> None:
-        """Stop cleanly: hand leaderships over, refuse waiting requests, and close the log. Everything acknowledged is
-        durable already."""
+        """Transfer leaderships, reject waiting requests, and close the log. Acknowledged writes are already durable."""
         log.info("stopping")
         supervisor.tell("STOPPING=1")
         self._state = "is stopping"
@@ -344,7 +348,8 @@ class Node:
         if self._watchers is not None:
             self._watchers.close()
         await self._server.stop(STOP_GRACE_S)
-        self._ticker.stop()  # not before: streams that end may wait for letters that nobody was woken for
+        # Stop the ticker only now. Ending streams may wait for mailbox items that only a tick delivers.
+        self._ticker.stop()
         await self._transport.close()
         await self._unary.close()
         loop = asyncio.get_running_loop()
@@ -367,8 +372,8 @@ class Node:
         except FolderReplaced as error:
             if met_existing_cluster(self._config, str(error)):
                 raise CannotStart(str(error)) from None
-            # The others know this node with another data folder. It may join with this one, but only as an empty node;
-            # that is recorded on disk before anybody can admit it.
+            # The other nodes know this node by a different data directory. It may join with the new directory, but only
+            # as an empty node. Record that on disk before the node can be admitted.
             log.error("%s", error)
             await asyncio.to_thread(self._disk.identity.join)
             await self._admitted()
@@ -376,7 +381,7 @@ class Node:
             raise CannotStart(str(error)) from None
 
     async def _admitted(self) -> None:
-        """Wait until group 0 admits this node, whose data folder is not the bootstrap's."""
+        """Wait until the metadata group admits this node, whose data directory is not one of the founding ones."""
         config = self._config
         what = f"replace {config.node}" if config.node in config.members else "add"
         others = ",".join(address for node, address in sorted(config.members.items()) if node != config.node)
@@ -398,7 +403,7 @@ class Node:
         return self._alarms.lines()
 
     def _complaints(self) -> Iterator[str]:
-        """Alarms of the other parts."""
+        """Yield the alarms of the components that `Alarms` does not inspect itself."""
         if self._injection is not None:
             yield self._injection.alarm()
         yield from self._files.alarms()
@@ -410,12 +415,12 @@ class Node:
         yield from self._parts.catalogue_leader.troubles()
 
     def _peer_addresses(self) -> list[str]:
-        """The addresses at which this node dials the other nodes."""
+        """Return the addresses at which this node dials the other nodes."""
         addresses = [address for node, address in self._groups.addresses.items() if node != self._config.node]
         return [self._config.dial.get(address, address) for address in addresses]
 
     def _members(self) -> dict[NodeId, NodeRecord]:
-        """The nodes whose data folders are known here."""
+        """Return the nodes whose data directories this node knows."""
         uuids = {**self._disk.identity.peers, self._config.node: self._disk.identity.uuid}
         addresses = self._groups.addresses
         return {node: NodeRecord(node, addresses[node], uuid) for node, uuid in uuids.items() if node in addresses}
@@ -501,7 +506,7 @@ class Node:
         }
 
     def _in_use(self) -> set[str]:
-        """The known answers that another node needs in order to hold the shards here."""
+        """Return the features that this node's state uses, and that every other node must therefore support."""
         shards = self._parts.shards_here()
         names = {name for shard in shards for name in needed(shard.info.create.spec)}
         if self._parts.catalogue.locks.last_token:
@@ -512,13 +517,13 @@ class Node:
         return names | {GROUPS for shard in shards if shard.extended}
 
     def _specs(self) -> list[ModelSpec]:
-        """Of each shard here."""
+        """Return the model spec of each shard on this node."""
         machines = [one.machine for one in self._groups.hosted.values()]
         shards = [list(machine.shards.values()) for machine in machines if isinstance(machine, ShardMachine)]
         return [shard.info.create.spec for some in shards for shard in some]
 
     def memory(self, *, streams: int, calls: int, connections: int) -> dict[str, int]:
-        """The present bound on this node's memory, by term (docs/operate/limits.md)."""
+        """Return each term of the current limit on this node's memory (docs/operate/limits.md)."""
         hosted, specs = [one.machine for one in self._groups.hosted.values()], self._specs()
         return memory.bound(
             self._config,

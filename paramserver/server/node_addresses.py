@@ -1,7 +1,4 @@
-"""Where the nodes of a cluster are, as far as a node can know it without group 0.
-
-Must not know: what is done with it.
-"""
+"""Collects the nodes' current addresses from sources that do not depend on the metadata group."""
 
 from __future__ import annotations
 
@@ -13,7 +10,10 @@ from paramserver.server.rpc.groups import Groups
 
 
 def told(folder: NodeIdentity, address: str, introductions: Introductions, groups: Groups) -> tuple[Told, set[NodeId]]:
-    """Where nodes say they are, `address` being this one's; and which of them were listed elsewhere before."""
+    """Return each node's (data directory uuid, address), and the nodes whose configured address has changed.
+
+    The address that a node reports for itself takes precedence. `address` is this node's own address.
+    """
     folders = folder.peers
     said = {node: (folders[node], place) for node, place in introductions.addresses.items() if node in folders}
     return {**groups.moved, **said, folder.node: (folder.uuid, address)}, set(groups.moved)

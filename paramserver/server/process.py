@@ -1,8 +1,7 @@
-"""The life of a server's process, from its configuration to its exit code.
+"""Runs a server process, from its configuration to its exit code.
 
-Owns the order of starting and stopping what is of the process and not of the node: signals, logging, port, folder.
-Invariants: the port is bound and the configuration found sound before the data folder is touched; whatever was opened
-is let go again. Must not know: what a node is made of.
+This module sets up signals, logging, the gRPC port and the data directory, and then runs a `Node`. The configuration is
+validated and the port is bound before the data directory is opened. Everything that was opened is closed on exit.
 """
 
 from __future__ import annotations
@@ -44,26 +43,26 @@ log = logging.getLogger("paramserver")
 
 EXIT_OK = 0
 EXIT_CONFIGURATION = 2
-"""Configuration, a port that is taken, a folder of another node: nothing was served."""
+"""The server could not start, for example because of a bad option, a port in use, or another node's data directory."""
 MESSAGE_BYTES_MAX = (4 << 20) + (64 << 10)
-"""A message from anybody: 4 MiB of content and its header. Larger ones are refused before memory is taken for them."""
+"""The largest gRPC message: 4 MiB of content plus a header. Larger messages are rejected before they are buffered."""
 CALLS_MAX = 8192
-"""Calls and streams served at a time, other nodes' too; gRPC refuses further ones. Clients are refused before, with a
-time to retry (`NodeConfig.calls_max`), so that nodes always reach each other."""
+"""gRPC's limit on concurrent calls and streams, including those of other nodes. Clients have the lower limit
+`NodeConfig.calls_max`, which returns a retry delay, so nodes can always reach each other.
+"""
 HELPERS = 6
 IDLE_MS = 600_000
-"""A connection without a call for so long is closed."""
+"""A connection is closed after this long without a call."""
 
 
 def run(config: NodeConfig) -> int:
-    """Serve until SIGTERM, or SIGINT where that is not ignored; returns the exit code. What is wrong is said on
-    standard error."""
+    """Serve until SIGTERM or SIGINT, and return the exit code. Problems are printed on standard error."""
     problems = config.validate()
     if problems:
         _say(problems)
         return EXIT_CONFIGURATION
     if config.tls is None:
-        # Under TLS gRPC says only at its usual verbosity why it ended a handshake (`security.handshakes`).
+        # With TLS, gRPC keeps its default verbosity, which logs why a handshake failed (`security.handshakes`).
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     log_to_stderr()
     try:
@@ -115,7 +114,7 @@ def _say(problems: Iterable[str]) -> None:
 
 
 def _helpers() -> ThreadPoolExecutor:
-    """Threads for what blocks. All are there from the start: later the machine may have none left."""
+    """Return a thread pool for blocking work. All threads start now, because the thread limit may be reached later."""
     pool = ThreadPoolExecutor(HELPERS, "helper")
     together = threading.Barrier(HELPERS + 1)
     for _ in range(HELPERS):
@@ -129,7 +128,7 @@ async def _serve(config: NodeConfig) -> int:
     loop = asyncio.get_running_loop()
     loop.set_default_executor(_helpers())
     loop.add_signal_handler(signal.SIGTERM, stop.set)
-    # A script's Ctrl-C is not for what it put in the background.
+    # A shell script starts background jobs with SIGINT ignored, so that its Ctrl-C does not stop them. Respect that.
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         loop.add_signal_handler(signal.SIGINT, stop.set)
     transport_options = TransportOptions(

@@ -1,7 +1,6 @@
-"""What keeps a server from starting.
+"""Defines the error for a failed start, and binds the gRPC port with a useful error message.
 
-Owns that refusal, and the ports that a server takes. Invariant: a port that cannot be had is refused with the cause,
-which gRPC does not tell. Must not know: what is served.
+gRPC does not report why it cannot bind a port, so this module finds the cause.
 """
 
 from __future__ import annotations
@@ -13,12 +12,14 @@ from paramserver.consensus.transport import addresses
 
 
 class CannotStart(Exception):
-    """One line of cause and repair; the process ends with code 2."""
+    """The server cannot start, and exits with code 2. The message gives the cause and the remedy in one line."""
 
 
 def bind(server: grpc.aio.Server, address: str, credentials: grpc.ServerCredentials | None = None) -> None:
-    """Without `credentials` plain text. Each place is tried before gRPC binds it, which would say at length that it
-    failed and not tell us why."""
+    """Bind `server` to `address`, with TLS if `credentials` is given. Raises `CannotStart`.
+
+    Each resolved address is tested first, because gRPC would log a long error without returning the cause.
+    """
     try:
         places = addresses.places(address)
     except OSError as error:

@@ -1,6 +1,6 @@
-"""Tells the service manager that started this process how it is (systemd's `Type=notify`).
+"""Reports the server's state to the service manager that started it (systemd's `Type=notify`).
 
-Invariant: where nobody asked to be told, or nobody listens, nothing happens. Must not know: what a server does.
+Nothing happens if there is no service manager, or if it is not listening.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import socket
 
 
 def tell(*lines: str) -> None:
-    """Such as READY=1 and STATUS=..., as sd_notify(3) has them."""
+    """Send sd_notify(3) lines, such as READY=1 or STATUS=..."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address.startswith(("/", "@")):
         return
@@ -19,4 +19,4 @@ def tell(*lines: str) -> None:
             to.setblocking(False)
             to.sendto("\n".join(lines).encode(), address.replace("@", "\0", 1))
     except OSError:
-        pass  # it will wait in vain, and say so; the server goes on
+        pass  # The server continues. The service manager will report its own timeout.
