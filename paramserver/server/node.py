@@ -248,7 +248,7 @@ class Node:
         self._register_services(limits)
         self._watchers = self._for_watchers() if config.metrics_listen else None
 
-    # # --- starting and stopping
+    # --- starting and stopping
 
     async def start(self, stop: asyncio.Event) -> None:
         """Start the node. Return once it serves, or earlier if `stop` is set. Raises `CannotStart`."""

@@ -73,7 +73,7 @@ _GROUPED = struct.Struct("<dII")
 class GroupedFields:
     """The additional fields in an update of a model with parameter groups.
 
-    `plan` is an encoded `model.plan.Plan`, which holds the step's hyperparameters. Bit n of `absent` is set if no rank
+    `plan` is an encoded `StepPlan`, which holds the step's hyperparameters. Bit n of `absent` is set if no rank
     had a value for the block's n-th tensor. `norm` is the norm of the model's mean gradient, SKIPPED or NO_NORM.
     """
 
@@ -384,7 +384,7 @@ def _sealed(buffer: Buffer) -> memoryview:
     return buffer.data
 
 
-# # --- protobuf commands
+# --- protobuf commands
 
 _PLAIN: dict[str, type[Any]] = {
     "delete": DeleteShard,
@@ -442,7 +442,7 @@ def encode(command: Command) -> bytes | memoryview:
     return bytes((OTHER, FORMAT)) + message.SerializeToString()
 
 
-# # --- decoding
+# --- decoding
 
 
 def decode(payload: bytes | memoryview) -> Command:

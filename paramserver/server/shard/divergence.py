@@ -82,7 +82,7 @@ class DivergenceMonitor:
         doubt = self._digests.doubt
         return f"replicas differ in {doubt}, and no majority has one value" if doubt else ""
 
-    # # --- events
+    # --- events
 
     def leads(self, leader: ReplicaId) -> None:
         """Record the new leader (0 if unknown). This replica counts as the leader only once it is ready to serve."""

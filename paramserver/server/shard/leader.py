@@ -404,7 +404,7 @@ class ShardLeader:
             self.resume(cut)
         self.effects.flush()
 
-    # # --- internals
+    # --- internals
 
     def _may_judge(self) -> bool:
         """Return whether this leader has applied its no-op, so that its versions are current (S2 judge-after-no-op)."""

@@ -76,9 +76,9 @@ SHARDS_MAX = 1 << 20
 PART_BYTES_MAX = 64 << 20
 _COUNT = struct.Struct("<I")
 _OPEN = struct.Struct("<BQ")
-_BLOCK = struct.Struct("<QQIIBBBBBBH")
 # The fields of `_BLOCK` are: version, initial epoch, CRC, previous CRC, has weights, kind of previous weights, low byte
 # of the scalar count, digest count, kind of pinned version, parts (0 in formats 1 and 2), and scalar count >> 8.
+_BLOCK = struct.Struct("<QQIIBBBBBBH")
 _KEPT = struct.Struct("<QI")  # version, crc
 _DIGEST = struct.Struct(f"<Q{DIGEST_BYTES}s")
 _NONE, _OWN, _SAME = 0, 1, 2
