@@ -60,7 +60,7 @@ def check_arithmetic() -> None:
     if wrong := [name for name in expected if found[name] != expected[name]]:
         name = wrong[0]
         raise ArithmeticDiffers(
-            f"known answers of {', '.join(wrong)}: {name} gives {expected[name].hex()}, here {found[name].hex()}"
+            f"known answers of {', '.join(wrong)}: {name} should give {expected[name].hex()}, not {found[name].hex()}"
         )
 
 

@@ -14,7 +14,7 @@ CAUGHT_BY = [
 
 
 def only_alarm(self: DivergenceMonitor, verdict: DigestVerdict) -> None:
-    self._host.alarm(f"a majority of the replicas has another {verdict.names()}")
+    self._host.alarm(f"a majority of the replicas has a different digest for {verdict.names()}")
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -566,7 +566,7 @@ class GradientAggregator(PushResponder):
         if number != round_.view:
             self.end_all(view_changed(number))
         else:
-            self._leader.alarm(f"apply refused what this leader proposed: {result.message}")
+            self._leader.alarm(f"the state machine rejected this leader's command: {result.message}")
             self.end_all(Refusal(Reason.INTERNAL, result.message))
 
     def changed(self) -> None:

@@ -228,7 +228,7 @@ class AsyncPushes(GradientAggregator):
         if (number := self.shard.info.view.number) != result.view:
             self.end_all(view_changed(number))
         else:
-            self._leader.alarm(f"apply refused what this leader proposed: {result.message}")
+            self._leader.alarm(f"the state machine rejected this leader's command: {result.message}")
             self.end_all(Refusal(Reason.INTERNAL, result.message))
 
     def _acknowledge(self, index: int) -> None:

@@ -287,10 +287,10 @@ class DigestExchange:
     def _in_doubt(self, key: Key, *, everybody: bool) -> None:
         if key not in self._doubts:
             self._count("digests_in_doubt")
-            rest = "" if everybody else " until the others have said what they have"
+            rest = "" if everybody else "  until the other replicas have reported their digests"
             self._alarm(
-                f"no majority of the replicas has the same model {key[0]} block {key[1]} version {key[2]}: "
-                f"nothing is written{rest}"
+                f"no majority of the replicas agrees on model {key[0]} block {key[1]} version {key[2]}: "
+                f"writes are suspended{rest}"
             )
         self._doubts[key] = None
 
@@ -318,5 +318,5 @@ class DigestExchange:
         since = "never compared equal" if last is None else f"equal last at version {last}"
         self._alarm(
             f"replica {replica} and this one differ in model {model} block {block} version {version}: "
-            f"{theirs.hex()} there, {own.hex()} here; {since}, everything served after that is in doubt"
+            f"{theirs.hex()} there, {own.hex()} here; {since}; versions served after that may be wrong"
         )

@@ -176,7 +176,7 @@ class DivergenceMonitor:
             return
         equal_at = -1 if verdict.equal_at is None else verdict.equal_at
         since = self._host.reads.served_since(verdict.model, verdict.block, equal_at)
-        self._doubt_oneself(f"a majority of the replicas has another {verdict.names()}; {since}")
+        self._doubt_oneself(f"a majority of the replicas has a different digest for {verdict.names()}; {since}")
 
     def _handle_findings(self, findings: list[Finding]) -> None:
         """Handle the results of a memory check. The replica may have been distrusted or restored meanwhile."""
@@ -195,7 +195,7 @@ class DivergenceMonitor:
         if self.distrusted:
             return
         self.distrusted = reason
-        sent = "what it sent to its workers since is in doubt too; " if self._leading else ""
+        sent = "weights already sent to its workers may be wrong too; " if self._leading else ""
         self._host.alarm(f"the state of this replica is wrong: {reason}; {sent}it serves nothing until it is rebuilt")
         self._digests.forget()
         self._host.stand_still()

@@ -130,7 +130,7 @@ class Initialization:
             return already_open(result.model)
         if isinstance(result, Rejected) and result.reason is RejectReason.EPOCH:
             return Refusal(
-                Reason.STALE_LEASE, "another client initialises this model now", field="initialization_epoch"
+                Reason.STALE_LEASE, "another client is initializing this model", field="initialization_epoch"
             )
         message = result.message if isinstance(result, Rejected) else "unexpected result of apply"
         return Refusal(Reason.INVALID, message)
@@ -150,7 +150,7 @@ def stream_open(info: ShardInfo, term: int) -> BlockFrame:
 def already_open(model: int) -> Refusal:
     return Refusal(
         Reason.ALREADY_OPEN,
-        f"model {model} is open: its initial values are settled",
+        f"model {model} is open, so its initial values cannot change",
         field="model",
         hint="pull its values instead",
     )

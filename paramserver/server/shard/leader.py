@@ -279,7 +279,7 @@ class ShardLeader:
         address = self._address_of(other) if other else ""
         return Refusal(
             Reason.NOT_LEADER,
-            f"group {self.group} is led by {address or 'somebody else'}"
+            f"group {self.group} is led by {address or 'another replica'}"
             if other
             else f"group {self.group} has no known leader at the moment",
             leader_address=address,

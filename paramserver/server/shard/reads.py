@@ -105,8 +105,8 @@ class ShardReads:
         """Describe, for an alarm, which versions of the block after `version` were served."""
         pulls = {at: count for at, count in self._served.get((model, block), {}).items() if at > version}
         if not pulls:
-            return "none of it was pulled from here since"
-        return f"{sum(pulls.values())} pulls here were answered with versions {min(pulls)} to {max(pulls)} since"
+            return "this replica has served no later version"
+        return f"this replica has since served {sum(pulls.values())} pulls with versions {min(pulls)} to {max(pulls)}"
 
     def _note_served(self, want: BlockRead, version: int) -> None:
         pulls = self._served.setdefault((want.model, want.block), {})
@@ -318,7 +318,7 @@ def _part_of(shard: Shard, kept: PinnedBlock, part: int) -> Value:
 def _not_pinned(want: BlockRead, now: int) -> Refusal:
     return Refusal(
         Reason.GONE,
-        f"block {want.block}: the optimizer's state is kept of a pinned version only, and {want.version} is none here",
+        f"block {want.block}: optimizer state is kept only for a pinned version, and {want.version} is not pinned here",
         field="part",
         received=str(want.part),
         version=now,

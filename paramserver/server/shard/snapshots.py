@@ -258,7 +258,7 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
     version, epoch, crc, previous_crc, has_weights, previous_kind, scalars, digests, kept_kind, parts, high = head
     scalars += high << 8
     if digests > DIGESTS_KEPT or has_weights > _OWN or max(previous_kind, kept_kind) > _SAME:
-        raise ShardSnapshotCorrupt(f"block {index}: the head is not ours")
+        raise ShardSnapshotCorrupt(f"block {index}: the header is invalid")
     known = tuple(_DIGEST.unpack(reader.take(_DIGEST.size)) for _ in range(digests))
     numbers = struct.unpack(f"<{scalars}d", reader.take(8 * scalars))
     if not has_weights:
@@ -272,7 +272,7 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
         previous = weights
     for values, expected in ((weights, crc), (previous, previous_crc)):
         if values is not None and crc32c(values.data.cast("B")) != expected:
-            raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: weights do not fit their CRC")
+            raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: weights do not match their CRC")
     slots = tuple(reader.floats(elements, writeable=True) for _ in range(shard.slots_of(index)))
     if len(numbers) != len(first_scalars(shard.info.layout, shard.info.block_at(index))):
         raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: {len(numbers)} scalars")
@@ -303,7 +303,7 @@ def _load_staged(reader: _Reader, shard: Shard, index: int) -> Staged | None:
     payload = memoryview(reader.take(size))
     command = decode(payload)
     if not (isinstance(command, UpdateBlock) and command.staged and command.block == shard.info.block_at(index)):
-        raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: another command than a staged sum")
+        raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: the command is not a staged sum")
     return Staged(command, payload)
 
 
@@ -315,7 +315,7 @@ def _load_kept(reader: _Reader, shard: Shard, index: int) -> PinnedBlock:
     weights = reader.floats(elements)
     if crc32c(weights.data.cast("B")) != crc:
         raise ShardSnapshotCorrupt(
-            f"model {shard.info.create.model} block {index}: pinned weights do not fit their CRC"
+            f"model {shard.info.create.model} block {index}: pinned weights do not match their CRC"
         )
     return PinnedBlock(
         version, weights, crc, tuple(reader.floats(elements) for _ in range(shard.slots_of(index))), scalars
@@ -340,7 +340,7 @@ class _Reader:
     def count(self, bound: int) -> int:
         value = int(_COUNT.unpack(self.take(_COUNT.size))[0])
         if value > bound:
-            raise ShardSnapshotCorrupt(f"a count of {value}, at most {bound} is possible")
+            raise ShardSnapshotCorrupt(f"the count {value} exceeds the limit of {bound}")
         return value
 
     def floats(self, elements: int, *, writeable: bool = False) -> Flat:

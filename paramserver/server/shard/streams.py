@@ -71,7 +71,7 @@ class Stream:
     def offer(self, frame: PushFrame, admitted: Admitted) -> None:
         """Offer the next frame to the leader. Do not offer another frame until `admitted` has been called."""
         if self.held is not None:
-            raise ValueError("offer: the frame before was not admitted yet")
+            raise ValueError("offer: the previous frame was not admitted yet")
         self.held = (frame, admitted)
         self._leader.offered(self)
 

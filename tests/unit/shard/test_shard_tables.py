@@ -197,7 +197,9 @@ def test_a_replica_with_a_corrupt_row_stops_serving(trains):
         for node in (leader, *followers):
             node.leader.tick(now_ms)
     (reason,) = followers[0].distrusted
-    assert ("a majority of the replicas has another" if trains else "rows of table 'ids' changed in memory") in reason
+    assert (
+        "a majority of the replicas has a different digest" if trains else "rows of table 'ids' changed in memory"
+    ) in reason
     assert leader.distrusted == followers[1].distrusted == []
 
 
