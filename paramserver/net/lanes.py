@@ -10,11 +10,8 @@ mean, event loops.
 from __future__ import annotations
 
 import contextlib
-import queue
 import socket
 import struct
-import threading
-from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -237,70 +234,3 @@ class Lane:
     def close(self) -> None:
         """When no thread uses it any more."""
         self._connection.close()
-
-
-class LaneThreads:
-    """One thread that receives from a lane and one that sends on it. All callbacks run on these threads.
-
-    `received(header, payload)` may block, and nothing more is received meanwhile. `sent()` follows each frame. `ended`
-    is told once that no more comes: with None at the other end's word, else with what went wrong."""
-
-    def __init__(
-        self,
-        lane: Lane,
-        *,
-        received: Callable[[bytes, memoryview], None],
-        sent: Callable[[], None],
-        ended: Callable[[Exception | None], None],
-    ) -> None:
-        self._lane = lane
-        self._received = received
-        self._sent = sent
-        self._ended = ended
-        self._frames: queue.SimpleQueue[tuple[bytes, memoryview | bytes] | None] = queue.SimpleQueue()
-        self._lock = threading.Lock()
-        self._told = False
-        # Daemons: a training script that ends without close() must not hang on them.
-        self._reader = threading.Thread(target=self._receive, name="lane reader", daemon=True)
-        self._writer = threading.Thread(target=self._send, name="lane writer", daemon=True)
-
-    def start(self) -> None:
-        self._reader.start()
-        self._writer.start()
-
-    def send(self, header: bytes, payload: memoryview | bytes) -> None:
-        """Returns at once; the payload must not change until `sent`."""
-        self._frames.put((header, payload))
-
-    def close(self) -> None:
-        """What was handed to `send` and not sent may be lost. Returns at once."""
-        self._lane.end()
-        self._frames.put(None)
-
-    def _receive(self) -> None:
-        problem: Exception | None = None
-        try:
-            while (got := self._lane.receive()) is not None:
-                self._received(*got)
-                del got
-        except Exception as error:
-            problem = error
-        self._end(problem)
-
-    def _send(self) -> None:
-        try:
-            while (frame := self._frames.get()) is not None:
-                self._lane.send(*frame)
-                del frame
-                self._sent()
-        except Exception as error:
-            self._end(error)
-        self._lane.end()
-        self._reader.join()
-        self._lane.close()  # nobody uses it any more
-
-    def _end(self, problem: Exception | None) -> None:
-        with self._lock:
-            first, self._told = not self._told, True
-        if first:
-            self._ended(problem)

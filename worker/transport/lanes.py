@@ -19,6 +19,7 @@ from typing import Protocol
 
 from paramserver.common.errors import Refusal
 from paramserver.net import lanes
+from paramserver.net.lane_threads import LaneCallbacks, LaneThreads, notify
 from paramserver.net.tls import Certificates
 from paramserver.wire.frames import (
     BlockFrame,
@@ -115,7 +116,7 @@ class LanePushStream:
         self._address = address
         self._shut = shut
         self._agreed = asyncio.Event()
-        self._lane: lanes.LaneThreads | None = None
+        self._lane: LaneThreads | None = None
         self._port = 0
         self._carried = False
         """Whether a block was answered on the lane."""
@@ -131,7 +132,7 @@ class LanePushStream:
         self._asked = False
         """Whether the event loop waits for room: otherwise the thread leaves it alone."""
         self._room = asyncio.Event()
-        self._loop = asyncio.get_running_loop()
+        self._notify = partial(notify, asyncio.get_running_loop().call_soon_threadsafe)
 
     async def send(self, frame: PushFrame) -> None:
         if frame.hello is not None:
@@ -190,9 +191,8 @@ class LanePushStream:
             self._port = offer.port
             lane = await opened(self._address, offer, self._shut, self._certificates)
             if lane is not None:
-                self._lane = lanes.LaneThreads(
-                    lane, received=self._received, sent=self._one_sent, ended=self._lane_ended
-                )
+                callbacks = LaneCallbacks(received=self._received, sent=self._one_sent, ended=self._lane_ended)
+                self._lane = LaneThreads(lane, callbacks)
                 self._lane.start()
                 self._call.on_end(lane.end)
             with contextlib.suppress(StreamEnded):
@@ -232,24 +232,20 @@ class LanePushStream:
 
     # --- on the lane's threads
 
-    def _tell(self, letter: Callable[[], None]) -> None:
-        with contextlib.suppress(RuntimeError):  # the client was closed
-            self._loop.call_soon_threadsafe(letter)
-
     def _one_sent(self) -> None:
         self._sent += 1
         if self._asked:
             self._asked = False
-            self._tell(self._room.set)
+            self._notify(self._room.set)
 
     def _received(self, header: bytes, payload: memoryview) -> None:
         self._answers.append(join_block(header, payload))
         if self._waits:
             self._waits = False
-            self._tell(self._changed.set)
+            self._notify(self._changed.set)
 
     def _lane_ended(self, problem: Exception | None) -> None:
-        self._tell(partial(self._over, problem))
+        self._notify(partial(self._over, problem))
 
 
 async def opened(

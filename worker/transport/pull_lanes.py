@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 
 from paramserver.common.errors import Refusal
 from paramserver.net import lanes
+from paramserver.net.lane_threads import LaneCallbacks, LaneThreads, notify
 from paramserver.net.tls import Certificates
 from paramserver.wire.frames import BlockFrame, decode_block, join_block
 from paramserver.worker.transport.lanes import AHEAD, END_S, Call, ShutLanes, opened
@@ -34,15 +34,12 @@ class PullLane:
         self.carried = False
         """Whether a block has come on it."""
         self.ended = False
-        self._closed = False
         self.problem: Exception | None = None
         self._frames: deque[BlockFrame | None] = deque()
         """None: the end of a pull."""
         self._changed = asyncio.Event()
-        self._ahead = threading.Semaphore(AHEAD)
-        """Frames that may come before those that are here were taken."""
-        self._loop = asyncio.get_running_loop()
-        self._threads = lanes.LaneThreads(lane, received=self._received, sent=_nothing, ended=self._ended)
+        self._notify = partial(notify, asyncio.get_running_loop().call_soon_threadsafe)
+        self._threads = LaneThreads(lane, LaneCallbacks(received=self._received, ended=self._ended), ahead=AHEAD)
         self._threads.start()
 
     async def next(self) -> BlockFrame | None:
@@ -52,29 +49,19 @@ class PullLane:
                 raise lanes.LaneBroken(str(self.problem or "it was closed"))
             self._changed.clear()
             await self._changed.wait()
-        self._ahead.release()
+        self._threads.taken()
         return self._frames.popleft()
 
     def close(self) -> None:
-        self._closed = True
         self._threads.close()
-        self._ahead.release()  # the thread may wait there
 
     # --- on its threads
 
     def _received(self, header: bytes, payload: memoryview) -> None:
-        frame = join_block(header, payload) if header else None
-        self._ahead.acquire()
-        if self._closed:  # frames that the kernel still has come all the same, and nobody takes them
-            raise lanes.LaneBroken("it was closed")
-        self._tell(partial(self._add, frame))
+        self._notify(partial(self._add, join_block(header, payload) if header else None))
 
     def _ended(self, problem: Exception | None) -> None:
-        self._tell(partial(self._end, problem))
-
-    def _tell(self, letter: Callable[[], None]) -> None:
-        with contextlib.suppress(RuntimeError):  # the client was closed
-            self._loop.call_soon_threadsafe(letter)
+        self._notify(partial(self._end, problem))
 
     # --- on the event loop
 
@@ -209,7 +196,3 @@ async def _why(call: Call, broken: lanes.LaneBroken) -> Refusal:
     except Refusal as refusal:
         return refusal
     return Refusal.from_detail("UNAVAILABLE", f"the connection broke: {broken}", None)
-
-
-def _nothing() -> None:
-    pass

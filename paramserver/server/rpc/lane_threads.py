@@ -16,24 +16,15 @@ from functools import partial
 from itertools import cycle
 from typing import Protocol
 
-from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.mailbox import Mailbox
 from paramserver.net import lanes
+from paramserver.net.lane_threads import LaneCallbacks, LaneThreads, notify
 
 DEDICATED_MAX = 32
 POLLERS = 4
 AHEAD = 2
 """Frames of a dedicated lane that were received and not taken: while one waits, the next is received. A shared lane has
 only one, because there may be thousands of them."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LaneCallbacks:
-    """As in `lanes.LaneThreads`, except that none of them may block."""
-
-    received: Callable[[bytes, memoryview], None]
-    sent: Callable[[], None]
-    ended: Callable[[Exception | None], None]
 
 
 class LaneTransport(Protocol):
@@ -63,7 +54,7 @@ class LaneThreadPool:
     def carrier(self, lane: lanes.Lane, callbacks: LaneCallbacks) -> LaneTransport:
         if self._dedicated < self._dedicated_max:
             self._dedicated += 1
-            return _Dedicated(lane, callbacks, self._freed)
+            return LaneThreads(lane, callbacks, ahead=AHEAD, closed=self._freed)
         if (turn := next(self._turns)) == len(self._pollers):
             self._pollers.append(_Poller())
         return _Shared(lane, callbacks, self._pollers[turn])
@@ -77,32 +68,6 @@ class LaneThreadPool:
             poller.post(poller.loop.stop)
 
 
-class _Dedicated(lanes.LaneThreads):
-    def __init__(self, lane: lanes.Lane, callbacks: LaneCallbacks, freed: Callable[[], None]) -> None:
-        super().__init__(lane, received=self._deliver, sent=callbacks.sent, ended=callbacks.ended)
-        self._callbacks = callbacks
-        self._freed = freed
-        self._room = threading.Semaphore(AHEAD)
-        self._closed = False
-
-    def taken(self) -> None:
-        self._room.release()
-
-    def close(self) -> None:
-        if not self._closed:
-            self._closed = True
-            super().close()
-            self._room.release()
-            self._freed()
-
-    def _deliver(self, header: bytes, payload: memoryview) -> None:
-        self._room.acquire()
-        if self._closed:
-            self._room.release()  # The kernel may hold further frames, and none of them will be taken.
-        else:
-            self._callbacks.received(header, payload)
-
-
 class _Poller:
     """A thread with an event loop."""
 
@@ -112,8 +77,7 @@ class _Poller:
         threading.Thread(target=self._run, name="lane poller", daemon=True).start()
 
     def post(self, call: Callable[[], None]) -> None:
-        with contextlib.suppress(RuntimeError):  # The server has stopped.
-            self._mailbox.post(call)
+        notify(self._mailbox.post, call)
 
     def _run(self) -> None:
         with contextlib.closing(self.loop):

@@ -11,7 +11,6 @@ Must not know: sums, versions, gRPC.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import secrets
 import socket
@@ -25,9 +24,10 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.mailbox import PostLetter
 from paramserver.consensus.transport.addresses import listening, places
 from paramserver.net import lanes
+from paramserver.net.lane_threads import LaneCallbacks, notify
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import StreamLoad
-from paramserver.server.rpc.lane_threads import LaneCallbacks, LaneThreadPool
+from paramserver.server.rpc.lane_threads import LaneThreadPool
 from paramserver.server.rpc.outbox import StreamOutbox
 from paramserver.server.shard.streams import ArrivedFrames, Stream
 from paramserver.wire.frames import PushFrame, block_header, join_push
@@ -238,7 +238,7 @@ class PushLane:
         self._lane = lane
         self._outbox = outbox
         self._load = load
-        self._post = post
+        self._notify = partial(notify, post)
         self._stalled = stalled
         self._closed = False
         self._pressed = False
@@ -301,34 +301,30 @@ class PushLane:
 
     # --- on the lane's threads
 
-    def _tell(self, letter: Callable[[], None], *, wake: bool = True) -> None:
-        with contextlib.suppress(RuntimeError):  # the server has stopped
-            self._post(letter, wake=wake)
-
     def _sent(self) -> None:
-        self._tell(self._written, wake=self._pressed)
+        self._notify(self._written, wake=self._pressed)
 
     def _received(self, header: bytes, payload: memoryview) -> None:
         frame = join_push(header, payload)
         if frame.hello is not None:
             raise invalid("hello", "none on a lane: the call that offered it had one", "another one")
-        self._tell(partial(self._arrived.add, frame))
+        self._notify(partial(self._arrived.add, frame))
 
     def _ended(self, problem: Exception | None) -> None:
         if problem is None:
-            self._tell(self._outbox.finish)
+            self._notify(self._outbox.finish)
         elif isinstance(problem, Refusal):
-            self._tell(partial(self._refuse, problem))
+            self._notify(partial(self._refuse, problem))
         elif isinstance(problem, BlockingIOError):
-            self._tell(lambda: self._refuse(self._stalled(), at_once=True))
+            self._notify(lambda: self._refuse(self._stalled(), at_once=True))
         elif isinstance(problem, lanes.LaneBroken):
             # The client may try again: a proxy may have lost bytes that it sent.
             broken = Refusal(Reason.NOT_READY, f"the data connection (lane) broke: {problem}", field="lane")
-            self._tell(partial(self._refuse, broken, at_once=True))
+            self._notify(partial(self._refuse, broken, at_once=True))
         elif isinstance(problem, OSError):
             # The connection broke. The client reconnects, and sends again what was not acknowledged.
-            self._tell(self._end)
+            self._notify(self._end)
         else:
             log.error("a lane failed", exc_info=problem)
             defect = Refusal(Reason.INTERNAL, "this is a bug in the server; see its log")
-            self._tell(partial(self._refuse, defect, at_once=True))
+            self._notify(partial(self._refuse, defect, at_once=True))

@@ -8,7 +8,6 @@ next; beyond that, and for clients that cannot get there, blocks go over gRPC. M
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
@@ -16,8 +15,9 @@ from types import TracebackType
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.runtime.mailbox import PostLetter
 from paramserver.net import lanes
+from paramserver.net.lane_threads import LaneCallbacks, notify
 from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.lane_threads import LaneCallbacks, LaneThreadPool
+from paramserver.server.rpc.lane_threads import LaneThreadPool
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
@@ -38,7 +38,7 @@ class ServedPullLane:
         ended: Callable[[ServedPullLane], None],
     ) -> None:
         self.key = key
-        self._post = post
+        self._notify = partial(notify, post)
         self._told = ended
         self._problem: Exception | None = None
         self._over = False
@@ -78,14 +78,10 @@ class ServedPullLane:
     # --- on its threads
 
     def _sent(self) -> None:
-        self._tell(self._written.set)
+        self._notify(self._written.set)
 
     def _ended(self, problem: Exception | None) -> None:
-        self._tell(partial(self._end, problem))
-
-    def _tell(self, letter: Callable[[], None]) -> None:
-        with contextlib.suppress(RuntimeError):  # the server has stopped
-            self._post(letter)
+        self._notify(partial(self._end, problem))
 
 
 def _nothing_comes(header: bytes, payload: memoryview) -> None:

@@ -9,10 +9,11 @@ import threading
 import pytest
 
 from paramserver.admin import certificates
+from paramserver.net.lane_threads import LaneCallbacks
 from paramserver.net.lanes import Lane, LaneBroken
 from paramserver.net.tls import certificates_of
 from paramserver.net.tls_socket import secure
-from paramserver.server.rpc.lane_threads import DEDICATED_MAX, POLLERS, LaneCallbacks, LaneThreadPool
+from paramserver.server.rpc.lane_threads import DEDICATED_MAX, POLLERS, LaneThreadPool
 from tests.unit.rpc.test_rpc_lanes import connected
 from tests.unit.transport.test_transport_tls import HOST, files
 

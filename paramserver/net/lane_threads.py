@@ -1,0 +1,124 @@
+"""Runs the blocking calls of a data connection (lane) on two threads, so that an event loop can use the lane.
+
+Workers use `LaneThreads` for all their lanes. A server uses it for its first lanes and polls the others
+(`paramserver.server.rpc.lane_threads`). The threads pass frames by reference and never copy a payload.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from paramserver.net.lanes import Lane
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LaneCallbacks:
+    """The functions that a lane's threads call. They must not block, and they reach an event loop through `notify`."""
+
+    received: Callable[[bytes, memoryview], None]
+    """Called with the header and the payload of each frame. If it raises an exception, receiving stops."""
+    sent: Callable[[], None] = lambda: None
+    """Called after the kernel has accepted each frame."""
+    ended: Callable[[Exception | None], None]
+    """Called once, with None if the peer closed the lane between two frames, and otherwise with the error."""
+
+
+def notify(post: Callable[..., object], callback: Callable[[], None], **options: bool) -> None:
+    """Schedule `callback` on an event loop with `post`, such as `loop.call_soon_threadsafe`.
+
+    Do nothing if the loop is closed, because a lane's threads can outlive their client or server.
+    """
+    with contextlib.suppress(RuntimeError):
+        post(callback, **options)
+
+
+class LaneThreads:
+    """A thread that receives from a lane and a thread that sends on it. No method blocks.
+
+    Args:
+        ahead: How many frames may be delivered before the owner calls `taken`, or None for no limit. With 2, the
+            thread delivers frames 1 and 2, reads frame 3, and holds it until the owner has taken frame 1.
+        closed: Called by the first call of `close`, on the caller's thread.
+    """
+
+    def __init__(
+        self,
+        lane: Lane,
+        callbacks: LaneCallbacks,
+        *,
+        ahead: int | None = None,
+        closed: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._lane = lane
+        self._callbacks = callbacks
+        self._room = None if ahead is None else threading.Semaphore(ahead)
+        self._on_close = closed
+        self._frames: queue.SimpleQueue[tuple[bytes, memoryview | bytes] | None] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._ended = self._closed = False
+        # The threads are daemons, so that a training script can exit without calling close().
+        self._reader = threading.Thread(target=self._receive, name="lane reader", daemon=True)
+        self._writer = threading.Thread(target=self._send, name="lane writer", daemon=True)
+
+    def start(self) -> None:
+        self._reader.start()
+        self._writer.start()
+
+    def send(self, header: bytes, payload: memoryview | bytes) -> None:
+        """Queue a frame. The payload must not change until `sent` is called for the frame."""
+        self._frames.put((header, payload))
+
+    def taken(self) -> None:
+        """Allow the delivery of one more frame."""
+        if self._room is not None:
+            self._room.release()
+
+    def close(self) -> None:
+        """Shut the lane down and let both threads exit. Queued frames may be lost."""
+        if not self._closed:
+            self._closed = True
+            self._lane.end()
+            self._frames.put(None)
+            self.taken()  # The reader may be waiting for room.
+            self._on_close()
+
+    def _receive(self) -> None:
+        problem: Exception | None = None
+        try:
+            while (frame := self._lane.receive()) is not None:
+                if self._room is None or self._wait_for_room(self._room):
+                    self._callbacks.received(*frame)
+                del frame
+        except Exception as error:
+            problem = error
+        self._end(problem)
+
+    def _wait_for_room(self, room: threading.Semaphore) -> bool:
+        """Wait until another frame may be delivered. Return False if the lane was closed."""
+        room.acquire()
+        if not self._closed:
+            return True
+        room.release()  # The kernel may hold further frames, and the owner will not take them.
+        return False
+
+    def _send(self) -> None:
+        try:
+            while (frame := self._frames.get()) is not None:
+                self._lane.send(*frame)
+                del frame
+                self._callbacks.sent()
+        except Exception as error:
+            self._end(error)
+        self._lane.end()
+        self._reader.join()
+        self._lane.close()  # Neither thread uses the socket any more.
+
+    def _end(self, problem: Exception | None) -> None:
+        with self._lock:
+            first, self._ended = not self._ended, True
+        if first:
+            self._callbacks.ended(problem)
