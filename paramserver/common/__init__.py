@@ -1,1 +1,8 @@
-"""Errors, checksums and operating system utilities that every other package may import."""
+"""Errors, checksums and operating system utilities that every other package may import.
+
+- `errors`: `Refusal`, the error that a server returns for a rejected request.
+- `listing`, `names`: short lists in error messages, and the rules for names.
+- `checksum`: CRC32C checksums and xxh3 digests.
+- `textfiles`, `file_names`, `scratch_file`: reading text files, and naming and writing temporary files.
+- `allocator`, `trimming`, `polling`: tuning of malloc and of the asyncio event loop.
+"""

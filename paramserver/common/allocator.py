@@ -1,9 +1,15 @@
-"""Memory settings that servers and workers make at start, before the first large allocation.
+"""Configures glibc's malloc to keep freed memory. Servers and workers do this before their first large allocation.
 
-glibc serves each block above a threshold by a fresh mmap whose pages fault in at a fraction of memcpy's speed, and
-gives free memory back at once; protobuf gives all of it back now and then (`trimming.py`). A parameter server allocates
-and frees the same sizes all the time: it keeps what it has. The price: resident memory stays at its peak.
-`PARAMSERVER_MALLOC=default` leaves glibc and protobuf as they are. Must not know: who calls.
+By default, glibc serves each large allocation with a new mmap and returns the memory when it is freed. Faulting in the
+new pages is several times slower than memcpy. Protobuf also returns all free memory periodically (`trimming.py`). A
+parameter server allocates and frees the same sizes in every step, so it keeps the memory instead. The cost is that
+resident memory stays at its peak. `PARAMSERVER_MALLOC=default` leaves glibc and protobuf unchanged.
+
+The module also requests huge pages for the heap. With 4 KiB pages, each 4 KiB of a buffer costs a page table walk,
+which takes twice as long in a virtual machine. With 2 MiB pages, copying and summing take a quarter to a third less
+time. Most systems provide huge pages only after `madvise`, which glibc does not call by default. So this module extends
+the heap to a server's usual size and calls `madvise` on all of it. That uses address space but no memory. If it fails,
+the heap keeps its small pages.
 """
 
 from __future__ import annotations
@@ -23,34 +29,30 @@ _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8
 _GIB, _MIB = 1 << 30, 1 << 20
 _TOP_PAD = 64 * _MIB
 _COLLECT_AFTER = (5_000, 2, 10_000)
-"""Young objects by thousands: 50,000 at a time stopped the event loop for 100 to 200 ms under load, 5,000 for ten. The
-old ones by hundreds of millions."""
+"""The thresholds of the garbage collector. It collects young objects after 5,000 allocations, which pauses the event
+loop for 10 ms under load. With 50,000, the pauses took 100 to 200 ms. It collects the oldest generation only after
+about 100 million allocations.
+"""
 
-
-# Asks for huge pages where the process's memory will be.
-#
-# A block that lies in pages of 4 KiB costs a walk through the page tables, twice as long in a virtual machine, every
-# 4 KiB: copying and summing take a quarter to a third less time from pages of 2 MiB. Most systems give them to who asks
-# (`madvise`), and glibc does not ask of its own. So the heap is first made as long as a server's usually gets, which
-# takes address space and no memory, and then asked for as a whole.
-#
-# Invariant: takes no memory by itself; where it can't be done nothing happens. Must not know: what is in the heap.
 
 RESERVED_BYTES = 1 << 30
-"""What the heap is made to span. What grows beyond has small pages."""
+"""The size to which the heap is extended. Memory beyond this size uses small pages."""
 HUGE_BYTES = 2 << 20
 MADVISE_HUGEPAGE = 14
 
 
 def lengthen_heap(libc: Any, set_top_pad: Any, usual_pad_bytes: int) -> bool:
-    """Have the heap span RESERVED_BYTES, in huge pages from now on. `set_top_pad(bytes)`: how much is asked of the
-    kernel beyond need. Whether it was done. Trimming must be off, or the rest goes back at the next `free`."""
+    """Extend the heap by RESERVED_BYTES and request huge pages for it. Return whether that succeeded.
+
+    `set_top_pad(bytes)` sets how much extra memory malloc requests from the kernel. Heap trimming must be off, or the
+    next `free` shrinks the heap again.
+    """
     before = heap()
     if before is None or not set_top_pad(RESERVED_BYTES):
         return False
     libc.malloc.argtypes, libc.malloc.restype = (ctypes.c_size_t,), ctypes.c_void_p
     libc.free.argtypes, libc.free.restype = (ctypes.c_void_p,), None
-    # More than is free at the heap's end, so that it is made longer, by the pad.
+    # Allocate more than the heap can hold, so that malloc extends the heap and adds the pad.
     libc.free(libc.malloc(before[1] - before[0] + HUGE_BYTES))
     set_top_pad(usual_pad_bytes)
     after = heap()
@@ -62,7 +64,7 @@ def lengthen_heap(libc: Any, set_top_pad: Any, usual_pad_bytes: int) -> bool:
 
 
 def heap() -> tuple[int, int] | None:
-    """Where it begins and ends: it lies there in one piece or, once part of it was asked for, in several."""
+    """Return the start and end addresses of the heap, which `madvise` may have split into several mappings."""
     try:
         lines = [line for line in Path("/proc/self/maps").read_text().splitlines() if line.endswith("[heap]")]
     except OSError:
@@ -72,17 +74,22 @@ def heap() -> tuple[int, int] | None:
 
 
 def collect_seldom() -> None:
-    """For servers: a log holds a hundred thousand small objects for minutes, and walking all of them again and again
-    for cycles cost a fifth of the time of small commands. What is counted frees memory as always."""
+    """Make Python's cycle collector run less often. Reference counting still frees memory as usual.
+
+    A server's log keeps about 100,000 small objects for minutes. Scanning them repeatedly took a fifth of the time that
+    small commands needed.
+    """
     gc.set_threshold(*_COLLECT_AFTER)
 
 
 def give_back_free_memory(environment: Mapping[str, str] | None = None) -> None:
-    """Call it after `keep_memory`, when much was freed that would otherwise stay resident: the log segments that a
-    start reads, or a deleted replica."""
+    """Return free memory to the kernel, which does not happen automatically after `keep_memory`.
+
+    Call this after freeing a lot of memory, such as the log segments read at startup or a deleted replica.
+    """
     environment = os.environ if environment is None else environment
     if environment.get(SWITCH) == "default":
-        return  # glibc gave it back already
+        return  # glibc has already returned the memory.
     try:
         libc = ctypes.CDLL(None)
         libc.malloc_trim(0)
@@ -92,7 +99,7 @@ def give_back_free_memory(environment: Mapping[str, str] | None = None) -> None:
 
 
 def keep_memory(environment: Mapping[str, str] | None = None) -> str:
-    """Make the settings; returns one line that says what was done (for the log)."""
+    """Configure malloc to keep freed memory, and return a line for the log that describes the result."""
     environment = os.environ if environment is None else environment
     choice = environment.get(SWITCH, "keep")
     if choice == "default":
@@ -103,7 +110,7 @@ def keep_memory(environment: Mapping[str, str] | None = None) -> str:
     except (OSError, AttributeError):
         return "malloc: as it is (no glibc)"
     mallopt.argtypes, mallopt.restype = (ctypes.c_int, ctypes.c_int), ctypes.c_int
-    # Older glibc takes at most half a heap (32 MiB) as a threshold.
+    # Older versions of glibc accept a threshold of at most 32 MiB, which is half of an arena's heap.
     threshold = next((size for size in (_GIB, 32 * _MIB) if mallopt(_M_MMAP_THRESHOLD, size)), 0)
     done = mallopt(_M_TRIM_THRESHOLD, 2 * _GIB - 1) and mallopt(_M_TOP_PAD, _TOP_PAD) and mallopt(_M_ARENA_MAX, 1)
     if not (threshold and done):

@@ -1,6 +1,7 @@
-"""Checksums and digests, one name each, so that both ends surely use the same.
+"""The checksums and digests that workers and servers share.
 
-CRC32C (Castagnoli) guards everything stored or sent; xxh3-128 names states. Must not know: what the bytes mean.
+CRC32C (Castagnoli) detects corruption in everything that is stored or sent. An xxh3-128 digest shows whether two states
+are bit-identical.
 """
 
 from __future__ import annotations
@@ -19,22 +20,22 @@ DIGEST_BYTES = 16
 
 
 def crc32c(buffer: Buffer, seed: int = 0) -> int:
-    """CRC32C of a contiguous buffer, continued from `seed`. Large buffers are read without holding the GIL."""
+    """Return the CRC32C of a contiguous buffer, continuing from `seed`. Large buffers are read without the GIL."""
     return int(_crc32c.crc32c(buffer, seed))
 
 
 def joined_crc32c(first: int, second: int, second_bytes: int) -> int:
-    """The CRC32C of two buffers one after the other, from those of each: no byte is read again."""
+    """Return the CRC32C of two concatenated buffers, given the CRC of each and the length of the second."""
     return _product(_shift(second_bytes), first) ^ second
 
 
 _POLYNOMIAL = 0x82F63B78
-"""Of CRC32C, its highest power in the lowest bit, as in all numbers here."""
+"""The CRC32C polynomial. All polynomials in this module store their highest power in the lowest bit."""
 _ONE = 1 << 31
 
 
 def _product(one: int, other: int) -> int:
-    """Of two polynomials over GF(2), modulo that of CRC32C."""
+    """Multiply two polynomials over GF(2), modulo the CRC32C polynomial."""
     product = 0
     while one:
         if one & _ONE:
@@ -46,7 +47,7 @@ def _product(one: int, other: int) -> int:
 
 @lru_cache(maxsize=64)
 def _shift(length: int) -> int:
-    """x to the power of 8 x `length`: what so many more bytes make of a CRC."""
+    """Return x ** (8 * length). Appending `length` bytes to a buffer multiplies its CRC by this factor."""
     power, square = _ONE, _ONE >> 8
     while length:
         if length & 1:
@@ -57,7 +58,7 @@ def _shift(length: int) -> int:
 
 
 def digest(parts: Iterable[Buffer]) -> bytes:
-    """xxh3-128 over the parts one after the other, `DIGEST_BYTES` long. Where one part ends is not part of it."""
+    """Return the xxh3-128 digest of the concatenated parts. The boundaries between the parts do not affect it."""
     state = xxhash.xxh3_128()
     for part in parts:
         state.update(part)
@@ -65,5 +66,5 @@ def digest(parts: Iterable[Buffer]) -> bytes:
 
 
 def block_digest(version: int, arrays: Iterable[Buffer], scalars: Sequence[float]) -> bytes:
-    """The digest of a block's state: weights, each of its optimizer's arrays, version, the optimizer's numbers."""
+    """Return the digest of a block's weights and optimizer arrays (`arrays`), version and optimizer scalars."""
     return digest((*arrays, struct.pack(f"<Q{len(scalars)}d", version, *scalars)))

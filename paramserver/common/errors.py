@@ -1,11 +1,8 @@
-"""Why a request was not served, in words both ends share.
+"""Defines `Refusal`, the error that reports why a server did not serve a request.
 
-Owns the reasons and the form of an error on the wire (`ErrorDetail` in the trailing metadata `paramserver-error-bin`).
-Invariant: every failed call carries exactly one reason; whether a retry is safe follows from the reason alone.
-Must not know: gRPC (a status code is its name here), servers, workers.
-
-WireError
-└── Refusal      an operating error with code, reason, message, hint; `retryable` says whether trying again may help
+A server sends a refusal as a gRPC status plus an `ErrorDetail` message in the trailing metadata
+`paramserver-error-bin`. Every failed call carries exactly one `Reason`, and the reason alone determines whether a retry
+can help. This module does not import gRPC, so it represents status codes by their names.
 """
 
 from __future__ import annotations
@@ -21,43 +18,45 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 ERROR_METADATA_KEY = "paramserver-error-bin"
 TEXT_CHARACTERS_MAX = 400
-"""A text of an error is cut there: it may quote what a client sent, and trailing metadata is limited to some KiB."""
+"""The length at which an error text is truncated. The text may quote a client's input, and gRPC limits trailing
+metadata to a few KiB.
+"""
 
 
 DISK_FULL_RETRY_MS = 1000
 
 
 class WireError(Exception):
-    """Root of the tree."""
+    """The base class of `Refusal` and of certificate errors."""
 
 
 class Reason(StrEnum):
-    # where to go
+    # Routing and availability
     NOT_LEADER = "NOT_LEADER"
     NOT_READY = "NOT_READY"
     UNCONFIRMED = "UNCONFIRMED"
     BUSY = "BUSY"
-    # models and their state
+    # Models and their state
     NOT_FOUND = "NOT_FOUND"
     ALREADY_EXISTS = "ALREADY_EXISTS"
     SPEC_MISMATCH = "SPEC_MISMATCH"
     NOT_OPEN = "NOT_OPEN"
     ALREADY_OPEN = "ALREADY_OPEN"
     GONE = "GONE"
-    # views, ranks, leases, placement
+    # Views, ranks, leases and placement
     VIEW_CHANGED = "VIEW_CHANGED"
     RANK_TAKEN = "RANK_TAKEN"
     STALE_LEASE = "STALE_LEASE"
     STALE_EPOCH = "STALE_EPOCH"
     SUPERSEDED = "SUPERSEDED"
-    # nodes and members of groups
+    # Nodes and group membership
     QUORUM = "QUORUM"
     CONFLICT = "CONFLICT"
-    # steps
+    # Training steps
     FAR_AHEAD = "FAR_AHEAD"
     OUT_OF_ORDER = "OUT_OF_ORDER"
     NON_FINITE = "NON_FINITE"
-    # bad input
+    # Invalid input or credentials
     INVALID = "INVALID"
     CHECKSUM = "CHECKSUM"
     TOO_LARGE = "TOO_LARGE"
@@ -66,7 +65,7 @@ class Reason(StrEnum):
     UNTRUSTED = "UNTRUSTED"
     FORBIDDEN = "FORBIDDEN"
     UNKNOWN_SESSION = "UNKNOWN_SESSION"
-    # the rest
+    # Other failures
     DEADLINE = "DEADLINE"
     DISK_FULL = "DISK_FULL"
     DAMAGED = "DAMAGED"
@@ -126,12 +125,15 @@ RETRYABLE: frozenset[Reason] = frozenset(
         Reason.CHECKSUM,
     }
 )
-"""Reasons after which the same request, sent again (perhaps elsewhere, or after learning the new view), may succeed.
-Every request of ours may be repeated without harm: pushes are checked in apply, commands carry sequences."""
+"""The reasons after which a retry may succeed, possibly at another server or with refreshed metadata.
+
+Repeating a request is always safe. Replicas detect a duplicate push when they apply it, and commands carry sequence
+numbers.
+"""
 
 
 def shown(value: object) -> str:
-    """Foreign text as it may be shown: escaped, and cut at `TEXT_CHARACTERS_MAX`."""
+    """Make untrusted text safe to display: escape unprintable characters and truncate to `TEXT_CHARACTERS_MAX`."""
     text = value if isinstance(value, str) else repr(value)
     text = "".join(c if c.isprintable() else c.encode("unicode_escape", "backslashreplace").decode() for c in text)
     return text if len(text) <= TEXT_CHARACTERS_MAX else text[: TEXT_CHARACTERS_MAX - 3] + "..."
@@ -139,7 +141,7 @@ def shown(value: object) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing wrong with a value that came from outside."""
+    """One validation error in an input value."""
 
     field: str
     expected: str
@@ -150,7 +152,10 @@ class Problem:
 
 
 class Refusal(WireError):
-    """A request was not served. Fields that do not apply are empty or 0 (the meaning of each is in the .proto)."""
+    """The error for a request that was not served.
+
+    `ErrorDetail` in the .proto file documents the fields. Fields that do not apply are empty or 0.
+    """
 
     def __init__(
         self,
@@ -200,7 +205,7 @@ class Refusal(WireError):
         return f"Refusal({self.reason.value}, {self.message!r})"
 
     def detail(self) -> bytes:
-        """The `ErrorDetail` for the trailing metadata."""
+        """Return the serialized `ErrorDetail` for the trailing metadata."""
         return pb.ErrorDetail(
             reason=self.reason.value,
             field=self.field,
@@ -221,8 +226,7 @@ class Refusal(WireError):
 
     @classmethod
     def from_detail(cls, code: str, message: str, detail: bytes | None) -> Refusal:
-        """Back from status code, status text and metadata; without (or with unknown) detail the reason is guessed
-        from the code."""
+        """Rebuild a refusal from a gRPC status. If `detail` is missing or unknown, infer the reason from `code`."""
         parsed = pb.ErrorDetail()
         try:
             parsed.ParseFromString(detail or b"")
@@ -262,24 +266,26 @@ _REASON_OF_CODE: dict[str, Reason] = {
 
 
 def _reason_of(code: str, message: str) -> Reason:
-    """Of a status without detail: gRPC's own, or a proxy's."""
+    """Infer the reason for a status that has no `ErrorDetail`, such as a status from gRPC itself or a proxy."""
     if code == "RESOURCE_EXHAUSTED" and _TOO_LONG in message:
         return Reason.TOO_LARGE
     return _REASON_OF_CODE.get(code, Reason.INTERNAL)
 
 
 _TOO_LONG = "larger than max"
-"""gRPC's words for a message beyond its limit, on the way out, in, or unpacked: it never gets through."""
+"""The text in gRPC's error for a message that exceeds a size limit when sent, received or decompressed. Retrying such a
+message cannot succeed.
+"""
 
 
 def invalid(field: str, expected: str, received: object, *, reason: Reason = Reason.INVALID, hint: str = "") -> Refusal:
-    """A refusal that names the field and what was expected."""
+    """Return a refusal that names an invalid field, the expected value and the received value."""
     problem = Problem(field, expected, shown(received))
     return Refusal(reason, str(problem), field=field, expected=expected, received=problem.received, hint=hint)
 
 
 def refuse_problems(problems: Iterable[Problem]) -> None:
-    """Raise one `Refusal` that names every problem; nothing if there is none. The fields are those of the first."""
+    """Raise one `Refusal` that lists the problems, if there are any. Its fields describe the first problem."""
     found = list(problems)
     if not found:
         return
@@ -294,7 +300,7 @@ def refuse_problems(problems: Iterable[Problem]) -> None:
 
 
 def disk_full(group: int) -> Refusal:
-    """What every write gets from a leader whose disk is full; nothing was appended."""
+    """Return the refusal for a write to a leader whose disk is full. The write was not appended to the log."""
     return Refusal(
         Reason.DISK_FULL,
         f"the disk of group {group}'s leader is full, so it rejects writes",

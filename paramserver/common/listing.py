@@ -1,7 +1,7 @@
-"""Lists in error messages: the first few parts, and how many more there are.
+"""Formats lists for error messages, showing the first few items and the number of remaining ones.
 
-A mistake is often made in every tensor of a model, and a model has thousands. Invariant: what `listed` returns has at
-most `LISTED_MAX` parts and about `characters` characters, whatever it is given. Must not know: what is listed.
+The same mistake often affects every tensor of a model, and a model can have thousands. For any input, `listed` returns
+at most `LISTED_MAX` items and about `characters` characters.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from collections.abc import Iterable
 LISTED_MAX = 10
 CHARACTERS_MAX = 2000
 PART_CHARACTERS_MAX = 400
-"""Of one part: names may be of any length before they were checked."""
+"""The maximum length of one item. A name that has not been validated can have any length."""
 
 
 def listed(parts: Iterable[object], separator: str = "; ", *, characters: int = CHARACTERS_MAX) -> str:
-    """All of them joined where they are few and short; else the first ones "and 390 more". At least one is there."""
+    """Join the items. If they are too many or too long, show at least the first and end with "and N more"."""
     texts = [str(part) for part in parts]
     shown: list[str] = []
     left = characters
@@ -30,13 +30,16 @@ def listed(parts: Iterable[object], separator: str = "; ", *, characters: int = 
 
 
 def either(names: Iterable[str]) -> str:
-    """Of at least two: "sgd, momentum or adam"."""
+    """Join two or more names as in "sgd, momentum or adam"."""
     *first, last = names
     return f"{', '.join(first)} or {last}"
 
 
 def shortened(text: str, most: int) -> str:
-    """Cut in the middle, if it is longer: a problem names its tensor first, and says last what was wrong with it."""
+    """Shorten `text` to `most` characters by removing its middle.
+
+    Both ends matter, because a message starts with the tensor's name and ends with what is wrong.
+    """
     if len(text) <= most:
         return text
     end = most // 2

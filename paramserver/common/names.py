@@ -6,17 +6,24 @@ from collections.abc import Iterator
 from paramserver.common.errors import Problem, shown
 
 NAME_CHARACTERS_MAX = 200
-"""Of a model or a tensor."""
+"""The maximum length of the name of a model or tensor."""
 
 
 def composed(name: str) -> str:
-    """The form in which names are compared. Unicode writes "é" as one letter or as two: file systems, keyboards and
-    editors differ, and nobody sees it."""
+    """Return the Unicode normal form (NFC) in which names are compared.
+
+    Unicode can encode "é" as one code point or as two. Both look the same, and file systems, keyboards and editors
+    differ in which form they produce.
+    """
     return name if name.isascii() else unicodedata.normalize("NFC", name)
 
 
 def name_problems(field: str, name: str) -> Iterator[Problem]:
-    """Names are shown in terminals and pages and may become file names of exports: printable, not path-like."""
+    """Yield the problems with a name.
+
+    Names appear in terminals and web pages and may become file names, so they must be printable and must not look like
+    paths.
+    """
     if not name:
         yield Problem(field, "a name", "an empty name")
     elif len(name) > NAME_CHARACTERS_MAX:

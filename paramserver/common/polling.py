@@ -1,9 +1,9 @@
-"""The selector of the servers' and clients' event loops, which polls once per wake-up instead of once per callback.
+"""An event loop selector that skips redundant polls. Servers and clients both use it.
 
-asyncio polls its sockets between any two generations of callbacks. One message causes a chain of up to five of them
-(future, task, event, task), and each poll is a system call that also passes the GIL to another thread.
-
-Invariant: a socket that is ready waits at most BATCH_S longer than without this selector.
+asyncio polls its sockets in every iteration of the loop. One message can cause up to five iterations, because a future
+wakes a task, which sets an event, which wakes another task. Each poll is a system call that also releases the GIL to
+another thread. This selector skips a non-blocking poll if the last poll was less than BATCH_S ago, so it delays a ready
+socket by at most BATCH_S.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import selectors
 import time
 
 BATCH_S = 0.001
-"""How long callbacks that are ready may continue without a poll."""
+"""How long the loop may run callbacks without polling."""
 
 
 class BatchingSelector(selectors.DefaultSelector):
-    """For `asyncio.SelectorEventLoop`."""
+    """A selector for `asyncio.SelectorEventLoop`."""
 
     _polled_s = 0.0
 

@@ -1,6 +1,7 @@
-"""A temporary file that may grow to gigabytes on the disk of a server's log.
+"""A temporary file that may grow to gigabytes on the disk that also holds a server's log.
 
-Flushing or freeing that much at once delays the log's syncs and can cause an election, so both are done in steps.
+Flushing or freeing that much data at once delays the log's fsync calls, which can cause a leader election. So the file
+is flushed and freed a few megabytes at a time.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ FREE_BYTES = 32 << 20
 
 
 class ScratchFile:
-    """An unnamed file in `directory`, which is deleted when nothing refers to this object. Raises OSError."""
+    """An unnamed file in `directory` that is deleted with this object. Its methods raise OSError."""
 
     def __init__(self, directory: Path | None) -> None:
         with tempfile.TemporaryFile(dir=directory) as file:
@@ -35,8 +36,8 @@ class ScratchFile:
 
 
 def _release(number: int, owner: int) -> None:
-    if os.getpid() == owner and os.fstat(number).st_size > FREE_BYTES:  # a forked child must leave the file intact
-        with contextlib.suppress(RuntimeError):  # the interpreter is exiting
+    if os.getpid() == owner and os.fstat(number).st_size > FREE_BYTES:  # A forked child must leave the file intact.
+        with contextlib.suppress(RuntimeError):  # No thread can start during interpreter exit.
             threading.Thread(target=_shrink, args=(number,), name="scratch file", daemon=False).start()
             return
     os.close(number)

@@ -1,6 +1,6 @@
-"""Text files as people have them: in UTF-8, with a byte-order mark or without, in UTF-16, with any line ends.
+"""Reads text files that users provide, and reports the position of any encoding error.
 
-Owns how the bytes of a file become text, and what is said where they do not. Must not know: what the text means.
+A file may be in UTF-8, UTF-16 or UTF-32, and may use any line endings. Only UTF-32 needs a byte-order mark.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 
 BYTES_MAX = 256 << 20
 _MARKS = (
-    # That of UTF-32 begins like that of UTF-16, so it comes first.
+    # The UTF-32 mark starts with the UTF-16 mark, so it must be tested first.
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF8, "utf-8"),
@@ -23,11 +23,11 @@ _MARKS = (
 
 
 class TextFileError(ValueError):
-    """A file that cannot be read as text; says where and why, without the file's name."""
+    """A file cannot be read as text. The message gives the position and the reason, but not the file name."""
 
 
 def read_text(path: str | os.PathLike[str], bytes_max: int = BYTES_MAX) -> str:
-    """The text of a file, its lines ended by \\n. Raises TextFileError, also for what the system refuses."""
+    r"""Return the text of a file with \\n line endings. Raise TextFileError for any failure, including OS errors."""
     try:
         mode = os.stat(path).st_mode
         if stat.S_ISDIR(mode):
@@ -42,7 +42,7 @@ def read_text(path: str | os.PathLike[str], bytes_max: int = BYTES_MAX) -> str:
 
 
 def decoded(data: bytes) -> str:
-    """`data` as text, its lines ended by \\n. Raises TextFileError."""
+    r"""Decode `data` and convert its line endings to \\n. Raise TextFileError if it cannot be decoded."""
     encoding, start = _encoding(data)
     try:
         text = data[start:].decode(encoding)
@@ -58,8 +58,10 @@ def decoded(data: bytes) -> str:
 
 
 def typeset(text: str) -> str:
-    """The end of a message about text that has no meaning: it names what word processors and web pages make of plain
-    quotes and spaces, and no eye sees. Empty if none is there."""
+    """Return a hint to append to a parse error if `text` has a curly quote or a no-break space, or else "".
+
+    Word processors and web pages substitute these characters for plain ones, and they are hard to spot.
+    """
     found = re.search("[\u201c\u201d\u201e\u2018\u2019\xa0]", text)
     if found is None:
         return ""
@@ -68,11 +70,12 @@ def typeset(text: str) -> str:
 
 
 def _encoding(data: bytes) -> tuple[str, int]:
-    """The encoding, and where the text begins."""
+    """Return the encoding and the offset at which the text starts."""
     for mark, encoding in _MARKS:
         if data.startswith(mark):
             return encoding, len(mark)
-    # Files of ours begin with an ASCII character, and no text holds a zero byte: so it is half of that character.
+    # The supported files start with an ASCII character and contain no NUL. So a zero byte among the first two bytes
+    # indicates UTF-16.
     if len(data) >= 2 and not len(data) % 2 and (data[0] == 0) != (data[1] == 0):
         return ("utf-16-be" if data[0] == 0 else "utf-16-le"), 0
     return "utf-8", 0

@@ -1,13 +1,15 @@
-"""Keeps protobuf from giving the process's free memory back to the kernel.
+"""Stops protobuf from returning the process's free memory to the kernel.
 
-Its C runtime calls `malloc_trim(0)` after every 10,000 blocks of messages it has freed. A server frees so many in some
-seconds, on the event loop: each time all free pages of the heap go, hundreds of MB, with the interpreter's lock and the
-allocator's held, and are faulted in and zeroed again one by one. (Upstream has switched the call off since.)
+Protobuf's C runtime calls `malloc_trim(0)` after every 10,000 message buffers that it frees, which happens every few
+seconds on a server's event loop. Each call releases hundreds of MB while holding the GIL and the allocator's lock. The
+kernel must later fault in and zero those pages again. Upstream protobuf has since disabled the call.
 
-What is done: the one slot through which that library calls `malloc_trim` is pointed at `abs`, for `abs(0)` does what is
-wanted. Invariants: nothing is written unless every step found what it expected (a 64-bit ELF library for Linux, one
-such slot, in memory that may be written, holding the address of `malloc_trim` or of the library's own stub); nobody
-else's calls change. Must not know: why memory is kept.
+The library calls `malloc_trim` through a slot in its global offset table. This module points that slot at `abs`,
+because `abs(0)` does nothing. Other libraries are not affected. The slot is changed only if all these checks pass:
+
+- The library is a 64-bit ELF file for Linux.
+- It has exactly one such slot, in writable memory.
+- The slot holds the address of `malloc_trim` or of the library's own lazy-binding stub.
 """
 
 from __future__ import annotations
@@ -28,11 +30,11 @@ NAME_BYTES_MAX = 64
 
 @dataclass(frozen=True, slots=True)
 class _Library:
-    """A shared library's file, and what its header says. Offsets and addresses in bytes."""
+    """The contents and parsed headers of a shared library file. Offsets and addresses are in bytes."""
 
     data: bytes
     loads: tuple[tuple[int, int, int], ...]
-    """(address, offset in the file, size) of what is loaded."""
+    """The address, file offset and size of each loadable segment."""
     dynamic: dict[int, int]
 
     @classmethod
@@ -51,14 +53,14 @@ class _Library:
         return cls(data, tuple(loads), dynamic)
 
     def at(self, address: int) -> int:
-        """Offset in the file of what is loaded there."""
+        """Convert an address to an offset in the file."""
         for start, offset, length in self.loads:
             if start <= address < start + length:
                 return address - start + offset
         raise ValueError(f"nothing is loaded at {address:#x}")
 
     def slots(self, name: str) -> Iterator[int]:
-        """Addresses of the slots that hold the function of that name once it is found."""
+        """Yield the addresses of the slots in which the dynamic linker stores the address of function `name`."""
         symbols, strings = self.at(self.dynamic[_SYMBOLS]), self.at(self.dynamic[_STRINGS])
         for table, size in ((_JUMPS, _JUMPS_BYTES), (_RELOCATIONS, _RELOCATIONS_BYTES)):
             if table not in self.dynamic:
@@ -72,7 +74,7 @@ class _Library:
 
 
 def _mapped(path: str) -> list[tuple[int, int, bool]]:
-    """(start, end, writable) of the file in this process, in rising order."""
+    """Return (start, end, writable) for each mapping of the file in this process, in ascending order."""
     found = []
     for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines():
         fields = line.split(maxsplit=5)
@@ -83,13 +85,13 @@ def _mapped(path: str) -> list[tuple[int, int, bool]]:
 
 
 def keep_protobuf_from_trimming() -> bool:
-    """Whether it does not trim any more."""
+    """Disable protobuf's calls to `malloc_trim`. Return True if protobuf no longer makes them."""
     try:
         from google._upb import _message
 
         return _redirect(str(Path(_message.__file__).resolve()))
     except (ImportError, OSError, ValueError, KeyError, AttributeError, struct.error):
-        return False  # another runtime, or another way of building it: it is left as it is
+        return False  # Leave an unknown runtime or build of protobuf unchanged.
 
 
 def _redirect(path: str) -> bool:
@@ -98,7 +100,7 @@ def _redirect(path: str) -> bool:
         return False
     slots = list(library.slots("malloc_trim"))
     if not slots:
-        return True  # a version that has no such call
+        return True  # This version of protobuf never calls malloc_trim.
     base = mapped[0][0] - min(address for address, _, _ in library.loads)
     address = base + slots[0]
     if len(slots) != 1 or not any(start <= address < end and writable for start, end, writable in mapped):
