@@ -1,1 +1,10 @@
-"""Networking that workers and servers share: gRPC channels, data connections (lanes), TLS and flow control."""
+"""Networking that workers and servers share.
+
+- `channels`: opens gRPC channels.
+- `lanes`: data connections (lanes), the TCP connections that carry gradients and weights outside gRPC.
+- `lane_threads`: the threads that connect a lane to an event loop.
+- `flow`: shares a network link fairly among connections.
+- `tls`, `tls_socket`, `tls_chain`, `tls_problems`: certificates, encrypted sockets and handshake diagnoses.
+- `identity`, `one_cluster`: checks that a call reaches the intended cluster.
+- `zones`: validates zone labels.
+"""

@@ -1,8 +1,7 @@
-"""Opens every gRPC channel: of clients, commands and nodes among each other.
+"""Opens all gRPC channels, for clients, for the command line and between nodes.
 
-Owns the name of the target, and the options that all channels share: no web proxy, how fast a lost server is found
-again, at another address too, and how slow a link may be. Invariant: a call under TLS shows the certificate that lies
-on the disk when it begins. Must not know: who calls whom, what is retried.
+All channels bypass web proxies and reconnect quickly to a lost server, even if its name now resolves to another
+address. A new call on an asyncio channel with TLS uses the certificate that is currently on disk.
 """
 
 from __future__ import annotations
@@ -19,24 +18,26 @@ from paramserver.net.tls import CertificateFiles, Certificates
 Options: TypeAlias = Iterable[tuple[str, int | str]]
 
 CONNECT_MS = 2_500
-"""For one attempt to connect, which takes two round trips. gRPC calls it the least back-off; an attempt that is refused
-ends at once and is repeated after the back-off below. Longer, and a server that comes back at another address would
-wait for an attempt at the old one."""
+"""The timeout of one connection attempt, which takes two round trips. gRPC calls this the minimum backoff.
+
+A refused attempt fails immediately and is repeated after the backoff in OPTIONS. A longer timeout would delay finding a
+server that has moved, because the attempt at its old address must end first.
+"""
 OPTIONS: tuple[tuple[str, int | str], ...] = (
-    # Parameter servers stand beside their workers; a web proxy from the environment would only break the streams. The
-    # second is for GRPC_ADDRESS_HTTP_PROXY, which the first does not cover.
+    # Parameter servers run close to their workers, and a web proxy from the environment would only break the streams.
+    # The second option disables GRPC_ADDRESS_HTTP_PROXY, which the first does not cover.
     ("grpc.enable_http_proxy", 0),
     ("grpc.address_http_proxy_enabled_addresses", ""),
     ("grpc.min_reconnect_backoff_ms", CONNECT_MS),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # A name is looked up again after each failed attempt; gRPC would do so every 30 s at most.
+    # Resolve a name again after each failed attempt. By default, gRPC does so at most every 30 s.
     ("grpc.dns_min_time_between_resolutions_ms", 500),
 )
 
 
 def open_channel(address: str, options: Options = (), certificates: Certificates | None = None) -> grpc.Channel:
-    """`options` win over the shared ones. Without `certificates` plain text."""
+    """Open a blocking channel. `options` override the shared ones. Without `certificates`, it is unencrypted."""
     if certificates is None:
         return grpc.insecure_channel(target(address), options=merged(options))
     secured = _credentials(certificates, certificates.current())
@@ -46,7 +47,7 @@ def open_channel(address: str, options: Options = (), certificates: Certificates
 def open_async_channel(
     address: str, options: Options = (), certificates: Certificates | None = None
 ) -> grpc.aio.Channel:
-    """The same for asyncio; call it on the event loop."""
+    """Open an asyncio channel, with the arguments of `open_channel`. Call this on the event loop."""
     if certificates is None:
         return grpc.aio.insecure_channel(target(address), options=merged(options))
     return _SecureChannel(address, options, certificates)
@@ -61,8 +62,11 @@ def _credentials(certificates: Certificates, loaded: CertificateFiles) -> grpc.C
 
 
 class _SecureChannel(grpc.aio.Channel):
-    """gRPC gives a channel its certificate for good. So this one is replaced when the files have changed; calls that
-    are under way end on the one before."""
+    """A TLS channel that picks up renewed certificates.
+
+    A gRPC channel cannot change its certificate, so this class opens a new channel when the files change. Calls in
+    progress finish on the previous channel.
+    """
 
     def __init__(self, address: str, options: Options, certificates: Certificates) -> None:
         self._address = address
@@ -114,8 +118,11 @@ class _SecureChannel(grpc.aio.Channel):
 
 
 def target(address: str) -> str:
-    """host:port as gRPC wants it: without a scheme, a host called `dns` or `unix` would be taken for one; and a full
-    name that ends with a dot is not found in /etc/hosts."""
+    """Convert host:port to a gRPC target.
+
+    The explicit scheme stops gRPC from reading a host named `dns` or `unix` as a scheme. A trailing dot is removed,
+    because names in /etc/hosts have none.
+    """
     host, colon, port = address.rpartition(":")
     return f"dns:///{urllib.parse.quote(host.removesuffix('.') + colon + port, safe=':')}"
 

@@ -1,12 +1,12 @@
-"""Shares a host's link among the connections that carry blocks (docs/internals/flow-control.md).
+"""Shares a host's network link among the connections that carry model data (docs/internals/flow-control.md).
 
-Left alone, TCP connections fill the queue in front of a link, lose packets, and advance unevenly. Here each receiver
-limits its TCP window to what the path holds plus a fixed allowance. Only the allowances wait in the queue, so it stays
-short, and connections share the link in proportion to them, whatever its rate is.
+Without this module, TCP connections fill the queue in front of a link, lose packets, and advance unevenly. Here each
+receiver limits its TCP window to the bytes in flight on the path plus a fixed allowance. Only the allowances wait in
+the queue, so the queue stays short. At any link rate, connections share the link in proportion to their allowances. For
+example, a 128 KiB allowance gets four times the bandwidth of a 32 KiB allowance.
 
-Invariants: no byte on the connection changes, so the other end needs no support (N1 window-only); a connection within
-one host, with a long round trip, or on a kernel that may mishandle the limit, is left alone. Must not know: frames, who
-the other end is.
+The bytes on the connection do not change, so the peer needs no support (N1 window-only). A connection is not limited if
+it stays within one host, has a long round trip, or runs on a kernel that may mishandle the limit.
 """
 
 from __future__ import annotations
@@ -24,25 +24,31 @@ from typing import Any, NamedTuple, cast
 
 ENVIRONMENT = "PARAMSERVER_FLOW_CONTROL"
 LANE_BYTES = 32 << 10
-"""The allowance of a connection between a worker and a server."""
+"""The allowance of a data connection (lane) between a worker and a server."""
 REPLICATION_BYTES = 128 << 10
 """The allowance of a connection between servers. It is larger because every worker waits for a replicated block."""
 SEGMENTS_MIN = 4
-"""With room for fewer segments, each one waits for a TCP timer. All allowances grow alike until a lane has so many."""
+"""The minimum number of TCP segments in a lane's allowance. With fewer, each segment waits for a TCP timer. If segments
+are large, all allowances are scaled by the same factor to reach this number.
+"""
 LINUX_MIN = (6, 7)
-"""From 5.15 until commit 58d3aade20cd, limiting a closed window closes it for good. The window can close right after a
-check, and distributions backport both the bug and the fix, so only this release and later ones are known to be safe."""
+"""The oldest kernel that is known to be safe.
+
+From Linux 5.15 until commit 58d3aade20cd, limiting a zero window keeps it at zero permanently. Checking first does not
+help, because the window can reach zero right after the check. Distributions backport both the bug and the fix, so older
+version numbers prove nothing.
+"""
 NEAR_S = 0.002
 """The longest round trip of a local network. On longer paths, TCP's own control is better than a fixed allowance."""
 SLACK_S = 0.002
 """Added to the round trip, for network cards and kernels that handle packets in batches."""
 SLOW_SAMPLES = 3
-"""So many in a row, at less than a third of the usual rate, suggest other traffic."""
+"""This many consecutive samples below a third of the usual rate indicate competing traffic."""
 BOOST_MAX = 32
-"""An allowance grows at most this many times to compete with other traffic."""
+"""The largest factor by which an allowance grows to compete with other traffic."""
 WINDOW_BYTES_MAX = 1 << 30
 SAMPLE_BYTES = 32 << 10
-"""Fewer bytes do not show a rate."""
+"""The fewest bytes from which a rate can be measured."""
 SAMPLE_WINDOWS = 8
 """The rate is measured over this many windows."""
 _TCP_INFO = struct.Struct("=84xI40xQ12xI80xI")
@@ -75,13 +81,13 @@ class Window:
 
     @property
     def sample_bytes(self) -> int:
-        """How much to receive before the next `update`."""
+        """The number of bytes to receive before the next `update`."""
         return SAMPLE_WINDOWS * (self._allowance + self._path_bytes)
 
     def update(self, bytes_per_s: float, round_trip_s: float) -> None:
-        """While the link has room, the window at least doubles."""
+        """Resize the window for a measured rate. While the link has spare capacity, the window at least doubles."""
         self._path_bytes = int(bytes_per_s * (2 * round_trip_s + SLACK_S))
-        # It starts low, because the first connection to send has the link to itself.
+        # The estimate starts low, because the first connection to send has the link to itself.
         usual = self._usual_bytes_per_s or bytes_per_s / 4
         # Other programs' traffic may fill the queue. A fixed allowance would then get almost none of the link.
         self._slow_samples = self._slow_samples + 1 if bytes_per_s < usual / 3 else 0
@@ -105,7 +111,7 @@ def _enabled() -> bool:
 
 
 def controlled(connection: socket.socket, allowance: int) -> socket.socket:
-    """The connection to use in place of this blocking one. It is the same one if there is nothing to control."""
+    """Wrap a blocking connection with flow control, or return it unchanged if flow control does not apply."""
     if not _enabled():
         return connection
     try:
@@ -113,12 +119,13 @@ def controlled(connection: socket.socket, allowance: int) -> socket.socket:
         if here == there or ipaddress.ip_address(there.removeprefix("::ffff:")).is_loopback:
             return connection
         return cast(socket.socket, ControlledSocket(connection, allowance))
-    except (OSError, IndexError, struct.error):  # It has ended or is not TCP, or the kernel lacks these options.
+    # The connection has ended or is not TCP, or the kernel lacks these options.
+    except (OSError, IndexError, struct.error):
         return connection
 
 
 class ControlledSocket:
-    """One thread may call `sendmsg` while another calls `recv_into`. All else is left to the real socket."""
+    """A socket wrapper that limits the receive window. One thread may send while another receives."""
 
     def __init__(self, connection: socket.socket, allowance: int) -> None:
         self._connection = connection
@@ -140,8 +147,10 @@ class ControlledSocket:
         return _Path(segment, received, round_trip_us / 1e6, window)
 
     def _limit(self, path: _Path) -> None:
-        """Repeated even if nothing has changed, because the kernel raises the limit whenever it enlarges its buffer.
-        A long path needs a call only to lift the limit that it got while it was short."""
+        """Set the window limit, even if it is unchanged, because the kernel raises it when it enlarges its buffer.
+
+        A connection with a long round trip is not limited, so any earlier limit is removed.
+        """
         near = path.round_trip_s <= NEAR_S
         if path.window_bytes and (near or self._limited):
             size = self._window.size if near else WINDOW_BYTES_MAX
@@ -149,8 +158,10 @@ class ControlledSocket:
             self._limited = near
 
     def recv_into(self, buffer: memoryview, nbytes: int = 0, flags: int = 0) -> int:
-        """May return fewer bytes than `MSG_WAITALL` asks for. On a non-blocking socket, a measurement of the rate
-        spans several calls."""
+        """Receive into `buffer` and measure the rate. This may return fewer bytes than `MSG_WAITALL` requests.
+
+        On a non-blocking socket, one measurement spans several calls.
+        """
         if len(buffer) < SAMPLE_BYTES:
             self._sample = None
             return self._connection.recv_into(buffer, nbytes, flags)
@@ -158,7 +169,7 @@ class ControlledSocket:
         wanted = min(nbytes or len(buffer), self._window.sample_bytes)
         count = self._connection.recv_into(buffer[:wanted], 0, flags)
         path = self._path()
-        # What arrived, not what was read: bytes that had waited in the kernel would look like a very fast link.
+        # Count the bytes that arrived, not the bytes read. Buffered bytes would make the link look very fast.
         arrived = path.received_bytes - before
         if count == wanted or arrived >= self._window.sample_bytes:
             self._sample = None
@@ -173,8 +184,11 @@ class ControlledSocket:
         return self._connection.sendmsg(buffers)
 
     def _leave_bbr(self) -> None:
-        """BBR sends at the rate that it measured earlier, and so does not use the room that other connections leave.
-        Any loss-based control fills the receiver's window. Linux lets every user choose Reno."""
+        """Switch from BBR to a loss-based congestion control, which fills the receiver's window.
+
+        BBR sends at the rate that it measured earlier, so it does not use the capacity that other connections free up.
+        Reno is the fallback because Linux allows it for every user.
+        """
         self._uses_bbr = False
         for name in (b"cubic", b"reno"):
             with contextlib.suppress(OSError):

@@ -1,7 +1,8 @@
-"""Which cluster a call is for: its caller names it in the metadata of the call, and every service compares.
+"""Checks that a call has reached the cluster that the caller intended.
 
-Owns the form of that name and the comparison. Invariants: a call that names no cluster is for any (clients of the
-release before name none); a part that one of the two does not know is not compared. Must not know: gRPC, who calls.
+The caller puts the cluster's identity into the metadata of each call, and every service compares it with its own. A
+call without an identity is accepted, because older clients send none. Data directory ids are compared only if both
+sides know some.
 """
 
 from __future__ import annotations
@@ -15,24 +16,27 @@ from paramserver.common.errors import Reason, Refusal, invalid
 CLUSTER_METADATA_KEY = "paramserver-cluster-bin"
 ID_BYTES = 16
 FOLDERS_MAX = 256
-"""Data folders that a caller may name; a cluster has fewer nodes."""
+"""The most data directory ids that a caller may send. A cluster has fewer nodes than this."""
 SHOWN = 12
-"""Characters of an id in messages."""
+"""How many characters of an id appear in messages."""
 
 Metadata: TypeAlias = "tuple[tuple[str, bytes], ...]"
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterIdentity:
-    """`cluster`: the id that follows from members, token and number of groups. `folders`: ids of its nodes' data
-    folders, as far as they are known. A cluster that was begun anew on the same addresses has the same id and none of
-    the folders; one whose nodes were replaced in turn still has some of them."""
+    """The id of a cluster, and the known ids of its nodes' data directories (`folders`).
+
+    The cluster id is derived from the initial members, the token and the number of groups. A cluster that is recreated
+    on the same addresses therefore has the same id, but shares no data directory with the old cluster. A cluster whose
+    nodes are replaced one by one still shares some.
+    """
 
     cluster: bytes
     folders: frozenset[bytes] = frozenset()
 
     def begun_anew(self, other: ClusterIdentity) -> bool:
-        """The same members, but not one data folder in common."""
+        """Return whether one cluster is a recreation of the other: same id, but no data directory in common."""
         known = bool(self.folders and other.folders)
         return self.cluster == other.cluster and known and self.folders.isdisjoint(other.folders)
 
@@ -44,7 +48,7 @@ class ClusterIdentity:
 
 
 def named_in(metadata: Iterable[Any] | None) -> ClusterIdentity | None:
-    """The cluster that a call names; None: any. Raises `Refusal`."""
+    """Return the cluster named in a call's metadata, or None. Raise `Refusal` if the value is malformed."""
     raw = next((value for key, value in metadata or () if key == CLUSTER_METADATA_KEY), None)
     if raw is None:
         return None
@@ -55,12 +59,12 @@ def named_in(metadata: Iterable[Any] | None) -> ClusterIdentity | None:
 
 
 def checker(here: Callable[[], ClusterIdentity], address: str) -> Callable[[Any], None]:
-    """Of the metadata of calls to the server at `address`, which is of cluster `here()`."""
+    """Return a function that checks a call's metadata against `here()`, the cluster of the server at `address`."""
     return lambda metadata: check(named_in(metadata), here(), address)
 
 
 def check(asked: ClusterIdentity | None, here: ClusterIdentity, address: str) -> None:
-    """Raises `Refusal` unless the call is for cluster `here`."""
+    """Raise `Refusal` if the call names a cluster other than `here`."""
     if asked is None:
         return
     if asked.cluster != here.cluster:

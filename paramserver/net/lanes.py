@@ -1,10 +1,16 @@
-"""A lane: a TCP connection of its own for the frames of one push stream, or for the blocks of one pull after the other,
-so that blocks pass by gRPC and event loops.
+"""The protocol of data connections (lanes): TCP connections that carry gradients and weights outside gRPC.
 
-Owns how a lane is agreed on (an offer and an answer within the gRPC stream, a key that opens it once) and the bytes on
-it. Invariants: nothing is received beyond a block's size; a payload is received into memory of its own, whole, and sent
-from where it lies; both block, with the interpreter let go, so they are called on threads. Must not know: what frames
-mean, event loops.
+A lane carries one push stream, or a series of pulls. It is set up inside a gRPC call:
+
+1. The server offers a port and a random key, which can open one lane.
+2. The client connects and sends a hello with the key. The server responds with a welcome.
+3. For a push stream, the client reports on the gRPC call whether it uses the lane.
+
+Each frame has an 8-byte prefix, a protobuf header and a payload. The prefix holds "LF" and the lengths of the header
+and the payload. A payload larger than a block (a fixed-size slice of a model) is rejected before it is read.
+
+A payload is sent directly from the caller's buffer and received into a new buffer of its own. Sending and receiving
+block and release the GIL, so they run on threads (`lane_threads.py`).
 """
 
 from __future__ import annotations
@@ -35,29 +41,33 @@ _EMPTY = memoryview(b"")
 END = b"", b""
 """The frame after the last block of a pull."""
 ANSWER_S = 4.0
-"""For a server that took the connection, and is busy: a handshake needs several turns of its event loop. It keeps a key
-a little longer."""
+"""How long a client waits for a response after the TCP connection is open. A busy server needs several iterations of
+its event loop for the handshake. The server keeps a key valid slightly longer than this.
+"""
 REPLY_STALL_MS = 20_000
-"""A client gives a lane up when nothing more comes of a reply for so long. Its sending has no such limit, because a
-server holds back a rank that is ahead."""
+"""A client abandons a lane if a partly received reply stalls for this long. Sending has no such limit, because a server
+deliberately stops reading from a rank that is ahead of the others.
+"""
 KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
-"""Seconds, seconds and probes: between steps a lane is silent, and firewalls forget connections that are."""
+"""The idle time and probe interval in seconds, and the number of probes. A lane is silent between steps, and firewalls
+drop silent connections.
+"""
 
 
 class LaneBroken(ConnectionError):
-    """The connection ended within a frame, or what came is none."""
+    """The connection ended or stalled in the middle of a frame, or it carried invalid data."""
 
 
 @dataclass(frozen=True, slots=True)
 class LaneOffer:
-    """`port`: of the host at which the client reached the server."""
+    """A server's invitation to open a lane. `port` is on the host at which the client reached the server."""
 
     port: int
     key: bytes
     version: int = VERSION
 
 
-# --- agreeing, within the gRPC stream -------------------------------------------------------------------------------
+# --- Negotiation inside the gRPC stream
 
 
 def encode_offer(offer: LaneOffer) -> bytes:
@@ -66,7 +76,7 @@ def encode_offer(offer: LaneOffer) -> bytes:
 
 
 def decode_offer(data: bytes) -> LaneOffer | None:
-    """None: the server's first reply is no offer."""
+    """Return the offer in the server's first reply, or None if that reply is not an offer."""
     parts = split_frame(data)
     if parts is None or len(parts[1]):
         return None
@@ -82,7 +92,7 @@ def encode_answer(taken: bool) -> bytes:
 
 
 def decode_answer(data: bytes) -> bool:
-    """Whether the client took the offer. Raises `Refusal` for any other frame."""
+    """Return whether the client accepted the offer. Raise `Refusal` if the frame is not a response to an offer."""
     parts = split_frame(data)
     answer = parse_header(pb.PushHeader, bytes(parts[0])).lane if parts is not None else pb.LANE_ANSWER_UNSPECIFIED
     if answer not in (pb.LANE_TAKEN, pb.LANE_DECLINED):
@@ -90,13 +100,15 @@ def decode_answer(data: bytes) -> bool:
     return answer == pb.LANE_TAKEN
 
 
-# --- opening --------------------------------------------------------------------------------------------------------
+# --- Opening a lane
 
 
 def connect(host: str, offer: LaneOffer, *, timeout_s: float, certificates: Certificates | None = None) -> Lane:
-    """The client's end; under TLS with `certificates`. `timeout_s`: until somebody takes the connection. Raises
-    `OSError` where the way is shut, or somebody else answers."""
-    host = host.removesuffix(".")  # names in /etc/hosts and in certificates have none
+    """Open the client's end of a lane, using TLS if `certificates` is given.
+
+    `timeout_s` limits the TCP connect. Raise `OSError` if the port is unreachable or the peer does not accept the key.
+    """
+    host = host.removesuffix(".")  # Names in /etc/hosts and in certificates have no trailing dot.
     connection = socket.create_connection((host, offer.port), timeout_s)
     connection.settimeout(ANSWER_S)
     try:
@@ -113,17 +125,17 @@ def connect(host: str, offer: LaneOffer, *, timeout_s: float, certificates: Cert
 
 
 def key_in(hello: bytes) -> bytes:
-    """Empty: whoever connected speaks something else."""
+    """Return the key in a hello, or empty bytes if the peer uses another protocol."""
     return hello[len(_HELLO) :] if hello.startswith(_HELLO) else b""
 
 
 def may_begin(hello: bytes) -> bool:
-    """Whether the rest of it may still come."""
+    """Return whether these bytes could be the start of a valid hello."""
     return (_HELLO + hello[len(_HELLO) :]).startswith(hello)
 
 
 def accepted(connection: socket.socket, *, stall_ms: int) -> Lane:
-    """The server's end, after a hello with a key that was good. Raises `OSError`."""
+    """Send the welcome after a valid hello, and return the server's end of the lane. May raise `OSError`."""
     connection.settimeout(None)
     connection.sendall(_WELCOME)
     return Lane(connection, stall_ms=stall_ms)
@@ -134,7 +146,7 @@ def _timeval(ms: int) -> bytes:
 
 
 def framed(header: bytes, payload: memoryview | bytes) -> list[memoryview]:
-    """The buffers of a frame, for `sendmsg`."""
+    """Return the buffers of a frame, for `sendmsg`."""
     head = _PREFIX.pack(_MAGIC, len(header), len(payload)) + header
     return [memoryview(head), memoryview(payload).cast("B")] if len(payload) else [memoryview(head)]
 
@@ -148,7 +160,7 @@ def advance(parts: list[memoryview], sent: int) -> None:
 
 
 def buffers_for(prefix: bytearray) -> tuple[memoryview, memoryview]:
-    """Memory for the header and the payload that follow the prefix of a frame. Raises `LaneBroken`."""
+    """Allocate the header and payload buffers that a frame's prefix announces. Raise `LaneBroken` if it is invalid."""
     magic, header_bytes, payload_bytes = _PREFIX.unpack(prefix)
     if magic != _MAGIC:
         raise LaneBroken("what came is no frame")
@@ -157,13 +169,16 @@ def buffers_for(prefix: bytearray) -> tuple[memoryview, memoryview]:
             f"a header of {header_bytes} and a payload of {payload_bytes} bytes, "
             f"expected at most {HEADER_BYTES_MAX} and {PAYLOAD_BYTES_MAX}"
         )
-    # Unlike a bytearray, the payload is not filled with zeros first.
+    # Unlike bytearray, np.empty does not fill the payload buffer with zeros.
     return memoryview(bytearray(header_bytes)), np.empty(payload_bytes, np.uint8).data if payload_bytes else _EMPTY
 
 
 class Lane:
-    """One end. One thread may send and another receive; `end` may be called on any. With `stall_ms` a frame of which
-    nothing more comes or goes for so long breaks it, and so does one that was sent and does not arrive."""
+    """One end of a lane. One thread may send while another receives, and any thread may call `end`.
+
+    If `stall_ms` is set, the lane breaks when a partly sent or partly received frame makes no progress for that long.
+    It also breaks when the peer does not acknowledge sent data for twice that long.
+    """
 
     def __init__(self, connection: socket.socket, *, stall_ms: int = 0) -> None:
         connection.settimeout(None)
@@ -177,8 +192,9 @@ class Lane:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
             if hasattr(socket, "TCP_USER_TIMEOUT"):
-                # What the kernel took may never arrive, and it would go on trying for a quarter of an hour. Twice as
-                # long, so that a client that reads nothing is told why it is ended.
+                # Without this option, the kernel retransmits unacknowledged data for about 15 minutes. The limit is
+                # doubled so that the send timeout fires first, and a client that does not read learns why it was
+                # disconnected.
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 2 * stall_ms)
         self._connection = flow.controlled(connection, flow.LANE_BYTES)
         self.stall_ms = stall_ms
@@ -186,17 +202,17 @@ class Lane:
 
     @property
     def connection(self) -> socket.socket:
-        """For a caller that polls the socket instead of calling `send` and `receive`."""
+        """The socket, for a caller that polls it instead of calling `send` and `receive`."""
         return self._connection
 
     def send(self, header: bytes, payload: memoryview | bytes) -> None:
-        """Returns when the kernel has all of it. Raises `OSError`."""
+        """Send a frame, and return when the kernel has accepted all of it. May raise `OSError`."""
         parts = framed(header, payload)
         while parts:
             advance(parts, self._connection.sendmsg(parts))
 
     def receive(self) -> tuple[bytes, memoryview] | None:
-        """Header and payload of the next frame; None when the other end sends no more. Raises `OSError`."""
+        """Return the next frame's header and payload, or None at the end of the stream. May raise `OSError`."""
         if not self._fill(memoryview(self._prefix), idle=True):
             return None
         header, payload = buffers_for(self._prefix)
@@ -205,7 +221,10 @@ class Lane:
         return bytes(header), payload.toreadonly()
 
     def _fill(self, into: memoryview, *, idle: bool = False) -> bool:
-        """False: the end, before anything came. `idle`: a frame may be long in coming."""
+        """Fill the buffer and return True.
+
+        With `idle`, wait indefinitely for the first byte, and return False if the stream ends before that byte.
+        """
         at = 0
         while at < len(into):
             try:
@@ -222,15 +241,15 @@ class Lane:
         return True
 
     def end(self) -> None:
-        """Both directions: whoever sends or receives is told."""
+        """Shut down both directions, which wakes any thread that is sending or receiving."""
         with contextlib.suppress(OSError):
             self._connection.shutdown(socket.SHUT_RDWR)
 
     def finish(self) -> None:
-        """Nothing more is sent; what was is delivered."""
+        """Shut down the sending direction. Data that was already sent is still delivered."""
         with contextlib.suppress(OSError):
             self._connection.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
-        """When no thread uses it any more."""
+        """Close the socket. Call this only when no thread uses the lane any more."""
         self._connection.close()

@@ -1,6 +1,6 @@
-"""Which cluster a list of servers means, by what each says of itself.
+"""Determines which cluster a list of server addresses refers to, from the servers' own descriptions.
 
-Invariant: the answer does not depend on who answers first. Must not know: how servers are asked.
+The result does not depend on the order in which the servers respond.
 """
 
 from __future__ import annotations
@@ -20,16 +20,20 @@ def identity_of(description: pb.ClusterDescription) -> ClusterIdentity:
 
 
 def addresses_of(description: pb.ClusterDescription) -> set[str]:
-    """Where the cluster's nodes are."""
+    """Return the addresses of the cluster's current nodes."""
     return {node.address for node in description.nodes if node.state != pb.NODE_REMOVED}
 
 
 def one_cluster(answers: Mapping[str, pb.ClusterDescription]) -> pb.ClusterDescription:
-    """The cluster that the servers at these addresses belong to, as one of them describes it. Where a node of it should
-    be and another cluster answers, the address was given away, and the node is missed. Raises `Refusal`, which says
-    which server belongs to which cluster, when more than one may be meant."""
+    """Return the description of the cluster that the responding servers belong to.
+
+    `answers` maps each address to its server's description. An address may have been reassigned to another cluster. For
+    example, if a and b describe a cluster of a, b and c, and c describes an unrelated cluster, the first cluster is
+    returned and its node c counts as down. If the choice is ambiguous, raise a `Refusal` that lists the cluster of each
+    server.
+    """
     found: list[tuple[ClusterIdentity, pb.ClusterDescription, list[str]]] = []
-    # The newest knowledge first: a server that waits to be admitted does not know where the others are.
+    # Start with the newest description, because a server that is waiting to join does not know the other nodes.
     for address, description in sorted(answers.items(), key=lambda one: -one[1].directory):
         identity = identity_of(description)
         for known, _, at in found:
@@ -49,9 +53,9 @@ def one_cluster(answers: Mapping[str, pb.ClusterDescription]) -> pb.ClusterDescr
 
 
 def mixed(clusters: Mapping[str, ClusterIdentity]) -> str:
-    """Which server belongs to which cluster, in words."""
+    """Return a message that lists the cluster of each server."""
     ids = {identity.cluster for identity in clusters.values()}
-    again = len(ids) < len(set(clusters.values()))  # one of them was begun anew: its id tells nothing
+    again = len(ids) < len(set(clusters.values()))  # A recreated cluster has the same id as the original.
     told = [
         f"{address} to {identity}" + (f" of data folders {_folders(identity)}" if again else "")
         for address, identity in sorted(clusters.items())

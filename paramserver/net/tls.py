@@ -1,8 +1,8 @@
-"""The certificates that a process shows and trusts.
+"""Loads the TLS certificates that a process presents and trusts.
 
-Owns the three PEM files, which are read again when they change. Invariants: files that do not fit together (a
-certificate is replaced and its key is not, yet) are not taken up, and the ones before stay in use; with certificates
-both ends of every connection prove who they are. Must not know: who may do what.
+The three PEM files (CA, certificate and key) are reloaded when they change. If the new files are inconsistent, for
+example because the certificate has been replaced but the key has not, the previous ones stay in use. TLS is always
+mutual: both ends of every connection present a certificate.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ log = logging.getLogger("paramserver")
 CA, CERT, KEY = ENVIRONMENT = ("PARAMSERVER_TLS_CA", "PARAMSERVER_TLS_CERT", "PARAMSERVER_TLS_KEY")
 ACCESS_TOKEN = "PARAMSERVER_ACCESS_TOKEN"
 LOOK_S = 1.0
-"""How often the files are looked at, at most."""
+"""The minimum time between two checks for changed files."""
 
 Path: TypeAlias = "str | os.PathLike[str]"
 
 
 class BadCertificates(WireError):
-    """The files cannot be used; one line says which, and why."""
+    """The certificate files cannot be used. The message names the file and the reason."""
 
 
 class BadAccessToken(BadCertificates):
-    """The text is no access token."""
+    """The text is not a valid access token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,10 @@ class Tls:
 
 
 def from_environment(environment: Mapping[str, str] = os.environ, names: Sequence[str] = ENVIRONMENT) -> Tls | None:
-    """None: plain text. Raises `BadCertificates` if only some of the three are set; it calls them `names`."""
+    """Return the TLS settings in the environment, or None if there are none.
+
+    Raise `BadCertificates` if only some of the three files are set. The message refers to the settings by `names`.
+    """
     found = [environment.get(name, "").strip() for name in ENVIRONMENT]
     if not any(found):
         return None
@@ -79,8 +82,10 @@ def from_environment(environment: Mapping[str, str] = os.environ, names: Sequenc
 
 
 def access_token(text: str) -> str:
-    """The token in text that came from a file or a page. Raises `BadAccessToken` for what no call could carry, without
-    showing the secret."""
+    """Return the token without surrounding whitespace and byte-order marks, which copying may have added.
+
+    Raise `BadAccessToken` if it has a character that gRPC cannot send. The message does not reveal the token.
+    """
     token = text.replace("\ufeff", "").strip()
     for at, character in enumerate(token, start=1):
         if not " " <= character <= "~":
@@ -93,7 +98,7 @@ def access_token(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CertificateFiles:
-    """The files as they were at one moment."""
+    """The contents of the three files at one moment, and the SSL contexts built from them."""
 
     ca: bytes
     cert: bytes
@@ -101,17 +106,22 @@ class CertificateFiles:
     client: ssl.SSLContext
     server: ssl.SSLContext
     probe: ssl.SSLContext
-    """A client limited to TLS 1.2, for diagnoses: with later versions gRPC does not log what a client objects to."""
+    """A client context for diagnosing failures. It is limited to TLS 1.2, because with later versions a gRPC server
+    does not log why a client rejected its certificate.
+    """
 
 
 class Certificates:
-    """`current` may be called from any thread. Raises `BadCertificates` when the files cannot be used at first."""
+    """The certificates of a process, reloaded when their files change. Any thread may call `current`.
+
+    The constructor raises `BadCertificates` if the files cannot be used.
+    """
 
     def __init__(self, files: Tls) -> None:
         self.files = files
         self._paths = [os.path.expanduser(path) for path in (files.ca, files.cert, files.key)]
         self.rejected = ""
-        """Why the files on disk are not the ones in use; empty if they are."""
+        """The reason why the files on disk were rejected, or "" if they are in use."""
         self._node = False
         self._host: str | None = None
         self._lock = threading.Lock()
@@ -120,7 +130,7 @@ class Certificates:
         self._loaded = self._load()
 
     def current(self) -> CertificateFiles:
-        """The same object until other files lie there."""
+        """Return the certificates in use. The result is the same object until the files change."""
         with self._lock:
             if time.monotonic() - self._looked_s >= LOOK_S:
                 self._looked_s = time.monotonic()
@@ -128,13 +138,15 @@ class Certificates:
             return self._loaded
 
     def require_node(self, host: str | None = None) -> None:
-        """Require a node's certificate, now and at each renewal. If the certificate is valid for `host` now, renewed
-        ones have to be too. Raises `BadCertificates`."""
+        """Require a node certificate, now and at each renewal. Raise `BadCertificates` if the current one is not.
+
+        If the certificate is valid for `host` now, renewed certificates must be valid for it too.
+        """
         with self._lock:
             self._node = True
             self._check_node(self._loaded)
             if host is not None:
-                with contextlib.suppress(ssl.SSLError):  # peers report that, or they dial another name
+                with contextlib.suppress(ssl.SSLError):  # Peers may dial another name. If not, they report the error.
                     _handshake(self._loaded.client, self._loaded.server, host)
                     self._host = host
 
@@ -145,7 +157,8 @@ class Certificates:
             return
         try:
             self._loaded = self._load()
-        except (BadCertificates, OSError) as error:  # tried again: it may be a file descriptor that is lacking
+        # The next check retries, because the process may only have run out of file descriptors.
+        except (BadCertificates, OSError) as error:
             self.rejected = f"the new certificate files were rejected, and the previous ones stay in use: {error}"
             if stamp != self._refused:
                 log.warning("%s", self.rejected)
@@ -183,7 +196,7 @@ class Certificates:
         return loaded
 
     def _why(self, error: ssl.SSLError, cert: bytes) -> str:
-        """Why this process's own certificate fails verification."""
+        """Explain why this process's own certificate fails verification."""
         from paramserver.net import tls_chain
 
         code = getattr(error, "verify_code", 0)
@@ -204,10 +217,10 @@ class Certificates:
             )
 
     def _context(self, protocol: int) -> ssl.SSLContext:
-        """Of one side, from the files as they are now."""
+        """Build a client or server context from the files on disk."""
         context = ssl.SSLContext(protocol)
         context.verify_mode = ssl.CERT_REQUIRED
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is trusted, as it is by gRPC
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # Trust an intermediate CA, as gRPC does.
         ca, cert, key = self._paths
         try:
             context.load_verify_locations(ca)
@@ -218,12 +231,12 @@ class Certificates:
         except ssl.SSLError as error:
             raise BadCertificates(f"cannot load {cert} and {key}: {_NOT_LOADED.get(error.reason, _NOT_PEM)}") from None
         if protocol == ssl.PROTOCOL_TLS_SERVER:
-            context.num_tickets = 0  # no connection of ours is resumed
+            context.num_tickets = 0  # TLS sessions are never resumed.
         return context
 
 
 def _pem(path: str) -> bytes:
-    """Without byte-order marks: Python's OpenSSL reads over them, and gRPC's library does not."""
+    """Read a PEM file and remove byte-order marks, which OpenSSL skips but gRPC's TLS library does not."""
     try:
         with open(path, "rb") as file:
             contents = file.read()
@@ -239,7 +252,7 @@ def _pem(path: str) -> bytes:
 
 
 def _handshake(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None) -> None:
-    """A handshake in memory, so that a bad certificate is found before others refuse it. Raises `ssl.SSLError`."""
+    """Run a handshake in memory to detect a bad certificate before peers do. Raise `ssl.SSLError` if it fails."""
     to_judge, from_judge = ssl.MemoryBIO(), ssl.MemoryBIO()
     shows = client.wrap_bio(from_judge, to_judge, server_hostname=host)
     judges = server.wrap_bio(to_judge, from_judge, server_side=True)
@@ -264,11 +277,11 @@ REASONS = {
     PURPOSE: "has the wrong extended key usage (nodes need serverAuth and clientAuth, clients need clientAuth)",
     **dict.fromkeys(WRONG_HOST, "is not valid for the host name or address that was dialed"),
 }
-"""By OpenSSL's number for what is wrong with a certificate."""
+"""Descriptions of OpenSSL's certificate verification error codes."""
 
 
 def reason_of(error: ssl.SSLError) -> str:
-    """What is wrong with a certificate, as the end of a sentence about it."""
+    """Describe a certificate error as the end of a sentence, such as "has expired"."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return f"was rejected: {error.reason}"
     return REASONS.get(error.verify_code, f"was rejected: {error.verify_message}")
@@ -276,21 +289,21 @@ def reason_of(error: ssl.SSLError) -> str:
 
 @lru_cache(maxsize=16)
 def certificates_of(files: Tls) -> Certificates:
-    """One for all connections of a process that use the same files."""
+    """Return the `Certificates` object that all connections of this process share for these files."""
     return Certificates(files)
 
 
 def certificates(files: Tls | None) -> Certificates | None:
-    """None stays plain text."""
+    """Return the shared `Certificates` for `files`, or None if TLS is not used."""
     return None if files is None else certificates_of(files)
 
 
-# --- what a certificate is for --------------------------------------------------------------------------------------
+# --- Certificate roles
 
 
 @lru_cache(maxsize=1024)
 def is_node(pem: bytes) -> bool:
-    """Whether a certificate is a node's: it may serve (extended key usage: serverAuth). Those of clients may not."""
+    """Return whether this is a node certificate. Only node certificates have the extended key usage serverAuth."""
     from paramserver.net import tls_chain
 
     return "serverAuth" not in tls_chain.missing_usages(pem)

@@ -1,8 +1,8 @@
-"""Inspects certificate chains for what Python's OpenSSL does not report.
+"""Checks certificate chains for problems that Python's OpenSSL does not report.
 
-gRPC uses BoringSSL, which supports fewer algorithms than OpenSSL and fails only when a peer connects. The lists here
-are tested against gRPC. Importing this module loads `cryptography`, so import it only when TLS is used. Must not know:
-files, connections.
+gRPC uses BoringSSL, which supports fewer algorithms than OpenSSL and fails only when a peer connects. The lists of
+algorithms in this module are tested against gRPC. Importing this module loads `cryptography`, so import it only when
+TLS is used.
 """
 
 from __future__ import annotations
@@ -19,13 +19,17 @@ CURVES = ("secp256r1", "secp384r1")
 CA_CURVES = (*CURVES, "secp224r1", "secp521r1")
 HASHES = ("sha1", "sha224", "sha256", "sha384", "sha512")
 RSA_ENCRYPTION = bytes.fromhex("06092a864886f70d010101")
-"""The DER form of the identifier of a plain RSA key. `cryptography` loads RSA-PSS keys as the same class."""
+"""The DER-encoded identifier of a plain RSA key. It distinguishes such keys from RSA-PSS keys, which `cryptography`
+loads as the same class.
+"""
 USAGES = {ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth", ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth"}
 
 
 def chain(cert: bytes, ca: bytes) -> list[x509.Certificate]:
-    """The first certificate in `cert`, followed by its issuers from either file. Of several possible issuers it takes
-    the one that expires last. Empty if `cert` cannot be parsed."""
+    """Return the first certificate in `cert`, followed by its issuers from `cert` and `ca`.
+
+    Among several possible issuers, choose the one that expires last. Return an empty list if `cert` cannot be parsed.
+    """
     own = _parsed(cert)
     found, others = own[:1], sorted([*own[1:], *_parsed(ca)], key=lambda one: one.not_valid_after_utc, reverse=True)
     while found and not _issued(found[-1], found[-1]):
@@ -37,10 +41,10 @@ def chain(cert: bytes, ca: bytes) -> list[x509.Certificate]:
 
 
 def problem(cert: bytes, ca: bytes) -> str:
-    """Why the certificate cannot be used with gRPC, as the end of a sentence about it; empty if it can."""
+    """Return why gRPC cannot use the certificate, as the end of a sentence, or "" if gRPC can use it."""
     found = chain(cert, ca)
     if not found:
-        return ""  # OpenSSL reports it, or accepts an encoding that `cryptography` does not
+        return ""  # OpenSSL either reports the error, or accepts an encoding that `cryptography` does not.
     if key := _unsupported_key(found[0], of_ca=False):
         return f"has a key of type {key}, which gRPC does not support; issue it with an RSA, P-256 or P-384 key"
     if _parsed(ca) == found[:1] and not _issued(found[0], found[0]):
@@ -62,7 +66,7 @@ def out_of_date(cert: bytes, reason: str) -> str:
 
 
 def missing_usages(cert: bytes) -> list[str]:
-    """Which of the extended key usages serverAuth and clientAuth the certificate does not list."""
+    """Return which of the extended key usages serverAuth and clientAuth the certificate lacks."""
     try:
         listed = x509.load_pem_x509_certificate(cert).extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except (ValueError, x509.ExtensionNotFound):
@@ -85,7 +89,7 @@ def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     except InvalidSignature:
         return False
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        return True  # the names match, and the algorithm cannot be checked here
+        return True  # The names match, and the signature algorithm cannot be checked here.
     return True
 
 

@@ -1,7 +1,6 @@
-"""What is said when two ends do not trust each other: which of them, and why.
+"""Explains failed TLS handshakes: which side rejected the other, and why.
 
-Owns the words for each way in which a handshake fails. gRPC tells a client only that its connection was closed, so
-`explain` tries a handshake of its own. Must not know: who asks.
+gRPC reports to a client only that the connection was closed, so `explain` attempts its own handshake to find the cause.
 """
 
 from __future__ import annotations
@@ -20,8 +19,9 @@ EXPLAIN_S = 2.0
 ANSWER_S = 0.5
 HOW = "see docs/operate/security.md"
 I_SPEAK_TLS = "/paramserver.v1.Security/ISpeakTls"
-"""What a client under TLS calls on a server that speaks plain text, so that the server's log says it, too. It carries
-nothing."""
+"""A TLS client calls this method, without data, on a server that does not use TLS. The call makes the server log the
+mismatch too.
+"""
 
 _ALERTS = {
     "CERTIFICATE_REQUIRED": "requires a client certificate, and none was sent",
@@ -31,19 +31,19 @@ _ALERTS = {
     "BAD_CERTIFICATE": "rejected our certificate (check its validity period and both clocks)",
     "CERTIFICATE_UNKNOWN": "rejected our certificate",
 }
-"""By how OpenSSL names what the other end said."""
+"""Descriptions of the TLS alerts that a peer can send, keyed by OpenSSL's name for the alert."""
 _VERIFIED = {"not yet valid": 9, "expired": 10, "self": 18, "issuer": 20, "first certificate": 21, "purpose": 26}
-"""By what OpenSSL says of a certificate: its number for that."""
+"""Maps phrases in OpenSSL's verification messages to its error codes."""
 _PLAIN = ("HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "WRONG_VERSION_NUMBER", "UNKNOWN_PROTOCOL", "RECORD_LAYER_FAILURE")
 
 
 def is_plain(error: OSError) -> bool:
-    """Whether what came was no TLS."""
+    """Return whether the error shows that the peer does not use TLS."""
     return getattr(error, "reason", None) in _PLAIN
 
 
 def why(error: OSError) -> str:
-    """What a handshake failed of, as the end of a sentence about the other end."""
+    """Describe a failed handshake as the end of a sentence whose subject is the peer."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"presented a certificate that {reason_of(error)}"
     reason = getattr(error, "reason", None) or ""
@@ -51,7 +51,7 @@ def why(error: OSError) -> str:
 
 
 def why_named(reason: str, detail: str) -> str:
-    """The same from the words of OpenSSL, as gRPC logs them."""
+    """Describe a failed handshake as `why` does, given the OpenSSL error text that gRPC logs."""
     if reason == "CERTIFICATE_VERIFY_FAILED" and detail:
         number = next((number for words, number in _VERIFIED.items() if words in detail), 0)
         return f"presented a certificate that {REASONS.get(number, f'was rejected: {detail}')}"
@@ -67,7 +67,7 @@ def _known(reason: str) -> str:
 
 
 def explain(address: str, ours: Certificates | None) -> str:
-    """Why a server that listens is not reached, where that is due to TLS; else empty. Blocks for up to some seconds."""
+    """Return the TLS problem that prevents connecting to `address`, or "". This may block for a few seconds."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]").removesuffix(".")
     try:
@@ -80,7 +80,7 @@ def explain(address: str, ours: Certificates | None) -> str:
         try:
             ours.current().probe.wrap_socket(connection, server_hostname=host).close()
         except (ssl.SSLEOFError, TimeoutError):
-            return ""  # it is overloaded, or stopping
+            return ""  # The server is overloaded or stopping.
         except ssl.SSLError as error:
             if is_plain(error):
                 _say_so(address)
@@ -107,5 +107,5 @@ def _is_tls(connection: socket.socket) -> bool:
 
 
 def may_explain(details: str) -> bool:
-    """Whether gRPC's words for a failed connection may mean that the two ends do not speak the same."""
+    """Return whether gRPC's message for a failed connection could indicate a TLS problem."""
     return any(sign in details for sign in ("Socket closed", "andshake", "SETTINGS", "Connection reset"))

@@ -1,10 +1,12 @@
-"""A connection under TLS that is used like the plain socket in its place.
+"""A TLS connection that can replace a plain socket, and the functions that perform its handshake.
 
-Owns the handshake, on an event loop or a thread. OpenSSL encrypts and decrypts in memory, up to WHOLE_BYTES at a time,
-and the plain socket below carries the result: so the kernel waits and keeps time-outs as it does for plain connections,
-and is called a few times for a block, not for each record of 16 KiB. Invariants: one thread may send while another
-receives, and an event loop may do either; OpenSSL is never entered twice at a time; bytes that have come and were not
-asked for are told by `pending`, because no event loop hears of them. Must not know: what is sent, who may send it.
+OpenSSL encrypts and decrypts in memory, up to WHOLE_BYTES at a time, and a plain socket carries the ciphertext.
+Blocking and timeouts therefore work as they do without TLS. A large payload needs only a few system calls, instead of
+one per 16 KiB record.
+
+One thread may send while another receives, and either may be an event loop. A lock ensures that only one thread at a
+time uses a connection's OpenSSL state. A selector cannot see bytes that are already buffered here, so an event loop
+must also check `pending`.
 """
 
 from __future__ import annotations
@@ -19,16 +21,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeAlias, cast
 
 RECORD_BYTES = 16 << 10
-"""What TLS encrypts in one piece, at most. Shorter pieces are joined."""
+"""The maximum size of a TLS record. Smaller buffers are joined before they are encrypted."""
 WHOLE_BYTES = 512 << 10
-"""Encrypted, or received, before the kernel, or OpenSSL, has its turn."""
+"""The most bytes that are encrypted before each send, or received before they are decrypted."""
 
 Buffer: TypeAlias = "bytes | bytearray | memoryview"
 
 
 _turn = threading.Lock()
-"""Of the thread that decrypts a block. Python lets the interpreter go for each record; threads that do so at the same
-time wake each other each time, which costs as much again as decrypting."""
+"""Held by the thread that is decrypting a large buffer. Python releases the GIL for each record. Threads that decrypt
+concurrently would wake each other every time, which doubles the cost.
+"""
 
 
 def _forked() -> None:
@@ -40,22 +43,24 @@ os.register_at_fork(after_in_child=_forked)
 
 
 class TlsSocket:
-    """As much of `socket.socket` as our connections use."""
+    """A TLS connection with the subset of the `socket.socket` interface that this project uses."""
 
     def __init__(self, connection: socket.socket, context: ssl.SSLContext, host: str | None) -> None:
-        """Before its handshake. `host`: whom a client dialled; None: this end is the server."""
+        """Wrap a connection before its handshake. A client passes the `host` that it dialed, and a server None."""
         self._connection = connection
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self._entered = threading.Lock()
         self._starved = False
-        """Whether OpenSSL wants more bytes before it can give any."""
+        """Whether OpenSSL needs more ciphertext before it can return any plaintext."""
         self._received = memoryview(bytearray(RECORD_BYTES))
         self._unsent = memoryview(b"")
         self._unsent_stands_for = 0
-        """Bytes that somebody wanted to send, of which `_unsent` is the rest."""
+        """The number of plaintext bytes that were encrypted but not yet reported as sent. `_unsent` holds their
+        remaining ciphertext.
+        """
 
-    # --- receiving
+    # --- Receiving
 
     def recv_into(self, buffer: Buffer, nbytes: int = 0, flags: int = 0) -> int:
         into = memoryview(buffer).cast("B")
@@ -72,8 +77,8 @@ class TlsSocket:
         return at
 
     def _receive(self, wanted: int, flags: int) -> int:
-        """Take encrypted bytes from the kernel; returns how many. Raises what the plain socket does."""
-        surely = wanted - RECORD_BYTES  # for OpenSSL may hold all of a record but its end
+        """Pass ciphertext from the socket to OpenSSL, and return the number of bytes. Socket errors propagate."""
+        surely = wanted - RECORD_BYTES  # OpenSSL may already hold almost a complete record.
         if surely <= 0 or not flags & socket.MSG_WAITALL:
             surely, flags = len(self._received), flags & ~socket.MSG_WAITALL
         elif len(self._received) < WHOLE_BYTES:
@@ -84,9 +89,9 @@ class TlsSocket:
         return count
 
     def _decrypt(self, into: memoryview) -> int:
-        """As much as there is."""
+        """Decrypt as much buffered data as fits in `into`, and return the number of bytes."""
         at = 0
-        # An event loop, which reads little at a time, waits for no block of others.
+        # Small reads skip `_turn`, so that an event loop never waits while another thread decrypts a large buffer.
         with _turn if len(into) > RECORD_BYTES else contextlib.nullcontext(), self._entered:
             try:
                 while at < len(into) and (count := cast(int, self.tls.read(len(into) - at, into[at:]))):
@@ -101,21 +106,25 @@ class TlsSocket:
         return bytes(data[: self.recv_into(data, 0, flags)])
 
     def pending(self) -> int:
-        """Bytes that can be received although the kernel has none."""
+        """Return the number of bytes that are buffered here and can be read without waiting for the socket."""
         return 0 if self._starved else self.tls.pending() + self._incoming.pending
 
-    # --- sending
+    # --- Sending
 
     def send(self, data: Buffer, flags: int = 0) -> int:
         return self.sendmsg([data], (), flags)
 
     def sendall(self, data: Buffer) -> None:
-        """Of a connection that blocks."""
+        """Send all the data. The socket must be in blocking mode."""
         if self.send(data) < len(data):
             raise TimeoutError
 
     def sendmsg(self, buffers: Iterable[Buffer], _ancillary: Sequence[Any] = (), flags: int = 0) -> int:
-        """What did not go has to be sent next: its beginning is encrypted."""
+        """Send the buffers, and return the number of plaintext bytes sent.
+
+        After a partial send, the next call must start with the remaining bytes, because some of them are already
+        encrypted.
+        """
         sent = 0
         try:
             sent = self._flush(flags)
@@ -123,7 +132,7 @@ class TlsSocket:
                 with self._entered:
                     self.tls.write(piece)
                 self._unsent_stands_for += len(piece)
-                if len(piece) >= RECORD_BYTES:  # a header goes with what follows it
+                if len(piece) >= RECORD_BYTES:  # A short header is sent together with the data after it.
                     sent += self._flush(flags)
             sent += self._flush(flags)
         except BlockingIOError:
@@ -132,7 +141,7 @@ class TlsSocket:
         return sent
 
     def _flush(self, flags: int) -> int:
-        """Returns how many bytes went for which somebody still waits."""
+        """Send all pending ciphertext, and return the number of plaintext bytes that it completes."""
         if not self._unsent:
             with self._entered:
                 self._unsent = memoryview(self._outgoing.read())
@@ -141,10 +150,11 @@ class TlsSocket:
         sent, self._unsent_stands_for = self._unsent_stands_for, 0
         return sent
 
-    # --- as the kernel does it
+    # --- Methods that are delegated to the plain socket
 
     def setsockopt(self, level: int, option: int, value: int | bytes) -> None:
-        if (level, option) != (socket.SOL_SOCKET, socket.SO_RCVLOWAT):  # it would count encrypted bytes
+        # The low-water mark would count ciphertext, not plaintext.
+        if (level, option) != (socket.SOL_SOCKET, socket.SO_RCVLOWAT):
             self._connection.setsockopt(level, option, value)
 
     def getsockopt(self, level: int, option: int, length: int) -> bytes:
@@ -174,10 +184,13 @@ class TlsSocket:
     def close(self) -> None:
         self._connection.close()
 
-    # --- the handshake
+    # --- Handshake steps
 
     def handshake(self) -> bool:
-        """As far as it goes with what has come; whether it is over. Raises `ssl.SSLError`."""
+        """Advance the handshake with the bytes received so far, and return whether it is complete.
+
+        Raise `ssl.SSLError` if it fails.
+        """
         try:
             self.tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -185,25 +198,25 @@ class TlsSocket:
         return True
 
     def says(self) -> bytes:
-        """What the other end has to be told."""
+        """Return the handshake bytes that must be sent to the peer."""
         return self._outgoing.read()
 
     def hears(self, data: bytes) -> None:
-        """Empty: the end."""
+        """Pass handshake bytes from the peer to OpenSSL. Empty `data` means that the peer closed the connection."""
         if data:
             self._incoming.write(data)
         else:
             self._incoming.write_eof()
 
     def give_up(self) -> None:
-        """Close it, and tell the other end why, if that has to do with the handshake."""
+        """Send any pending TLS alert to the peer, and close the connection."""
         with contextlib.suppress(OSError):
             self._connection.send(self.says(), socket.MSG_DONTWAIT)
         self._connection.close()
 
 
 def _pieces(buffers: Iterable[Buffer], skipped: int) -> Iterator[memoryview]:
-    """The same bytes, after the first `skipped`, in pieces to encrypt at a time."""
+    """Skip the first `skipped` bytes of the buffers, and yield the rest in pieces of a good size to encrypt."""
     small: list[memoryview] = []
     size = 0
     for buffer in buffers:
@@ -222,12 +235,14 @@ def _pieces(buffers: Iterable[Buffer], skipped: int) -> Iterator[memoryview]:
         yield memoryview(b"".join(small))
 
 
-# --- handshakes -----------------------------------------------------------------------------------------------------
+# --- Complete handshakes
 
 
 async def secure(connection: socket.socket, context: ssl.SSLContext, host: str | None = None) -> socket.socket:
-    """The connection after its handshake, on the event loop; `host` is whom a client dialled. Closes it and raises
-    `OSError` if the two do not trust each other."""
+    """Perform the handshake on the event loop, and return the TLS connection.
+
+    A client passes the `host` that it dialed. If the handshake fails, close the connection and raise `OSError`.
+    """
     loop = asyncio.get_running_loop()
     secured = TlsSocket(connection, context, host)
     try:
@@ -242,7 +257,7 @@ async def secure(connection: socket.socket, context: ssl.SSLContext, host: str |
 
 
 def secure_blocking(connection: socket.socket, context: ssl.SSLContext, host: str) -> socket.socket:
-    """The same on a thread, within the connection's own time-out."""
+    """Perform a client's handshake as `secure` does, but block. The socket's own timeout applies."""
     secured = TlsSocket(connection, context, host)
     try:
         while not secured.handshake():
@@ -256,5 +271,5 @@ def secure_blocking(connection: socket.socket, context: ssl.SSLContext, host: st
 
 
 def certificate_of(connection: socket.socket) -> bytes:
-    """The other end's, as PEM."""
+    """Return the peer's certificate in PEM format."""
     return ssl.DER_cert_to_PEM_cert(cast(TlsSocket, connection).tls.getpeercert(True) or b"").encode()
