@@ -1,1 +1,10 @@
-"""What workers and servers send each other: frames, protobuf conversions, and the limits that both check."""
+"""The messages that workers and servers exchange, and the limits that both sides check.
+
+- `frames`: the frames that carry gradients and weights. Start here.
+- `table_frames`: the payload formats of embedding tables.
+- `protos`: converts model specifications to and from protobuf.
+- `block_runs`: compact representations of sets of blocks.
+- `records`, `locks`: the limits of per-rank state, locks and barriers.
+- `awaited`, `table_usage`: summaries of the status that nodes report.
+- `kernels`: the documented import path of the C extension.
+"""

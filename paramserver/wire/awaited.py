@@ -1,4 +1,4 @@
-"""Works out from the nodes' status which ranks a model's other ranks are waiting for."""
+"""Uses the status of the nodes to find the ranks that are holding up each model's training step."""
 
 from __future__ import annotations
 
@@ -12,14 +12,18 @@ class AwaitedStep(NamedTuple):
     name: str
     step: int
     places: frozenset[str]
-    """They change when the ranks make progress within the step."""
+    """The positions within the step at which the leaders are waiting. They change when the ranks make progress."""
     clients: dict[int, str]
-    """By rank: the name of its latest client, which is empty if the rank has never connected."""
+    """Maps each awaited rank to the name of its latest client, or to "" if the rank has never connected."""
 
 
 def awaited(statuses: Sequence[pb.NodeStatus]) -> dict[int, AwaitedStep]:
-    """By model id. A rank counts only if every leader that waits is waiting for it. The other ranks may be missing at
-    some leaders too, because they cannot continue without that rank."""
+    """Return the stalled step of each model, keyed by model id.
+
+    A rank is reported only if all leaders that wait at the model's earliest step are waiting for it. Other ranks may be
+    missing at some leaders merely because the same rank blocks them. For example, if one leader waits for rank 2 and
+    another for ranks 1 and 2, only rank 2 is reported.
+    """
     found = {}
     for model in {one.model: one for status in statuses for one in status.models}.values():
         waits = [one for status in statuses for one in status.awaited if one.model == model.model]

@@ -1,6 +1,7 @@
-"""Compact forms of a set of blocks: runs of adjacent blocks, and the blocks of one shard.
+"""Compact representations of sets of blocks, the numbered fixed-size slices of a model.
 
-Invariant: runs are in ascending order and do not touch. Must not know: what is said of the blocks.
+A run is a sequence of consecutive blocks. Runs are sorted and never adjacent, so the blocks {0, 1, 2, 5} become ((0,
+3), (5, 1)). A shard, the blocks of a model that one Raft group stores, is represented as a `range`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Iterable
 from typing import TypeAlias
 
 Runs: TypeAlias = tuple[tuple[int, int], ...]
-"""(first block, count)"""
+"""Pairs of (first block, number of blocks)."""
 
 
 def runs_of(blocks: Iterable[int]) -> Runs:
@@ -25,18 +26,18 @@ def runs_of(blocks: Iterable[int]) -> Runs:
 
 
 def shard_blocks(first: int, count: int, stride: int) -> range:
-    """The numbers of a shard's blocks. `stride` is 0 for a model that is not striped, whose shards are contiguous."""
+    """Return the block numbers of a shard, which has every `stride`-th block. A stride of 0 means contiguous."""
     step = stride or 1
     return range(first, first + count * step, step)
 
 
 def below(blocks: range, stop: int) -> range:
-    """Those of the blocks whose numbers are less than `stop`."""
+    """Return the blocks whose numbers are less than `stop`."""
     return blocks[: bisect_left(blocks, stop)]
 
 
 def describe(blocks: range) -> str:
-    """A shard's blocks for a message, such as "0 to 7" or "1 to 10 in steps of 3"."""
+    """Format a shard's blocks for a message, such as "0 to 7" or "1 to 10 in steps of 3"."""
     steps = f" in steps of {blocks.step}" if blocks.step > 1 else ""
     return f"{blocks.start} to {blocks[-1]}{steps}" if blocks else "none"
 

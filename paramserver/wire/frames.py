@@ -1,9 +1,14 @@
-"""The frames of the hot path, written and read by hand.
+"""Encodes and decodes the frames that carry gradients and weights.
 
-`PushFrame` and `BlockFrame` are {header = 1; payload = 15} in the .proto, payload last. Serializing costs one copy of
-the payload, parsing none: the payload is a view of the received message. Any other legal encoding of the same message
-goes through the generated parser. Invariants: what `decode_*` returns is in range in every field (enums known, numbers
-below their bound, payload no larger than a block); everything else is a `Refusal`. Must not know: gRPC, models.
+A worker sends a `PushFrame` for each block, which is a fixed-size slice of the model. A server responds to pushes and
+pulls with `BlockFrame`s. In the .proto file, both have a header in field 1 and a payload in field 15.
+
+This module handles those two fields itself to avoid copies. Encoding copies the payload once, and decoding returns a
+view of the received message. Any other valid protobuf encoding falls back to the generated parser. A data connection
+(`paramserver.net.lanes`) sends the header and the payload separately, so it avoids the remaining copy.
+
+Decoding raises `Refusal` unless all enum values are known, all numbers are in range, and the payload is no larger than
+a block.
 """
 
 from __future__ import annotations
@@ -25,19 +30,20 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import enum_value
 
 PROTOCOL = 1
-"""`PushHello.protocol`."""
+"""The protocol version that is sent in `PushHello.protocol`."""
 PAYLOAD_BYTES_MAX = BLOCK_BYTES_MAX
 HEADER_BYTES_MAX = 32_768
-"""Leaves room for the hyperparameters of the largest number of parameter groups."""
+"""The maximum size of a header. It has room for the hyperparameters of the maximum number of parameter groups."""
 MESSAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + HEADER_BYTES_MAX + 16
-"""Bound for gRPC's receive limit on the hot path."""
+"""The maximum size of an encoded frame, for gRPC's receive limit."""
 NEXT_WEIGHTS_PART = 255
 """The `part` of a checkpoint that holds a block's weights after an unfinished step. It is sent last."""
 SCALARS_MAX = 1 + BLOCK_TENSORS_MAX + RANKS_MAX
-"""Numbers that a block keeps alongside its arrays. With parameter groups: a norm, and a count per tensor. In
-asynchronous training also a clock per rank."""
+"""The most scalars that a block stores alongside its arrays. With parameter groups, it stores a norm and a count per
+tensor. In asynchronous training, it also stores a clock per rank.
+"""
 IDENTITY_BYTES = 16
-"""Of a cluster id."""
+"""The length of a cluster id."""
 
 _HEADER_TAG = 0x0A  # field 1, length-delimited
 _PAYLOAD_TAG = 0x7A  # field 15, length-delimited
@@ -47,14 +53,14 @@ _EMPTY = memoryview(b"")
 class PushKind(IntEnum):
     GRADIENT = 1
     SKIP = 2
-    """Makes the whole step a skip: version + 1, nothing else changes."""
+    """Skips the entire step. The version increases by one, and nothing else changes."""
     EMPTY = 3
-    """Zeros in the sum, without sending them."""
+    """Contributes zeros to the sum without sending them."""
     INITIAL = 4
     RELEASE = 5
-    """No contribution: the rank allows the held sums of the step to be applied (S15 held-sums)."""
+    """Allows the leader to apply the sums that it is holding for this step (S15 held-sums). It has no gradient."""
     REWIND = 6
-    """No contribution: the response to RESEND. The frames after it begin at the lowest unacknowledged block."""
+    """Acknowledges RESEND and has no gradient. The next frames restart at the lowest unacknowledged block."""
 
 
 class BlockStatus(IntEnum):
@@ -64,21 +70,28 @@ class BlockStatus(IntEnum):
     VALUE = 4
     STORED = 5
     NOT_NEWER = 6
-    """A pull asked for newer ones only; `version` is what there is."""
+    """The pull requested only a newer version, and there is none. `version` is the current version."""
     WAIT = 7
-    """No block: a patient pull lets others go first."""
+    """Carries no block. It tells a low-priority (`patient`) pull that it is queued behind other pulls."""
     SUMMED = 8
-    """The block's sum is complete; `norm` is that of its mean. A rank that wants sums gets it as the payload. The final
-    answer follows later."""
+    """The block's sum is complete, and `norm` is the norm of its mean gradient. If the rank set `want_sums`, the
+    payload is the sum. The final response follows later.
+    """
     RELEASED = 9
-    """The answer to RELEASE."""
+    """The response to RELEASE."""
     RESEND = 10
-    """A new view dropped frames of this stream. The leader ignores further ones until it receives REWIND."""
+    """The leader dropped frames of this stream because the view (the assignment of ranks to workers) changed. It
+    ignores further frames until it receives REWIND.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """First frame of a PushPull or Initialize stream: who pushes what under which view, lease and placement."""
+    """The first frame of a PushPull or Initialize stream.
+
+    It identifies the model and the rank. It also states which view (assignment of ranks to workers), lease and
+    placement the worker assumes, so that the leader can reject an outdated worker.
+    """
 
     cluster: bytes
     group: int
@@ -92,11 +105,11 @@ class Hello:
     initialization_epoch: int = 0
     protocol: int = PROTOCOL
     weights_codec: Codec = Codec.FP32
-    """Of the weights that come back on this stream."""
+    """The encoding of the weights that the server returns on this stream."""
     lane: int = 0
-    """The newest lane that the client speaks (`wire.lanes`); 0: none."""
+    """The newest version of data connections (`paramserver.net.lanes`) that the client supports, or 0 for none."""
     resumed_step: int | None = None
-    """The step at which a restarted rank resumed. It makes no `gather` call that precedes that step."""
+    """The step at which a restarted rank resumed. The rank makes no `gather` calls for earlier steps."""
     want_sums: bool = False
     """The rank updates its own copy of the model, so it needs each sum and the digest of each new version."""
     resends: bool = False
@@ -105,7 +118,7 @@ class Hello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PushFrame:
-    """One contribution to (block, step), or a stream's `hello` and nothing else. `crc` is the CRC32C of `payload`."""
+    """One rank's contribution to a block in a step, or a frame with only a `hello`. `crc` covers `payload`."""
 
     block: int = 0
     step: int = 0
@@ -114,31 +127,36 @@ class PushFrame:
     crc: int = 0
     want_weights: bool = False
     part: int = 0
-    """INITIAL, of a model that is loaded: n for the optimizer's n-th array in place of the weights."""
+    """In an INITIAL frame from a checkpoint, 0 selects the weights and n selects the optimizer's n-th array."""
     scalars: tuple[float, ...] = ()
-    """With part 0 of such a one: the optimizer's numbers of the block."""
+    """The block's optimizer scalars, sent with part 0 of an INITIAL frame from a checkpoint."""
     payload: memoryview | bytes = b""
     hello: Hello | None = None
     plan: bytes = b""
-    """The encoded `wire.plan.Plan` of the step."""
+    """The encoded plan of the step, which holds the optimizer's hyperparameters."""
     absent: int = 0
-    """Bit n: the rank has no value for the block's n-th tensor."""
+    """Bit n is set if the rank has no value for the block's n-th tensor."""
     hold: bool = False
     norm: float = NO_NORM
-    """RELEASE: the norm of the whole mean gradient, computed from the sums of `view`; view 0: from any."""
+    """In a RELEASE frame, the norm of the entire mean gradient. It was computed from the sums of `view`, or of any view
+    if `view` is 0.
+    """
     view: int = 0
     base_version: int | None = None
-    """In asynchronous training: the version of the block that the gradient was computed from."""
+    """In asynchronous training, the version of the block that the gradient was computed from."""
     more: bool = False
-    """Rows of tables: the payload continues in the next frame, and only the last frame is answered."""
+    """Whether the table rows in the payload continue in the next frame. Only the last frame gets a response."""
     earlier: tuple[PushFrame, ...] = ()
-    """At the leader: the frames with `more` that this one completes."""
+    """The preceding frames with `more` set, which this frame completes. Only the leader fills this in."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlockFrame:
-    """What became of (block, step): the block is at `version` now; `payload`, if any, holds exactly that version. One
-    that several streams are told is encoded once, and keeps its bytes as long as one of them has it to write."""
+    """A server's response about one block and step. The block is now at `version`.
+
+    If the frame carries weights, they are exactly that version. A frame that is sent to several streams is encoded once
+    and caches the bytes in `encoded`.
+    """
 
     block: int
     step: int
@@ -146,37 +164,42 @@ class BlockFrame:
     status: BlockStatus
     codec: Codec = Codec.FP32
     crc: int = 0
-    """Of `payload`. In an acknowledgement without weights: of the block's fp32 weights, or 0 from an older server."""
+    """The CRC32C of `payload`. In an acknowledgement without weights, it covers the block's fp32 weights instead, or is
+    0 if the server is an older release.
+    """
     view: int = 0
     term: int = 0
     age_ms: int = 0
-    """Of a consistent pull: it held everything acknowledged so long before it was read, or later."""
+    """In a linearizable or bounded pull, an upper limit on staleness. The value includes every update that was
+    acknowledged at least this long before it was read.
+    """
     scalars: tuple[float, ...] = ()
-    """Of a pull of a pinned version: the optimizer's numbers of the block. SUMMED, for rows of tables: numbers whose
-    exact sum is the squared norm."""
+    """In a pull of a pinned (checkpoint) version, the block's optimizer scalars. In a SUMMED frame for table rows,
+    numbers whose exact sum is the squared norm.
+    """
     payload: memoryview | bytes = b""
     norm: float = NO_NORM
-    """Of the mean gradient of the step that made `version`, or SKIPPED."""
+    """The norm of the mean gradient of the step that produced `version`, or SKIPPED."""
     holds: bool = False
-    """STREAM_OPEN: the leader can hold sums."""
+    """In STREAM_OPEN, whether the leader can hold sums until the ranks send RELEASE."""
     records: bool = False
-    """Of a pull of a pinned version: the group keeps tracked state of the model."""
+    """In a pull of a pinned version, whether the group stores per-rank state from `track()` for the model."""
     identical: bool = False
-    """APPLIED: several ranks contributed, all with the same checksum."""
+    """In APPLIED, whether several ranks contributed and all their gradients had the same checksum."""
     clocks: tuple[int, ...] = ()
-    """In asynchronous training: by rank, the pushes that `version` contains."""
+    """In asynchronous training, the number of pushes from each rank that `version` includes."""
     warnings: tuple[str, ...] = ()
-    """What the worker should log about the tables of this group."""
+    """Warnings about this group's tables, for the worker to log."""
     returns_sums: bool = False
-    """STREAM_OPEN: the leader supports `Hello.want_sums`. The fields below are for streams that set it."""
+    """In STREAM_OPEN, whether the leader supports `Hello.want_sums`. The fields below are for streams that set it."""
     divisor: int = 0
-    """SUMMED: the mean gradient is the sum divided by this."""
+    """In SUMMED, the number by which the sum is divided to get the mean gradient."""
     absent: int = 0
-    """SUMMED: bit n is set if no rank had a value for the block's n-th tensor."""
+    """In SUMMED, bit n is set if no rank had a value for the block's n-th tensor."""
     digest: bytes = b""
-    """APPLIED, DUPLICATE: of the block's weights and optimizer state at `version`."""
+    """In APPLIED and DUPLICATE, the digest of the block's weights and optimizer state at `version`."""
     learning_rate: float | None = None
-    """APPLIED: the rate that `set_learning_rate` gave the step."""
+    """In APPLIED, the learning rate that `set_learning_rate` assigned to the step."""
     encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
 
@@ -185,7 +208,7 @@ def encode_push(frame: PushFrame) -> bytes:
 
 
 def push_header(frame: PushFrame) -> bytes:
-    """Everything of the frame but its payload."""
+    """Serialize all fields of the frame except its payload."""
     if frame.hello is not None:
         return pb.PushHeader(hello=_hello_to_proto(frame.hello)).SerializeToString()
     return pb.PushHeader(
@@ -208,12 +231,12 @@ def push_header(frame: PushFrame) -> bytes:
 
 
 def decode_push(data: bytes) -> PushFrame:
-    """Raises `Refusal` (INVALID_ARGUMENT, RESOURCE_EXHAUSTED) that names the field."""
+    """Parse a push frame. If it is invalid or too large, raise a `Refusal` that names the field."""
     return _push(*_split(data, pb.PushHeader, pb.PushFrame))
 
 
 def join_push(header: bytes, payload: memoryview) -> PushFrame:
-    """The frame of `push_header` and its payload, where the two came apart. Raises `Refusal`."""
+    """Build a push frame from a header and a payload that were received separately. May raise `Refusal`."""
     return _push(parse_header(pb.PushHeader, header), payload)
 
 
@@ -252,12 +275,12 @@ def encode_block(frame: BlockFrame) -> bytes:
     if frame.encoded:
         return frame.encoded
     data = join_frame(block_header(frame), frame.payload)
-    object.__setattr__(frame, "encoded", data)  # a memory of what follows from the rest: the frame is what it was
+    object.__setattr__(frame, "encoded", data)  # This is only a cache, so the frame's value does not change.
     return data
 
 
 def block_header(frame: BlockFrame) -> bytes:
-    """Everything of the frame but its payload."""
+    """Serialize all fields of the frame except its payload."""
     return pb.BlockHeader(
         block=frame.block,
         step=frame.step,
@@ -284,12 +307,12 @@ def block_header(frame: BlockFrame) -> bytes:
 
 
 def decode_block(data: bytes) -> BlockFrame:
-    """Raises `Refusal` (INVALID_ARGUMENT, RESOURCE_EXHAUSTED) that names the field."""
+    """Parse a block frame. If it is invalid or too large, raise a `Refusal` that names the field."""
     return _block(*_split(data, pb.BlockHeader, pb.BlockFrame))
 
 
 def join_block(header: bytes, payload: memoryview) -> BlockFrame:
-    """The frame of `block_header` and its payload, where the two came apart. Raises `Refusal`."""
+    """Build a block frame from a header and a payload that were received separately. May raise `Refusal`."""
     return _block(parse_header(pb.BlockHeader, header), payload)
 
 
@@ -333,12 +356,11 @@ def _norm(header: Any) -> float:
     return norm
 
 
-# --- the two fields by hand -----------------------------------------------------------------------------------------
+# --- Protobuf encoding of the header and payload fields
 
 
 def join_frame(header: bytes, payload: bytes | memoryview) -> bytes:
-    """{header = 1; payload = 15} as one message; copies the payload once. An empty payload is left out, as protobuf
-    does."""
+    """Encode the header and the payload as one message, copying the payload once. Omit an empty payload."""
     prefix = b"\x0a" + _varint(len(header)) + header
     if not len(payload):
         return prefix
@@ -346,7 +368,7 @@ def join_frame(header: bytes, payload: bytes | memoryview) -> bytes:
 
 
 def split_frame(data: bytes) -> tuple[memoryview, memoryview] | None:
-    """(header, payload) as views if `data` has exactly the shape that `join_frame` writes, else None."""
+    """Return views of the header and the payload, or None if `data` is not laid out as `join_frame` writes it."""
     view = memoryview(data)
     if not data or data[0] != _HEADER_TAG:
         return None
@@ -405,7 +427,7 @@ def _varint(value: int) -> bytes:
 
 
 def _read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """(value, next position); value -1 when there is none of at most five bytes."""
+    """Return the varint at `at` and the position after it. The value is -1 if it is truncated or over five bytes."""
     value = 0
     for shift in range(0, 35, 7):
         if at >= len(data):
@@ -418,7 +440,7 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     return -1, at
 
 
-# --- hello ----------------------------------------------------------------------------------------------------------
+# --- The hello frame
 
 
 def _hello_to_proto(hello: Hello) -> Any:

@@ -5,4 +5,4 @@ LEASE_MS_MAX = 3_600_000
 PARTIES_MAX = 1024
 PARTY_BYTES = 16
 NUMBER_MAX = 2**62 - 1
-"""Of steps and fencing tokens."""
+"""The largest barrier step or fencing token."""

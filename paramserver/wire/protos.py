@@ -1,7 +1,7 @@
-"""Specs and views to protobuf and back: protobuf objects go no further than here.
+"""Converts model specifications (specs) and rank views to and from protobuf messages.
 
-Invariant: `spec_from_proto(spec_to_proto(s)) == s` for a valid spec. What comes in may be anything: unknown enum
-values are refused here, ranges by `ModelSpec.validate()`. Must not know: servers, arrays.
+For every valid spec, `spec_from_proto(spec_to_proto(s)) == s`. Incoming messages are untrusted. This module rejects
+unknown enum values, and `ModelSpec.validate()` checks the ranges.
 """
 
 from __future__ import annotations
@@ -21,25 +21,30 @@ from paramserver.v1 import paramserver_pb2 as pb
 E = TypeVar("E")
 
 SPEC_BYTES_MAX = 1536 << 10
-"""Of a spec as a message: names and shapes of some ten thousand tensors."""
+"""The maximum size of a serialized spec, enough for the names and shapes of tens of thousands of tensors."""
 KNOWN_SPECS_MAX = 32
-"""Messages of specs that are kept; further ones are made again."""
+"""The number of spec messages that are cached."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankView:
-    """Which lease holds each rank from `first_step` on; lease epoch 0: never taken. Of a model whose ranks come and go
-    the ranks with another one are those that contribute."""
+    """Records which lease holds each rank, starting at `first_step`.
+
+    `lease_epochs` is indexed by rank, and 0 means that no worker has claimed the rank. In elastic training, the ranks
+    with a nonzero epoch are the ones that contribute.
+    """
 
     number: int
     first_step: int
     lease_epochs: tuple[int, ...]
     weights: tuple[int, ...] = ()
-    """Of rounds, by rank: the view is the roster of round `first_step`. Empty before the first one."""
+    """For a model that trains in rounds, the weight of each rank in the round `first_step`. The view then lists that
+    round's participants. The tuple is empty before the first round.
+    """
 
 
 def check_spec_size(message: pb.ModelSpec) -> None:
-    """Raises `Refusal` (RESOURCE_EXHAUSTED) for a spec that no server takes."""
+    """Raise `Refusal` (RESOURCE_EXHAUSTED) if the spec exceeds SPEC_BYTES_MAX."""
     size = message.ByteSize()
     if size > SPEC_BYTES_MAX:
         expected = f"at most {SPEC_BYTES_MAX} bytes of names and shapes"
@@ -55,7 +60,7 @@ def check_spec_size(message: pb.ModelSpec) -> None:
 
 
 def enum_value(kind: Callable[[int], E], field: str, value: int) -> E:
-    """The member of an enum, or a refusal that names the field."""
+    """Return the enum member for `value`, or raise a `Refusal` that names the field."""
     try:
         return kind(value)
     except ValueError:
@@ -68,7 +73,7 @@ _OWN_MESSAGES = frozenset(field.name for field in pb.OptimizerSpec.DESCRIPTOR.fi
     "grouped",
     "with_tables",
 }
-"""Kinds of optimizers that have a message of their own, as all had at first."""
+"""The original optimizer kinds, which each have their own protobuf message. Newer kinds use `named`."""
 
 
 def optimizer_to_proto(optimizer: OptimizerSpec) -> Any:
@@ -80,7 +85,7 @@ def optimizer_to_proto(optimizer: OptimizerSpec) -> Any:
     own = getattr(message, optimizer.kind)
     for name, value in numbers.items():
         setattr(own, name, value)
-    own.SetInParent()  # also where all are zero
+    own.SetInParent()  # Select this kind even if all its fields are zero.
     return message
 
 
@@ -136,9 +141,9 @@ def spec_to_proto(spec: ModelSpec) -> Any:
         reduction=int(spec.reduction),  # type: ignore[arg-type]
         non_finite=int(spec.non_finite),  # type: ignore[arg-type]
         block_bytes=spec.block_bytes,
-        # Left out for fp32: such a spec has the bytes that it had before there was a choice.
+        # Omit the default, so that an fp32 spec has the same bytes as it had before this field existed.
         log_codec=int(spec.log_codec) if spec.log_codec is not Codec.FP32 else 0,  # type: ignore[arg-type]
-        # The same for fixed ranks.
+        # Omit the default mode for the same reason.
         mode=int(spec.mode) if spec.mode is not Mode.FIXED else 0,  # type: ignore[arg-type]
         min_workers=spec.min_workers if spec.mode is not Mode.FIXED else 0,
         grace_ms=spec.grace_ms,
@@ -147,7 +152,7 @@ def spec_to_proto(spec: ModelSpec) -> Any:
 
 
 class _Same:
-    """A spec as a key by identity: comparing two takes as long as making the message."""
+    """A cache key that compares specs by identity. Comparing by value is as slow as building the message."""
 
     __slots__ = ("spec",)
 
@@ -167,14 +172,18 @@ def _known(key: _Same) -> Any:
 
 
 def shared_spec_proto(spec: ModelSpec) -> Any:
-    """The spec's message, made once for a spec that is told often (its tensors may be thousands). Never to be
-    changed: it is copied when it is put into another message."""
+    """Return the cached message for a spec, which may have thousands of tensors.
+
+    The caller must not modify the message. Protobuf copies it when it becomes part of another message.
+    """
     return _known(_Same(spec))
 
 
 def spec_from_proto(message: Any) -> ModelSpec:
-    """The spec, not yet validated. Reduction, policy, block size and the log's codec may be left out: mean, reject,
-    1 MiB, fp32. Raises `Refusal` for values outside their enum."""
+    """Return the spec without validating it. Raise `Refusal` for unknown enum values.
+
+    Omitted fields default to mean reduction, rejection of non-finite values, 1 MiB blocks and an fp32 log.
+    """
     with_tables = message.optimizer.with_tables
     optimizer = with_tables.optimizer if message.optimizer.HasField("with_tables") else message.optimizer
     return ModelSpec(
@@ -196,7 +205,7 @@ def spec_from_proto(message: Any) -> ModelSpec:
 
 
 def valid_spec_from_proto(message: Any) -> ModelSpec:
-    """The spec; raises `Refusal` (INVALID_ARGUMENT) naming every problem."""
+    """Return the validated spec, or raise a `Refusal` (INVALID_ARGUMENT) that lists its problems."""
     spec = spec_from_proto(message)
     refuse_problems(spec.validate())
     return spec

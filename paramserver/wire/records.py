@@ -1,4 +1,4 @@
-"""Small values of ranks that the servers keep with a model, and their limits. The servers never interpret them."""
+"""Small per-rank values that the servers store with a model but never interpret, and their size limits."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from typing import Self
 from paramserver.v1 import paramserver_pb2 as pb
 
 STATE_BYTES_MAX = 1 << 20
-"""The size of one rank's tracked state for one step."""
+"""The maximum size of the state that one rank saves with `track()` per step."""
 GATHER_BYTES_MAX = 64 << 10
-"""The size of one rank's value in a gather."""
+"""The maximum size of one rank's value in a `gather()` call."""
 KEY_BYTES_MAX = 256
 RUN_KEY = "run"
-"""The key of the records that identify a run. Checkpoints omit them, because a loaded model is continued on purpose."""
+"""The key of the records that identify a training run. Checkpoints omit these records, because loading a checkpoint
+means that the user intends to continue it in another run.
+"""
 
 
 @dataclass(frozen=True, slots=True)

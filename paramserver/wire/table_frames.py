@@ -1,8 +1,12 @@
-"""The rows of one step, and the keys of a lookup, for all tables of one part, as bytes.
+"""The binary formats of gradient rows and lookup keys for embedding tables.
 
-Rows are a little-endian i64 per table, which is the length of its batch or -1 if the table has no gradient, followed by
-the batches, each padded to 8 bytes. A rank's contribution and the merged update in the log have the same format. Keys
-are a u64 count per table, followed by the hashes of all tables.
+One message covers all tables of a model, restricted to the rows that one Raft group stores.
+
+Gradient rows start with one little-endian i64 per table. It is the length in bytes of that table's batch, or -1 if the
+table has no gradient. The batches follow, each padded to a multiple of 8 bytes. A rank's contribution and the merged
+update in the log both use this format.
+
+Lookup keys start with one u64 count per table. The key hashes of all tables follow.
 """
 
 from __future__ import annotations
@@ -23,23 +27,25 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
 
 STEP_BYTES_MAX = 256 << 20
-"""The keys and gradients of the distinct rows that one rank may push per step, over all tables."""
+"""The most bytes of keys and gradients that one rank may push per step, counting distinct rows of all tables."""
 CONTRIBUTION_BYTES_MAX = STEP_BYTES_MAX + 16 * TABLES_MAX + BLOCK_BYTES_MIN
-"""The same with lengths and padding."""
+"""STEP_BYTES_MAX plus room for the lengths and the padding."""
 LOOKUP_KEYS_MAX = 1 << 17
 LOOKUP_BYTES_MAX = 8 << 20
-"""The keys of one request, and the rows of its response. The client splits a larger lookup."""
+"""The limits on the keys in one request and on the rows in its response. The client splits larger lookups."""
 
 Bytes: TypeAlias = bytes | memoryview
 Batches: TypeAlias = Sequence[RowGradients | None]
-"""One per table of the model. None: the table has no gradient, and its optimizer does not count the step."""
+"""One batch per table of the model. None means that the table has no gradient, so its optimizer does not count the
+step.
+"""
 
 _ABSENT = -1
 _WORD = 8
 
 
 def pack(batches: Batches) -> list[Bytes]:
-    """The buffers that make up the rows, without copying any."""
+    """Return the buffers that encode the batches, without copying the rows."""
     buffers: list[Bytes] = []
     sizes = []
     for batch in batches:
@@ -51,7 +57,7 @@ def pack(batches: Batches) -> list[Bytes]:
 
 
 def unpack(tables: Sequence[TableSpec], buckets: Sequence[range], data: memoryview) -> list[RowGradients | None]:
-    """The batches, as views of `data`. Raises ValueError unless they are sorted and within each table's `buckets`."""
+    """Return the batches as views of `data`. Raise ValueError unless each is sorted and within its `buckets`."""
     spans = _spans(tables, data, len(data))
     return [
         None if span is None else RowGradients.decode(table, data[span], owned)
@@ -62,8 +68,10 @@ def unpack(tables: Sequence[TableSpec], buckets: Sequence[range], data: memoryvi
 def unpack_pieces(
     tables: Sequence[TableSpec], buckets: Sequence[range], pieces: Sequence[Bytes]
 ) -> list[list[RowGradients] | None]:
-    """Like `unpack` of the joined pieces, with each table's batch in consecutive parts. Of the gradients, only the rows
-    that span two pieces are copied."""
+    """Decode data that arrived in several pieces, as `unpack` would after joining them.
+
+    Each table's batch is returned as a list of consecutive parts. A gradient row is copied only if it spans two pieces.
+    """
     views, ends = [memoryview(piece) for piece in pieces], list(accumulate(map(len, pieces), initial=0))
 
     def read(start: int, stop: int) -> memoryview:
@@ -95,7 +103,10 @@ def unpack_pieces(
 
 
 def _spans(tables: Sequence[TableSpec], head: memoryview, total: int) -> list[slice | None]:
-    """Where each table's batch is among the `total` bytes that start with `head`. Raises ValueError."""
+    """Return the position of each table's batch in a message of `total` bytes that starts with `head`.
+
+    Raise ValueError if the lengths are inconsistent.
+    """
     at = _WORD * len(tables)
     if total < at:
         raise ValueError(f"{total} bytes cannot hold the lengths of {len(tables)} tables")
@@ -111,7 +122,7 @@ def _spans(tables: Sequence[TableSpec], head: memoryview, total: int) -> list[sl
 
 
 def first_non_finite(batch: RowGradients) -> tuple[int, float] | None:
-    """The key and the value of the first NaN or infinity in the gradients; None if all are finite."""
+    """Return the key and the value of the first NaN or infinity in the gradients, or None if all are finite."""
     flat = batch.gradients.reshape(-1)
     at = first_beyond(Codec.FP32, flat) if flat.size else None
     if at is None:
@@ -121,7 +132,7 @@ def first_non_finite(batch: RowGradients) -> tuple[int, float] | None:
 
 
 def cut(buffers: Iterable[Bytes], size: int, *, head: int = 0, tail: int = 0) -> list[npt.NDArray[np.uint8]]:
-    """Copy the buffers into pieces of `size` bytes. Each piece has room for `head` bytes before and `tail` after."""
+    """Copy the buffers into pieces of `size` bytes, each with `head` spare bytes before and `tail` after."""
     sources = [np.frombuffer(buffer, np.uint8) for buffer in buffers if len(buffer)]
     total = sum(map(len, sources))
     pieces = [np.empty(head + min(size, total - start) + tail, np.uint8) for start in range(0, total, size)]
@@ -136,7 +147,7 @@ def cut(buffers: Iterable[Bytes], size: int, *, head: int = 0, tail: int = 0) ->
 
 
 def joined(pieces: Sequence[Bytes]) -> memoryview:
-    """The pieces as one aligned buffer. A single aligned piece is not copied."""
+    """Return the pieces as one aligned buffer. A single aligned piece is not copied."""
     arrays = [np.frombuffer(piece, np.uint8) for piece in pieces]
     if len(arrays) == 1 and not arrays[0].ctypes.data % _WORD:
         return memoryview(pieces[0])
@@ -144,12 +155,12 @@ def joined(pieces: Sequence[Bytes]) -> memoryview:
 
 
 def pack_keys(hashes: Sequence[Hashes]) -> bytes:
-    """`hashes`: one array per table of the model."""
+    """Encode lookup keys. `hashes` has one array per table of the model."""
     return b"".join([np.array([len(one) for one in hashes], "<u8").data, *(one.data for one in hashes)])
 
 
 def unpack_keys(tables: int, data: bytes) -> list[Hashes]:
-    """Raises ValueError."""
+    """Decode lookup keys into one array of hashes per table. Raise ValueError if the data is malformed."""
     words = np.frombuffer(data, "<u8")
     counts = words[:tables].tolist()
     if len(counts) != tables or tables + sum(counts) != len(words):

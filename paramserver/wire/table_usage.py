@@ -1,4 +1,7 @@
-"""The size and activity of tables, as nodes report them in their status."""
+"""The size and activity of embedding tables, as nodes report them in their status.
+
+A table is split into parts, and each part is stored by one Raft group.
+"""
 
 from __future__ import annotations
 
@@ -11,25 +14,25 @@ _ADDED = ("rows", "memory_bytes", "admitted", "evicted", "rejected", "filtered")
 
 @dataclass(frozen=True, slots=True)
 class TableUsage:
-    """One part of a table on one replica, or the sum of its parts."""
+    """The statistics of one part of a table on one replica, or their sum over all parts."""
 
     model: int
     model_name: str
     table: str
     max_rows: int
-    """Of the whole table."""
+    """The row limit of the entire table."""
     rows: int
     memory_bytes: int
-    """Of one replica."""
+    """The memory that a single replica uses."""
     admitted: int
     evicted: int
     rejected: int
-    """Gradients that were dropped because the table was full."""
+    """The number of gradients that were dropped because the table was full."""
     filtered: int
-    """Gradients that were dropped because the key had not reached `admit_after`."""
+    """The number of gradients that were dropped because their key had not reached `admit_after`."""
     full: bool
     other_parts: int
-    """The number of parts that these figures leave out. In a sum, those of groups that did not respond."""
+    """The number of parts that these figures omit. In a sum, these are the parts whose groups did not respond."""
 
     @classmethod
     def of(cls, message: Any) -> TableUsage:
@@ -37,8 +40,10 @@ class TableUsage:
 
 
 def totals(replicas: Iterable[Any]) -> list[TableUsage]:
-    """The sum for each table, from the most advanced replica of each group. `replicas` have `group`, `applied_index`
-    and `tables`, as messages and their snapshots do."""
+    """Return the totals of each table, using the most up-to-date replica of each group.
+
+    Each item of `replicas` must have the attributes `group`, `applied_index` and `tables`.
+    """
     newest = {one.group: one.tables for one in sorted(replicas, key=lambda one: one.applied_index)}
     parts: dict[tuple[int, str], list[TableUsage]] = {}
     for part in (TableUsage.of(one) for tables in newest.values() for one in tables):
