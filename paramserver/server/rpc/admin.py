@@ -1,7 +1,7 @@
-"""The `Admin` service: this node's status, and changes of nodes and replicas.
+"""The `Admin` service, which reports this node's status and routes administrative calls to their handlers.
 
-Invariant: a status is built on the event loop from published values, and bounded by BLOCKS_MAX, so that requests for it
-never delay votes and heartbeats. Must not know: how any of it is decided.
+The status is built on the event loop from values that the replicas have already published. It lists at most BLOCKS_MAX
+blocks (slices of models), so that a status request cannot delay votes and heartbeats.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 SERVICE = "paramserver.v1.Admin"
 BLOCKS_MAX = 20_000
-"""Blocks told in one answer; an alarm says that there are more."""
+"""The most blocks that one status lists. An alarm in the status reports that the list was truncated."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerInfo:
-    """Of this server; fixed while its process runs."""
+    """The facts about this server that do not change while its process runs."""
 
     node: int
     address: str
@@ -70,7 +70,7 @@ class AdminService:
         picture: Callable[[pb.NodeStatus], None] = lambda _: None,
         leaders: Callable[[], Iterable[ShardLeader]] = tuple,
     ) -> None:
-        """`picture`: adds what a live picture shows beside the rest."""
+        """`picture` adds the extra fields for live monitoring to a status, if the request asks for them."""
         self._identity = identity
         self._groups = groups
         self._catalogue = catalogue
@@ -141,7 +141,7 @@ class AdminService:
         return status
 
     def _add_awaited(self, status: pb.NodeStatus) -> None:
-        """The ranks that this node's leaders wait for, and the names of the ranks' clients."""
+        """Add the ranks that this node's leaders are waiting for, and the client name of each rank."""
         for leader in self._leaders():
             for model, (step, place, mask) in leader.awaited().items():
                 ranks = [rank for rank in range(mask.bit_length()) if mask >> rank & 1]
@@ -151,7 +151,7 @@ class AdminService:
                 rank.client = session.name
 
     def _tell_load(self, state: pb.GroupState, hosted: Hosted) -> None:
-        """What the replica holds, and what it does for clients."""
+        """Add the size of the replica's data and its client traffic to `state`."""
         if not isinstance(hosted.machine, ShardMachine):
             return
         for shard in hosted.machine.shards.values():
@@ -198,7 +198,7 @@ class AdminService:
 
 
 def _tell_more(state: pb.GroupState, core: Status) -> None:
-    """Members, marks, and what is under way."""
+    """Add the replica's log position, status flags and membership to `state`."""
     state.first_index = core.first_index
     state.last_term = core.last_term
     state.leader_replica = core.leader
@@ -233,7 +233,7 @@ def _tell_more(state: pb.GroupState, core: Status) -> None:
 
 
 def _blocks(machine: ShardMachine, blocks_max: int, only: int) -> Iterable[pb.BlockState]:
-    """`only`: of this model; 0: of all."""
+    """Yield the state of up to `blocks_max` blocks of the model with id `only`, or of all models if it is 0."""
     for model, shard in machine.shards.items():
         if only not in (0, model):
             continue

@@ -1,8 +1,8 @@
-"""Bounds what clients take of a node, all together and each identity by itself, and tells refused ones when to retry.
+"""Limits the calls, connections and streams that clients may use on a node, in total and per identity.
 
-Owns the counts and the retry time. An identity is a token, or else a certificate, or else a host. Invariants: a call
-beyond a bound is refused, with a time to retry, before anything of it is read; one identity never has all places, but
-where there are few. Must not know: what calls do.
+An identity is the caller's access token if it has one, otherwise its certificate, and otherwise its host. A call that
+exceeds a limit is rejected before its request is parsed, and the error suggests a retry delay. One identity may use
+only a share of each limit, unless the limit is small (`Limits.share`).
 """
 
 from __future__ import annotations
@@ -19,22 +19,25 @@ from paramserver.server.rpc.limits import Limits
 from paramserver.server.security.tokens import CALLER
 
 IDENTITY: ContextVar[str] = ContextVar("identity", default="all")
-"""Of the call that is being served, as people read it."""
+"""The readable name of the identity that made the current call."""
 
 
 def identity_of(peer: str) -> str:
-    """Of the call that is being served on that connection."""
+    """Return the identity of the current call. `peer` is gRPC's name for the call's connection."""
     caller = CALLER.get()
     return f"host {connection_of(peer)[0]}" if caller is None else caller.name
 
 
 class BeyondShare(Refusal):
-    """The node has room, and this identity has its share of it. For clients it is as if the node were busy."""
+    """The node has capacity, but this identity has used up its share. Clients see an ordinary BUSY error."""
 
 
 class OverloadPolicy:
-    """Makes a node's refusals, with a retry time that follows the load. Refused clients return after that time, so the
-    longer it is, the fewer return each second. Once a second it is adjusted so that `refusals_per_s` do."""
+    """Creates a node's BUSY errors, with a retry delay that grows with the load.
+
+    Once per second, the delay is adjusted so that about `refusals_per_s` calls per second are rejected. For example, if
+    the target is 100 and the node rejects 400 calls per second with a 100 ms delay, the delay becomes 400 ms.
+    """
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -63,21 +66,21 @@ class OverloadPolicy:
 
 
 class Quota:
-    """A node's places of one kind, such as push streams. Used on the event loop only."""
+    """Limits the concurrent uses of one resource, such as push streams. Use it only on the event loop."""
 
     def __init__(self, most: int, what: str, limits: Limits, busy: OverloadPolicy) -> None:
-        """`what`: comes after their number in refusals."""
+        """`what` follows the count in error messages, as in "96 push streams are open at this node"."""
         self._most = most
         self._share = limits.share(most)
         self._what = what
         self._busy = busy
         self._of: Counter[str] = Counter()
-        """By identity."""
+        """The number of uses by each identity."""
         self.taken = 0
 
     @contextlib.contextmanager
     def one(self) -> Iterator[None]:
-        """Take one for the call that is being served. Raises `Refusal`."""
+        """Hold one unit of the quota for the current call. Raise `Refusal` if none is available."""
         identity = IDENTITY.get()
         self.take(identity)
         try:
@@ -86,7 +89,7 @@ class Quota:
             self.give_back(identity)
 
     def take(self, identity: str) -> None:
-        """Raises `Refusal`; otherwise `give_back` must follow."""
+        """Take one unit, or raise `Refusal`. The caller must return the unit with `give_back`."""
         if self.taken >= self._most:
             raise self._busy.refusal(f"limit reached: {self.taken} {self._what}")
         if self._of[identity] >= self._share:
@@ -106,16 +109,17 @@ class Quota:
 
 
 class Admission:
-    """Used on the event loop only."""
+    """Enforces the limits on calls and connections. Use it only on the event loop."""
 
     def __init__(self, limits: Limits, busy: OverloadPolicy | None = None) -> None:
         busy = busy or OverloadPolicy(limits)
         self._calls = Quota(limits.calls_max, "calls are served by this node", limits, busy)
         self._connections = Quota(limits.connections_max, "connections are served by this node", limits, busy)
         self._of: Counter[str] = Counter()
-        """Calls by connection."""
+        """The number of active calls on each connection."""
         self._owners: dict[str, str] = {}
-        """Connection -> the identity of its first call, for which it counts."""
+        """Maps each connection to the identity of its first call. The connection counts toward that identity's share.
+        """
 
     @property
     def calls(self) -> int:
@@ -127,11 +131,11 @@ class Admission:
 
     @property
     def served(self) -> set[Connection]:
-        """Connections on which there is a call now."""
+        """The connections that currently have an active call."""
         return {connection_of(peer) for peer in self._of}
 
     def enter(self, peer: str) -> None:
-        """A call begins on that connection. Raises `Refusal`; otherwise `leave` must follow, in the same task."""
+        """Admit a call on the connection `peer`, or raise `Refusal`. The same task must call `leave` afterwards."""
         identity = identity_of(peer)
         IDENTITY.set(identity)
         self._calls.take(identity)

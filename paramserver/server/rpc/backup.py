@@ -1,9 +1,10 @@
-"""`Backup` and `Restore` of the `Admin` service, at group 0's leader: what clients neither read nor write.
+"""The `Backup` and `Restore` calls of the `Admin` service, served by the leader of the metadata group (group 0).
 
-That is access tokens with their digests, what there is at one moment, and what a restored model was before. Everything
-else a backup reads and writes as clients do. Invariants: no secret is in it, since servers have none; tokens are
-restored only where there are no others, and never without one that can make and revoke them. Must not know: who may ask
-for it.
+A backup copies weights through the ordinary client calls. These two calls cover the remaining data: the access tokens,
+a list of the models at one consistent moment, and the training history of a restored model.
+
+A backup contains no token secrets, because servers store only their digests. Tokens are restored only into a cluster
+that has no other tokens, and only if they include a non-expiring admin token.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ from paramserver.server.security.clock import ClusterClock
 from paramserver.v1 import paramserver_pb2 as pb
 
 NUMBER_MAX = 2**62
-"""Of views and epochs, which go on from there."""
+"""The limit on restored view numbers and lease epochs, which keep increasing after the restore."""
 
 
 class BackupService:
-    """`secured`: the server's connections are under TLS."""
+    """Serves `Backup` and `Restore`. `secured` is true if the server uses TLS."""
 
     def __init__(
         self, leader: CatalogueLeader, machine: CatalogueMachine, *, secured: bool, wall: ClusterClock | None = None
@@ -56,7 +57,8 @@ class BackupService:
             if model.loading or (model.spec.mode is Mode.PUBLISHED and not model.published):
                 continue
             one = response.models.add(model=protos.from_model(model))
-            one.model.ClearField("spec")  # it never changes, and those of all models may be too much for one answer
+            # Specs never change, and the specs of all models might not fit in one response.
+            one.model.ClearField("spec")
             if number in cut.pinned and model.pin is not None:
                 one.pin, one.step = model.pin.number, model.pin.step
         return response
@@ -71,7 +73,7 @@ class BackupService:
             )
 
     async def restore(self, request: pb.RestoreRequest, context: Context = None) -> pb.RestoreResponse:
-        """May be asked again: what is there already stays."""
+        """Restore the metadata in the request. Repeating the call is safe, because existing data is kept."""
         await self._leader.confirmed()
         if request.HasField("history"):
             await self._restore_history(request.history)
@@ -98,7 +100,7 @@ class BackupService:
                 f"the cluster already has access tokens, such as {others[0].token}",
                 hint="restore the backup into a new cluster",
             )
-        # The first one shuts everybody else out: it has to be one that can make the others.
+        # Creating the first token locks out all callers without one, so it must be an admin token.
         wanted.sort(key=lambda one: not _administers(one))
         if not _administers(wanted[0]):
             raise Refusal(Reason.CONFLICT, "these tokens include no non-expiring admin token")

@@ -1,11 +1,14 @@
-"""Wraps every handler: parses requests, serializes answers, and turns errors into `Refusal`s.
+"""Wraps every gRPC handler to parse requests, enforce limits, and convert errors into gRPC statuses.
 
-Invariants: bytes that do not parse are INVALID_ARGUMENT, never a traceback; every failed call carries
-`paramserver-error-bin`; a defect of ours is logged here, and the client sees INTERNAL without detail; no unary call
-takes longer than SERVER_DEADLINE_MS, whatever deadline the client set; a call for another cluster, or beyond the node's
-bounds, is refused before its handler begins; a client that does not even read the end of a stream loses its connection;
-a client that has disconnected counts neither as a defect nor as a refusal, whatever gRPC raises in the handler. Must
-not know: what handlers do.
+The wrappers guarantee the following:
+
+- A call for another cluster, or beyond the node's limits, is rejected before its handler starts.
+- A request that cannot be parsed fails with INVALID_ARGUMENT.
+- Every failed call carries error details in the trailing metadata `paramserver-error-bin`.
+- An unexpected exception is logged, and the client receives INTERNAL without the exception's text.
+- No unary call takes longer than SERVER_DEADLINE_MS, whatever deadline the client sets.
+- A client that does not read the final status of a stream is disconnected.
+- A client's disconnection is not counted as a bug or a rejection, whatever gRPC raises in the handler.
 """
 
 from __future__ import annotations
@@ -28,21 +31,22 @@ from paramserver.server.rpc.limits import Limits
 log = logging.getLogger(__name__)
 
 SERVER_DEADLINE_MS = 60_000
-"""The server's own cap on unary calls and pulls; a client's deadline may be shorter."""
+"""The server's time limit for unary calls and pulls. A client's deadline may be shorter."""
 
 GONE_MS = 1000
-"""When a write fails because the client is gone, gRPC cancels the call, mostly within a millisecond. Without a
-cancellation within this time, the failure is a defect of ours."""
+"""When a write fails because the client has disconnected, gRPC cancels the call, usually within a millisecond. If no
+cancellation arrives within this time, the failure is treated as a bug in the server.
+"""
 
 UNARY_BYTES_MAX = 2_200_000
-"""Of the request of a unary call. Larger data goes in streams."""
+"""The maximum size of a unary request. Larger data is sent in streams."""
 
 Context: TypeAlias = Any
 """`grpc.aio.ServicerContext[bytes, bytes]`."""
 Request = TypeVar("Request", bound=Message)
 Unary: TypeAlias = Callable[[Request, Context], Awaitable[Message]]
 Stream: TypeAlias = Callable[[Context], Coroutine[Any, Any, None]]
-"""Reads with `context.read()` and writes with `context.write()`."""
+"""A handler that reads with `context.read()` and writes with `context.write()`."""
 ServerStream: TypeAlias = Callable[[Request, Context], Coroutine[Any, Any, None]]
 Check: TypeAlias = Callable[[Any], None]
 """Checks a call's metadata. Raises `Refusal` if the call is for another cluster."""
@@ -67,9 +71,14 @@ def status_code(refusal: Refusal) -> grpc.StatusCode:
 
 
 class MethodHandlers:
-    """Makes method handlers. `counters` counts refusals by reason. `admission`: bounds the calls; None: all are served.
-    `part_ms`: how long the end of a stream may stay unread. `check`: refuses calls for other clusters; None: no
-    check."""
+    """Creates the gRPC method handlers of a server.
+
+    Args:
+        counters: Counts rejected calls by reason.
+        admission: Limits concurrent calls. None means no limit.
+        part_ms: How long the final status of a stream may stay unread before the client is disconnected.
+        check: Rejects calls for other clusters. None disables the check.
+    """
 
     def __init__(
         self,
@@ -88,7 +97,8 @@ class MethodHandlers:
         async def call(data: bytes, context: Context) -> bytes:
             async def work() -> bytes:
                 if len(data) > UNARY_BYTES_MAX:
-                    # Not parsed: parsing a million tiny fields would delay votes on this event loop.
+                    # Reject it before parsing, because parsing a million tiny fields would delay votes on this event
+                    # loop.
                     received = f"{len(data)} bytes"
                     raise invalid("request", f"at most {UNARY_BYTES_MAX} bytes", received, reason=Reason.TOO_LARGE)
                 async with _Deadline():
@@ -105,7 +115,7 @@ class MethodHandlers:
         *,
         bounded: Callable[[bytes], None] = lambda _: None,
     ) -> grpc.RpcMethodHandler:
-        """`bounded` raises `Refusal` for a request that is too long to be parsed."""
+        """Wrap a server-streaming handler. `bounded` raises `Refusal` if a request is too large to parse."""
 
         async def call(data: bytes, context: Context) -> None:
             async def work() -> None:
@@ -157,11 +167,11 @@ class MethodHandlers:
         return await self._refused(reached, context)
 
     async def _broken_off(self, error: grpc.aio.BaseError) -> None:
-        """gRPC has broken off the call. Returns only if that was our fault."""
+        """Handle a gRPC error in a handler. Return only if the error was not caused by a disconnection or an abort."""
         if not isinstance(error, grpc.aio.InternalError):
-            raise error  # it was ended here, or the server is stopping
-        # A write failed, mostly because the client is gone: it cancelled, died, or its deadline has passed. Then gRPC
-        # cancels this call next. If it does not, the client is still there.
+            raise error  # This server aborted the call, or it is stopping.
+        # A write failed, usually because the client cancelled, crashed or reached its deadline. In that case, gRPC
+        # cancels this task during the sleep. If the sleep completes, the client is still connected.
         self._counters.add("calls_broken_off")
         await asyncio.sleep(GONE_MS / 1000)
 
@@ -172,23 +182,23 @@ class MethodHandlers:
             async with asyncio.timeout(self._part_s):
                 return await abort(context, refusal)
         except TimeoutError:
-            # The client has not read earlier replies, so it will not read the end either, and gRPC keeps all of them.
+            # The client is not reading, so gRPC would keep its unread replies in memory indefinitely.
             self._counters.add("connections_closed_unread")
             sever({connection_of(context.peer())})
             raise asyncio.CancelledError from None
 
 
 async def abort(context: Context, refusal: Refusal) -> None:
-    """Ends the call. Raises `AbortError`, as gRPC wants it, or `CancelledError` when its client is gone."""
+    """End the call with an error. This raises gRPC's `AbortError`, or `CancelledError` if the client is gone."""
     try:
         await context.abort(status_code(refusal), refusal.message, ((ERROR_METADATA_KEY, refusal.detail()),))
     except grpc.aio.InternalError:
-        # The client is gone. gRPC would log this as a defect of ours.
+        # The client has disconnected. gRPC would log this exception as a failure of the handler.
         raise asyncio.CancelledError from None
 
 
 class _Deadline:
-    """`asyncio.timeout` that ends in a `Refusal`."""
+    """Like `asyncio.timeout` with SERVER_DEADLINE_MS, but raises a `Refusal` when the time is up."""
 
     def __init__(self) -> None:
         self._timeout = asyncio.timeout(SERVER_DEADLINE_MS / 1000)

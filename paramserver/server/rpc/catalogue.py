@@ -1,4 +1,8 @@
-"""The `Catalogue` service: protobuf to the values of `catalogue.leader` and back."""
+"""The `Catalogue` service, through which clients manage sessions, models, ranks and checkpoints.
+
+The catalogue is the cluster's metadata, which the metadata group (group 0) stores. The handlers validate each request,
+check the caller's access token, and pass the request to that group's `CatalogueLeader`. They run on the event loop.
+"""
 
 from __future__ import annotations
 
@@ -36,21 +40,25 @@ from paramserver.wire.protos import check_spec_size, valid_spec_from_proto, view
 
 SERVICE = "paramserver.v1.Catalogue"
 SECRET_BYTES = (16, 64)
-"""Least and most a client's secret may have."""
-"""A serialized spec: tens of thousands of tensors; it must fit into a command of 2 MiB."""
+"""The minimum and maximum length of a client's session secret."""
 SPEC_BYTES_LARGE = 32 << 10
-"""Larger specs are read on a thread: thousands of tensors take tens of ms, and control is served here."""
+"""A larger model spec is parsed on a thread. Thousands of tensors take tens of milliseconds to parse, which would delay
+votes and heartbeats on the event loop.
+"""
 WITHIN = ("publish", "roll_back")
-"""Requests that name their model in a part of that name."""
+"""The request fields that hold a nested message with the model's id."""
 LISTED_MAX = 100
-"""Models in one answer."""
+"""The most models in one `ListModels` response."""
 CLIENT_BYTES = 16
 DIGEST_BYTES = 32
 
 
 class CatalogueService:
-    """`members`: nodes with the uuids of their folders, as far as this node knows them by itself; none
-    before it takes part."""
+    """Serves the `Catalogue` calls.
+
+    `members` returns the nodes and data directory ids that this node knows locally. It is empty until the node has
+    joined the cluster.
+    """
 
     def __init__(
         self,
@@ -96,7 +104,7 @@ class CatalogueService:
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     def _scoped(self, serve: Unary[Any]) -> Unary[Any]:
-        """For callers that may touch only some models, and for all others."""
+        """Wrap a handler to check the request if the caller's token is restricted to certain models."""
 
         async def call(request: Any, context: Context) -> Message:
             if limited():
@@ -106,7 +114,7 @@ class CatalogueService:
         return call
 
     async def _check_scope(self, request: Any) -> None:
-        """Raises `Refusal` unless the caller's token covers every model that the request names."""
+        """Raise `Refusal` unless the caller's token covers every model that the request names."""
         if hasattr(request, "spec"):
             spec = await _spec(request.spec)
             check_model(spec.name, spec.mode)
@@ -123,13 +131,16 @@ class CatalogueService:
             check_model(spec.name, spec.mode)
 
     def _check_may_delete(self, request: pb.DeleteModelRequest) -> None:
-        """Workers may delete only models without values: their own unfinished load, a model that they hold the
-        initialization lease of, and a published name without versions. Raises `Refusal`."""
+        """Raise `Refusal` if the caller may not delete the model.
+
+        Without the admin role, a caller may delete only a model that has no values yet. That is its own unfinished
+        load, a model whose initialization lease it holds, or a published model without versions.
+        """
         caller = CALLER.get()
         if caller is None or caller.role is TokenRole.ADMIN:
             return
         if request.model and not request.force:
-            if request.loading:  # the state machine checks that this session is the one that loads it
+            if request.loading:  # The state machine checks that this session is loading the model.
                 return
             found = self._leader.describe(model=request.model)
             if not found.open and found.initialization.session == request.session:
@@ -139,9 +150,10 @@ class CatalogueService:
         raise forbidden(f"{caller.name} may not call DeleteModel, which requires the admin role")
 
     async def _describe_cluster(self, _: pb.DescribeClusterRequest, context: Context) -> pb.ClusterDescription:
-        """Answered by any node, from what it knows."""
+        """Describe the cluster from this node's local knowledge. Any node can serve this call."""
         registered = {**self._members(), **self._groups.nodes}
-        # After a start the log is applied again: what it says meanwhile is older than what this node was told.
+        # A restarted node replays its log. Until it has caught up, its state is older than the directory that the
+        # leader sent.
         if self._machine is not None and self._machine.placement.directory >= self._groups.directory:
             registered.update(self._machine.nodes)
         nodes = [
@@ -179,7 +191,11 @@ class CatalogueService:
         )
 
     def _check_streams(self, spec: ModelSpec) -> None:
-        """A model that exists can still be opened and read. Its ranks are checked when they are claimed."""
+        """Reject a new model whose ranks need more push streams than the servers allow.
+
+        An existing model is exempt, so that it can still be opened and read. Its ranks are checked when they are
+        claimed.
+        """
         self._leader.require_leadership()
         if self._machine is not None and self._machine.named(self._machine.known_as(spec.name)) is None:
             self._capacity.keep_only(self._machine.models.__contains__)

@@ -1,6 +1,6 @@
-"""Lists and ends connections of clients by way of the kernel, since gRPC cannot.
+"""Lists and terminates client connections through their file descriptors, because gRPC has no API for that.
 
-Invariant: a socket is only shut down, never closed, because gRPC owns its descriptor. Must not know: why one is ended.
+Sockets are shut down but never closed, because gRPC owns their descriptors.
 """
 
 from __future__ import annotations
@@ -17,23 +17,26 @@ from paramserver.consensus.descriptors import RESERVE
 
 DESCRIPTORS = "/proc/self/fd"
 Connection: TypeAlias = tuple[str, str]
-"""Host and port of the other end."""
+"""The host and port of the peer."""
 
 
 def connection_of(peer: str) -> Connection:
-    """From gRPC's name of it, such as "ipv4:127.0.0.1:4711"."""
+    """Parse gRPC's name for a peer, such as "ipv4:127.0.0.1:4711"."""
     host, _, port = unquote(peer.partition(":")[2]).rpartition(":")
     return host.strip("[]"), port
 
 
 def connections(port: int) -> set[Connection]:
-    """Connections to that port of this process."""
+    """Return the connections that this process has accepted on `port`."""
     return {other for other, own, _ in _sockets() if own == port}
 
 
 def sever(wanted: Collection[Connection]) -> int:
-    """Shut these connections down, and return how many there were. gRPC keeps an ended call until its client has read
-    the end, so a client that never reads can be dropped in no other way."""
+    """Shut down these connections, and return how many were found.
+
+    gRPC keeps a finished call until the client has read its status, so this is the only way to drop a client that never
+    reads.
+    """
     found = 0
     for other, _, copy in _sockets() if wanted else ():
         if other in wanted:
@@ -41,12 +44,12 @@ def sever(wanted: Collection[Connection]) -> int:
                 copy.shutdown(socket.SHUT_RDWR)
                 found += 1
             except OSError:
-                continue  # gone
+                continue  # The connection has already ended.
     return found
 
 
 def descriptors() -> list[int]:
-    """What this process has open; nothing if it cannot be told."""
+    """Return the open file descriptors of this process, or an empty list if they cannot be listed."""
     try:
         return [int(number) for number in RESERVE.briefly(lambda: os.listdir(DESCRIPTORS))]
     except OSError:
@@ -54,7 +57,7 @@ def descriptors() -> list[int]:
 
 
 def _sockets() -> Iterator[tuple[Connection, int, socket.socket]]:
-    """The other end, the port here, and a copy that lives until the next is asked for."""
+    """Yield the peer, the local port and a duplicate of each socket. The next iteration closes the duplicate."""
     for number in descriptors():
         try:
             if not stat.S_ISSOCK(os.fstat(number).st_mode):
@@ -64,6 +67,6 @@ def _sockets() -> Iterator[tuple[Connection, int, socket.socket]]:
                 if isinstance(name, tuple) and isinstance(own, tuple):
                     yield (name[0].removeprefix("::ffff:"), str(name[1])), own[1], copy
         except OSError:
-            continue  # it listens, or is gone
+            continue  # The socket is listening or has been closed.
         finally:
             RESERVE.refill()

@@ -1,11 +1,16 @@
-"""The `Data` service: streams of pushes at a group's leader, and pulls at any replica.
+"""The `Data` service, which receives gradients (pushes) and serves weights (pulls).
 
-A push stream has two loops. One reads a frame, offers it to the group's leader, and reads the next frame only when
-this one was admitted: a rank that is ahead feels back-pressure, not an error (S5 one-block-order). The other writes
-replies as they come. Invariants: a frame's form is checked before it is offered; at most `streams_max` streams are
-open; replies that wait for a reader are bounded (`outbox.py`, `read_budget.py`), and the stream of a reader that takes
-none of them is ended; a stream ends with a `Refusal`, or after the last reply to a client that has sent its last
-frame. Must not know: sums, versions, Raft.
+Both are transferred in blocks, the fixed-size slices of a model. A push stream goes to the leader of a Raft group, and
+any replica can serve a pull. If the client supports it, blocks are sent over a separate TCP connection called a lane
+(`lanes.py`, `pull_lanes.py`). All handlers run on the event loop.
+
+A push stream over gRPC has two loops. The reading loop validates a frame, offers it to the leader, and waits until the
+leader admits it. A rank that is ahead of the others therefore gets back-pressure instead of an error (S5
+one-block-order). The writing loop sends replies as they become available.
+
+At most `streams_max` streams are open. The memory for unsent replies is limited (`outbox.py`, `read_budget.py`), and a
+stream whose client stops reading is terminated. A stream ends either with a `Refusal`, or after the reply to the
+client's last frame.
 """
 
 from __future__ import annotations
@@ -51,10 +56,10 @@ log = logging.getLogger(__name__)
 
 SERVICE = "paramserver.v1.Data"
 HELLO_TIMEOUT_MS = 10_000
-"""A stream that sends no hello within this time is ended."""
+"""A stream is terminated if its first frame (the hello) does not arrive within this time."""
 PULL_REQUEST_BYTES = 1024
 PULL_BLOCK_BYTES = 6
-"""A pull request has at most PULL_REQUEST_BYTES, and this many more for each block that it may name."""
+"""A pull request may have PULL_REQUEST_BYTES, plus this many bytes for each block that it is allowed to list."""
 
 WAIT = BlockFrame(block=0, step=0, version=0, status=BlockStatus.WAIT)
 
@@ -62,7 +67,11 @@ Open: TypeAlias = Callable[[ShardLeader, Hello, StreamOutbox], Stream]
 
 
 class DataService:
-    """`leaders`: of this node's data groups, led here or not. `load`: counts what is done for clients."""
+    """Serves the `Data` calls.
+
+    `leaders` has an entry for each data group on this node, even if the node is a follower. `load` counts client
+    traffic.
+    """
 
     def __init__(
         self,
@@ -102,7 +111,7 @@ class DataService:
             limits.initial_streams_max, "models are given values at this node", limits, self._busy
         )
         self.bare_replies = 0
-        """Replies sent without their weights, because too much was waiting."""
+        """The number of replies that were sent without their weights because a memory limit was reached."""
 
     def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {
@@ -118,7 +127,7 @@ class DataService:
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     def gauges(self) -> dict[str, float]:
-        """What is held for readers now, and the most that ever was."""
+        """Return the metrics for open streams and pulls, and the current and peak memory held for clients."""
         return {
             "push_streams": self.streams.taken,
             "pulls": self._puller.pulls,
@@ -129,10 +138,10 @@ class DataService:
             "replies_without_weights": self.bare_replies,
         }
 
-    # --- pushes
+    # --- Pushes
 
     async def _push_pull(self, context: Context) -> None:
-        # Read first: a client that is still writing may miss why it was refused.
+        # Read the hello before checking the limit, because a client that is still writing may miss the error.
         hello = await self._hello(context)
         with self.streams.one():
             self._load.push_streams[hello.model] += 1
@@ -140,7 +149,7 @@ class DataService:
                 await self._stream(context, hello, lambda leader, hello, outbox: leader.open_stream(hello, outbox))
             finally:
                 self._load.push_streams[hello.model] -= 1
-                self._load.push_streams += Counter()  # forgets models without any
+                self._load.push_streams += Counter()  # This drops the models whose count is zero.
 
     async def _initialize(self, context: Context) -> None:
         hello = await self._hello(context)
@@ -172,7 +181,7 @@ class DataService:
             reader.cancel()
 
     async def _lane(self, context: Context, hello: Hello) -> Lane | None:
-        """A lane for the frames of this stream, if the client supports lanes and can connect."""
+        """Offer the client a lane for this stream. Return the lane, or None if the stream stays on gRPC."""
         offer = self._lanes.offer() if self._lanes is not None and hello.lane >= LANE_VERSION else None
         if self._lanes is None or offer is None:
             return None
@@ -234,8 +243,11 @@ class DataService:
         return hello
 
     def _check_model(self, group: GroupId, model: int, unknown: Reason = Reason.NOT_READY) -> None:
-        """For callers that may touch only some models. Another node says for itself whom it serves. `unknown`: the
-        reason if this replica lacks the model; the client may retry in either case."""
+        """Raise `Refusal` if the caller's token is restricted to other models.
+
+        Groups that are not hosted here are skipped, because the node that hosts them does the check. `unknown` is the
+        reason to report if this replica lacks the model. The client may retry that error, whichever reason it has.
+        """
         hosted = self._groups.hosted.get(group)
         if hosted is not None and group and limited():
             shard = hosted.machine.shards.get(model)
@@ -275,7 +287,7 @@ class DataService:
         except Refusal as refusal:
             outbox.end(refusal)
         except Exception:
-            # Whatever went wrong, the writing loop must not wait for this one for ever.
+            # End the stream after any error, or the writing loop would wait forever.
             log.exception("reading a push stream failed")
             outbox.end(Refusal(Reason.INTERNAL, "this is a bug in the server; see its log"))
 
@@ -297,15 +309,15 @@ class DataService:
             await outbox.changed.wait()
 
     def _complete(self, refusal: Refusal) -> Refusal:
-        """Add the leader's address, as far as this node knows it, to a NOT_LEADER without one."""
+        """Add the leader's address, if this node knows it, to a NOT_LEADER error that has none."""
         if refusal.reason is Reason.NOT_LEADER and not refusal.leader_address:
             return self._groups.elsewhere(refusal.group)
         return refusal
 
-    # --- pulls
+    # --- Pulls
 
     def _check_pull_bytes(self, data: bytes) -> None:
-        """Called before parsing: parsing a list of a million blocks would delay votes on this event loop."""
+        """Reject an oversized request before parsing, which would delay votes on this event loop."""
         most = self._limits.pull_blocks_max
         if len(data) > PULL_REQUEST_BYTES + PULL_BLOCK_BYTES * most:
             raise invalid("blocks", f"at most {most}", f"a request of {len(data)} bytes")
@@ -313,7 +325,8 @@ class DataService:
     async def _pull(self, request: pb.PullRequest, context: Context) -> None:
         if request.cluster != self._cluster:
             raise Refusal(Reason.WRONG_CLUSTER, "the request is for another cluster", field="cluster")
-        self._check_model(request.group, request.model, Reason.NOT_FOUND)  # the reader then asks if it was deleted
+        # After NOT_FOUND, the client checks whether the model was deleted.
+        self._check_model(request.group, request.model, Reason.NOT_FOUND)
         which = request.WhichOneof("want")
         if which is None:
             raise invalid("want", "version or min_version", "neither")
@@ -379,8 +392,8 @@ class DataService:
             raise self._busy.not_reading(self._limits.reader_patience_ms) from None
 
     async def _write_pulled(self, wanted: PullRequirement, frame: BlockFrame, replies: PullResponses) -> None:
-        # Only groups hosted here get this far, so the number of counters is bounded. Count before the write: a client
-        # that has everything may cancel in the middle of the last one.
+        # Only groups hosted here reach this point, so the number of counters is limited. Count before writing, because
+        # a client that has received everything may cancel during the last write.
         self._load.stream(wanted.group, wanted.model).pulled(len(frame.payload))
         try:
             async with self._writing.room(len(frame.payload)), self._writing.write():

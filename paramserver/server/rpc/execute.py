@@ -1,8 +1,8 @@
-"""Commits the commands of group 0's leader in data groups, wherever their leaders are.
+"""Lets the leader of the metadata group (group 0) commit commands in the data groups.
 
-Invariants: only small, idempotent commands go this way (create, open, set view, hold, set rate, pin, delete), never
-weights; an attempt has a deadline; a reply means that the group's leader has committed and applied the command. Must
-not know: why a command is sent.
+`Executor` finds a data group's leader and sends it the command, and `InternalService` commits the command on that node.
+Only small, idempotent commands are sent this way (create, open, set view, hold, set rate, pin, delete), never weights.
+Each attempt has a deadline. A reply means that the data group's leader has committed and applied the command.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from paramserver.v1 import paramserver_pb2 as pb
 SERVICE = "paramserver.v1.Internal"
 EXECUTE = f"/{SERVICE}/Execute"
 ATTEMPT_TIMEOUT_S = 2.0
-"""For one node's answer. Then the next candidate is asked."""
+"""How long to wait for one node before trying the next."""
 COMMAND_BYTES_MAX = 2 << 20
 REDIRECTS_MAX = 8
-"""Nodes that are asked to take one command, before the caller backs off."""
+"""The most nodes that are tried for one command before the caller backs off."""
 
 
 Order: TypeAlias = Callable[[pb.OrderRequest, Context], Awaitable[pb.OrderResponse]]
@@ -41,7 +41,7 @@ class InternalService:
     """Serves the other nodes of the cluster."""
 
     def __init__(self, groups: Groups, cluster: bytes, orders: Order | None = None) -> None:
-        """Without `orders` it takes none."""
+        """If `orders` is None, the service does not provide the `Order` call."""
         self._groups = groups
         self._cluster = cluster
         self._orders = orders
@@ -58,7 +58,7 @@ class InternalService:
         return pb.ExecuteResponse(result=await self.commit(request.group, request.command))
 
     async def commit(self, group: GroupId, command: bytes) -> bytes:
-        """Commit the command here. Returns a serialized `ShardResult`."""
+        """Commit the command through this node's replica, and return a serialized `ShardResult`."""
         if len(command) > COMMAND_BYTES_MAX:
             raise invalid("command", f"at most {COMMAND_BYTES_MAX} bytes", len(command), reason=Reason.TOO_LARGE)
         if command[:2] != bytes((commands.OTHER, commands.FORMAT)):
@@ -85,7 +85,7 @@ class InternalService:
 
 
 class Executor:
-    """`catalogue.reconciler.Execute`. `local`: for groups that this node leads."""
+    """Implements `catalogue.reconciler.Execute`. Commands for groups that this node leads go directly to `local`."""
 
     def __init__(self, groups: Groups, local: InternalService, cluster: bytes, unary: UnaryClient) -> None:
         self._groups = groups
@@ -117,8 +117,11 @@ class Executor:
         raise last
 
     def _known(self, group: GroupId, command: commands.Small) -> ShardReply | None:
-        """The group's earlier answer, if its replica on this node has applied the command. Without this, a new leader
-        of group 0 would commit two commands for every model, only to learn that they took effect long ago."""
+        """Return the group's earlier reply if its replica on this node has already applied the command.
+
+        Without this shortcut, a new leader of group 0 would commit two commands per model only to learn that they took
+        effect long ago.
+        """
         hosted = self._groups.hosted.get(group)
         if hosted is None or hosted.handle.distrusted:
             return None
@@ -134,7 +137,7 @@ class Executor:
         )
 
     async def _ask(self, node: NodeId, group: GroupId, raw: bytes) -> ShardReply:
-        """One node's answer. Raises `Refusal`."""
+        """Send the command to one node and return its reply. Raise `Refusal` if that fails."""
         if node == self._groups.node:
             try:
                 async with asyncio.timeout(ATTEMPT_TIMEOUT_S * self._unary.patience):

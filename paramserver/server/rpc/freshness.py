@@ -1,12 +1,14 @@
-"""Knows how new the state of this node's replicas is, for linearizable and bounded reads (R3 bounded-reads).
+"""Tracks how current this node's replicas are, for linearizable and bounded-staleness reads (R3 bounded-reads).
 
-Owns the last confirmation of each group: at a certain time of this node's clock, the state up to an index held
-everything that had been acknowledged. Invariants: a confirmation comes from a read index, never from heartbeats; its
-time is that of the request, less the age that the answer carries. A linearizable read always asks for a new
-confirmation. A bounded read uses the last one while that is new enough, so without a quorum it is answered until its
-bound has passed, and refused afterwards. Must not know: blocks, gRPC.
+A confirmation states that a replica's log up to some index included every write acknowledged before some time. It
+always comes from a Raft read index, never from heartbeats. Its time is the time of the request, minus the age that the
+response reports.
 
-The clock is the event loop's, which is monotonic and goes on while the process is stopped.
+A linearizable read always requests a new confirmation. A bounded read reuses the last one if it is recent enough. For
+example, a replica that was confirmed at 10.0 s and then loses its quorum serves reads with a 500 ms limit until 10.5 s,
+and rejects them afterwards.
+
+Times come from the event loop's clock, which is monotonic and keeps running while the process is suspended.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ HINT = "a majority of the group's nodes must be running and able to reach each o
 
 @dataclass(frozen=True, slots=True)
 class Confirmation:
-    """The replica's state up to `index` held everything that was acknowledged at `as_of_s`."""
+    """The replica's state up to `index` includes every write that was acknowledged before `as_of_s`."""
 
     replica: ReplicaId
     index: int
@@ -35,7 +37,7 @@ class Confirmation:
 
     @property
     def age_ms(self) -> int:
-        """Of that state, at most, now."""
+        """An upper limit on the current staleness of the confirmed state."""
         return max(0, math.ceil((_now_s() - self.as_of_s) * 1000))
 
 
@@ -45,8 +47,10 @@ class Freshness:
         self._last: dict[GroupId, Confirmation] = {}
 
     async def confirm(self, group: GroupId) -> Confirmation:
-        """Confirm that the state applied here holds everything acknowledged before this call. Raises `Refusal`. The
-        caller sets a deadline."""
+        """Confirm that the local state includes every write acknowledged before this call, or raise `Refusal`.
+
+        The caller must set a deadline.
+        """
         hosted = self._groups.hosted.get(group)
         if hosted is None:
             raise self._groups.elsewhere(group)
@@ -61,8 +65,7 @@ class Freshness:
         return found
 
     async def within(self, group: GroupId, bounded_ms: int) -> Confirmation:
-        """Confirm that the state applied here is at most `bounded_ms` old. Raises a `Refusal` that says how old it may
-        be."""
+        """Confirm that the local state is at most `bounded_ms` old, or raise a `Refusal` that reports its age."""
         known = self._last.get(group)
         if known is not None and not self.holds(group, known):
             known = None
@@ -81,7 +84,7 @@ class Freshness:
         return found
 
     def holds(self, group: GroupId, known: Confirmation) -> bool:
-        """Whether the confirmation still holds: the replica or its state may have been replaced."""
+        """Return whether the confirmation is still valid. The replica or its state may have been replaced since."""
         hosted = self._groups.hosted.get(group)
         if hosted is None or hosted.replica != known.replica:
             return False
@@ -119,5 +122,5 @@ class Freshness:
 
 
 def _now_s() -> float:
-    """By the event loop's clock, which the simulator replaces."""
+    """Return the time of the event loop's clock, which the simulator replaces."""
     return asyncio.get_running_loop().time()

@@ -1,4 +1,4 @@
-"""From callbacks, which the runtime and its listeners call, to `await`."""
+"""Lets a coroutine await a function that reports its result through a callback."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 async def result_of(ask: Callable[[Callable[[T], None]], object]) -> T:
-    """What `ask` passes to its callback, which may come after the caller has given up."""
+    """Call `ask(callback)` and return the callback's argument. A callback after cancellation is ignored."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
     def done(result: T) -> None:

@@ -1,8 +1,8 @@
-"""Knows the groups, their members, and their leaders, and sends clients to the right node.
+"""Tracks the members and leaders of all Raft groups, so that this node can redirect clients.
 
-Invariants: the address of a leader is only a hint, which may be out of date; the members of a group hosted here are
-those in its own log, of other groups the last that group 0 heard of, and before that those of the bootstrap. Must not
-know: what the groups hold.
+A leader's address is only a hint and may be out of date. A group's membership is the newest of three sources: the log
+of the group's replica on this node, the directory, and the bootstrap configuration. The directory is the versioned list
+of nodes and group members that the leader of the metadata group (group 0) sends to every node.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from paramserver.server.rpc.futures import result_of
 
 @dataclass(frozen=True, slots=True)
 class Hosted:
-    """A replica on this node. `machine`: the group's state machine."""
+    """A replica on this node. `machine` is its state machine."""
 
     group: GroupId
     replica: ReplicaId
@@ -35,27 +35,31 @@ class Hosted:
 
 
 class Groups:
-    """`hosting.py` keeps `hosted` up to date as replicas come and go. `addresses` and `layout`: of the bootstrap."""
+    """This node's knowledge of the cluster's groups.
+
+    The constructor takes the bootstrap `addresses` and `layout`. `hosting.py` updates `hosted` as it creates and
+    deletes replicas.
+    """
 
     def __init__(
         self, *, node: NodeId, addresses: Mapping[NodeId, str], layout: Mapping[GroupId, Configuration]
     ) -> None:
         self.node = node
         self.addresses: dict[NodeId, str] = dict(addresses)
-        """Where nodes are reached. Changed in place."""
+        """The current address of each node. The dictionary is updated in place."""
         self.layout = layout
         self.hosted: dict[GroupId, Hosted] = {}
         self.directory = 0
-        """Version of group 0's directory of nodes and members; 0: none yet."""
+        """The version of the latest directory, or 0 if none has been received."""
         self.nodes: dict[NodeId, NodeRecord] = {}
-        """From group 0's directory."""
+        """The nodes in the latest directory."""
         self.moved: dict[NodeId, tuple[bytes, str]] = {}
-        """(data folder, address) of nodes that have moved, until group 0 has their new address on record."""
+        """The data directory id and new address of each node that has moved, until group 0 records that address."""
         self._members: Mapping[GroupId, GroupMembers] = {}
         self._announced: dict[GroupId, tuple[int, NodeId]] = {}
 
     def told(self, version: int, nodes: Iterable[NodeRecord], members: Mapping[GroupId, GroupMembers]) -> bool:
-        """Take over group 0's directory. False if a newer one is known."""
+        """Adopt a directory from group 0. Return False and ignore it if a newer version is known."""
         if version < self.directory:
             return False
         self.directory = version
@@ -75,19 +79,19 @@ class Groups:
         return True
 
     def found(self, node: NodeRecord) -> NodeRecord:
-        """The node as group 0 has it on record, with the address where it is now."""
+        """Return the node's record, with its new address if it has moved."""
         uuid, address = self.moved.get(node.node, (b"", ""))
-        # While a cluster starts, the folders of its nodes are not known yet: no folder is not the same folder.
+        # Check the address too. While a cluster starts, a record's id is empty and equals the default above.
         return replace(node, address=address) if address and uuid == node.node_uuid else node
 
     def says(self, node: NodeId, address: str) -> None:
-        """The node itself gives this address, which counts more than the member list."""
+        """Apply an address that the node reported itself, which overrides a conflicting entry in `moved`."""
         if self.moved.get(node, (b"", address))[1] != address:
             del self.moved[node]
             self.addresses[node] = address
 
     def configuration(self, group: GroupId) -> Configuration | None:
-        """The newest configuration known here; None if there is no such group."""
+        """Return the group's newest known configuration, or None if the group does not exist."""
         known = self._members.get(group)
         index, newest = (known.index, known.configuration) if known is not None else (0, self.layout.get(group))
         hosted = self.hosted.get(group)
@@ -99,7 +103,7 @@ class Groups:
         return newest
 
     def places(self, group: GroupId) -> list[tuple[ReplicaId, NodeId]]:
-        """(member, node), voters first, in their order."""
+        """Return (replica, node) for each member of the group. Voters come first, in configuration order."""
         configuration = self.configuration(group)
         if configuration is None:
             return []
@@ -108,26 +112,29 @@ class Groups:
         return [(replica, home_of(configuration, replica)) for replica in ordered]
 
     def announced(self, group: GroupId, term: int, node: NodeId) -> None:
-        """Note the leader of a group, which need not be hosted here."""
+        """Record the leader of a group, which need not have a replica on this node."""
         if term >= self._announced.get(group, (0, 0))[0]:
             self._announced[group] = (term, node)
 
     def leader(self, group: GroupId) -> tuple[NodeId, int]:
-        """(node, term) of the leader as known here; node 0: unknown."""
+        """Return the node and the term of the group's leader. The node is 0 if the leader is unknown."""
         hosted = self.hosted.get(group)
         if hosted is not None:
             _, node, term = hosted.handle.leader()
             return node, term
         term, node = self._announced.get(group, (0, 0))
-        return (0 if node == self.node else node), term  # it led the group before its replica was moved away
+        return (0 if node == self.node else node), term  # This node cannot lead a group that it no longer hosts.
 
     def node_at(self, address: str) -> NodeId:
-        """The node with that address; 0 if none is known."""
+        """Return the node at this address, or 0 if there is none."""
         return next((node for node, known in self.addresses.items() if known == address), 0)
 
     def elsewhere(self, group: GroupId) -> Refusal:
-        """The refusal for a request that needs the leader: NOT_LEADER with its address, if that is known; NOT_READY if
-        it is this node, which still applies earlier entries."""
+        """Return the error for a request that needs the group's leader but cannot be served here.
+
+        The error is NOT_LEADER, with the leader's address if it is known. If this node is the leader but is still
+        applying earlier entries, the error is NOT_READY.
+        """
         node, term = self.leader(group)
         if node == self.node:
             return Refusal(
@@ -149,19 +156,19 @@ class Groups:
         )
 
     def candidates(self, group: GroupId) -> list[NodeId]:
-        """Nodes to ask for the group's leader, the most likely one first."""
+        """Return the nodes that may lead the group, starting with the most likely one."""
         leader, _ = self.leader(group)
         nodes = list(dict.fromkeys(node for _, node in self.places(group) if node))
         return [leader, *(node for node in nodes if node != leader)] if leader else nodes
 
 
 def home_of(configuration: Configuration, replica: ReplicaId) -> NodeId:
-    """Where a member lives; bootstrap replicas carry their node's number. 0: unknown."""
+    """Return the node that hosts a replica, or 0 if unknown. A bootstrap replica has the same id as its node."""
     return node_of(configuration, replica) or (replica if replica < FIRST_REPLICA else 0)
 
 
 async def propose(handle: GroupHandle, payload: bytes) -> Outcome:
-    """The outcome, on the event loop."""
+    """Propose a command to the group, and await its outcome on the event loop."""
     return await result_of(partial(handle.propose, payload, crc32c(payload)))
 
 

@@ -1,7 +1,8 @@
-"""The threads that move the bytes of a server's data connections (lanes).
+"""The threads that send and receive on a server's data connections (lanes).
 
-The first DEDICATED_MAX lanes get two blocking threads each, which is fastest. All others share POLLERS threads that
-never block on a socket, so the number of threads does not grow with the ranks, and a stalled client delays no other.
+The first DEDICATED_MAX lanes each get two blocking threads (`paramserver.net.lane_threads`), which is fastest. All
+other lanes share POLLERS threads that use non-blocking sockets. The number of threads is therefore limited however many
+workers connect, and a stalled client does not delay the others.
 """
 
 from __future__ import annotations
@@ -23,27 +24,28 @@ from paramserver.net.lane_threads import LaneCallbacks, LaneThreads, notify
 DEDICATED_MAX = 32
 POLLERS = 4
 AHEAD = 2
-"""Frames of a dedicated lane that were received and not taken: while one waits, the next is received. A shared lane has
-only one, because there may be thousands of them."""
+"""How many frames a dedicated lane may deliver before the server takes one, so that receiving overlaps with processing.
+A shared lane delivers only one, because there may be thousands of shared lanes.
+"""
 
 
 class LaneTransport(Protocol):
-    """Sends and receives the frames of one lane. Its methods return at once."""
+    """Sends and receives the frames of one lane. No method blocks."""
 
     def start(self) -> None: ...
 
     def send(self, header: bytes, payload: memoryview | bytes) -> None:
-        """The payload must not change until `sent` is called."""
+        """Queue a frame. The payload must not change until the `sent` callback is called for it."""
 
     def taken(self) -> None:
-        """Make room for another received frame."""
+        """Allow the delivery of one more received frame."""
 
     def close(self) -> None:
-        """Frames that were not sent yet may be lost."""
+        """Close the lane. Queued frames may be lost."""
 
 
 class LaneThreadPool:
-    """Of one server. Used on its event loop only."""
+    """Assigns threads to the lanes of one server. Use it only on the server's event loop."""
 
     def __init__(self, dedicated_max: int = DEDICATED_MAX) -> None:
         self._dedicated_max = dedicated_max
@@ -69,7 +71,7 @@ class LaneThreadPool:
 
 
 class _Poller:
-    """A thread with an event loop."""
+    """A thread with its own event loop, which serves many shared lanes."""
 
     def __init__(self) -> None:
         self.loop = asyncio.SelectorEventLoop()
@@ -85,7 +87,7 @@ class _Poller:
 
 
 class _Stall:
-    """Calls `stalled` when one direction of a lane makes no progress for `limit_s`, unless that is 0."""
+    """Calls `stalled` if one direction of a lane makes no progress for `limit_s`. A limit of 0 disables it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limit_s: float, stalled: Callable[[], None]) -> None:
         self._loop = loop
@@ -104,7 +106,7 @@ class _Stall:
 
 
 class _Shared:
-    """A lane on a poller. All private methods run on the poller's thread."""
+    """A lane that a poller serves. All its private methods run on the poller's thread."""
 
     def __init__(self, lane: lanes.Lane, callbacks: LaneCallbacks, poller: _Poller) -> None:
         self._lane = lane
@@ -115,10 +117,10 @@ class _Shared:
         self._loop = poller.loop
         self._buffers = self._frames()
         self._into = next(self._buffers)
-        """The part of a frame that is received next."""
+        """The buffer that receives the next bytes."""
         self._within_frame = self._full = False
         self._reading = self._writing = False
-        """Whether the poller watches the socket for that."""
+        """Whether the poller is watching the socket for reading, and for writing."""
         self._told = self._write_ended = False
         self._unsent: deque[list[memoryview]] = deque()
         self._read_stall = _Stall(self._loop, lane.stall_ms / 1000, lambda: self._end(lanes.LaneBroken(lanes.STALLED)))
@@ -138,10 +140,10 @@ class _Shared:
         self._lane.end()
         self._poller.post(self._close)
 
-    # --- receiving
+    # --- Receiving
 
     def _frames(self) -> Iterator[memoryview]:
-        """Yields the buffers to fill, and delivers a frame when all its buffers are full."""
+        """Yield the buffers to fill, and deliver each frame when all its buffers are full."""
         prefix = bytearray(lanes.PREFIX_BYTES)
         while True:
             yield memoryview(prefix)
@@ -158,11 +160,13 @@ class _Shared:
         if not self._reading:
             self._reading = True
             self._loop.add_reader(self._descriptor, self._readable)
-        if getattr(self._socket, "pending", int)():  # TLS holds bytes that the kernel no longer reports.
+        if getattr(self._socket, "pending", int)():  # TLS may have buffered bytes that the selector cannot see.
             self._readable()
 
     def _readable(self) -> None:
-        if self._full:  # The socket is usually silent until the frame is taken, which saves two system calls.
+        # Unregister only if more data arrives before the frame is taken. Usually none does, which saves two system
+        # calls.
+        if self._full:
             self._stop_reading()
             return
         try:
@@ -185,7 +189,7 @@ class _Shared:
             self._reading = False
             self._loop.remove_reader(self._descriptor)
 
-    # --- sending
+    # --- Sending
 
     def _enqueue(self, parts: list[memoryview]) -> None:
         if not self._write_ended:
@@ -217,7 +221,7 @@ class _Shared:
             self._writing = False
             self._loop.remove_writer(self._descriptor)
 
-    # --- the end
+    # --- Closing
 
     def _write_failed(self, error: Exception | None) -> None:
         self._write_ended = True
@@ -227,7 +231,7 @@ class _Shared:
         self._lane.end()
 
     def _end(self, problem: Exception | None) -> None:
-        """Receive no more. Replies are still sent."""
+        """Stop receiving and call `ended` once. Replies can still be sent."""
         self._stop_reading()
         self._read_stall.clear()
         if not self._told:
@@ -237,4 +241,5 @@ class _Shared:
     def _close(self) -> None:
         self._write_failed(None)
         self._lane.close()
-        self._buffers, self._into = iter(()), memoryview(b"")  # Frees a partial frame without waiting for a collection.
+        # This frees a partial frame without waiting for the garbage collector.
+        self._buffers, self._into = iter(()), memoryview(b"")

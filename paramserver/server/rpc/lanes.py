@@ -1,11 +1,12 @@
-"""Accepts lanes from clients, and runs push streams on them.
+"""Accepts data connections (lanes) from clients, and serves push streams on them.
 
-Owns the listening socket, the keys that were offered and not yet used, and the threads that serve the lanes.
-Invariants: a connection becomes a lane only with a key that an authenticated call was given, once and in time; any
-other connection is closed and counted, and delays nobody; a host that opens many loses its own first; the event loop
-handles references to frames and never copies their bytes; few frames of a lane are received and not admitted
-(`lane_threads.py`), and `StreamOutbox` bounds its replies.
-Must not know: sums, versions, gRPC.
+A lane is a TCP connection that carries gradients and weights outside gRPC (`paramserver.net.lanes`). The server offers
+a single-use key within an authenticated gRPC call. A new connection becomes a lane only if it presents that key in
+time. Any other connection is closed and counted, and does not delay other clients. If too many connections are waiting,
+the host with the most loses its oldest one.
+
+The lane's threads move the bytes (`lane_threads.py`), and the event loop handles only references to frames. The threads
+limit how many received frames wait for the leader, and `StreamOutbox` limits the queued replies.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 KEY_LIFE_S = 5.0
-"""How long a key is waited for, on a new connection or after the client has taken the offer."""
+"""How long the server waits for a key, after accepting a connection or after a client has accepted an offer."""
 UNKNOWN_MAX = 32
-"""Connections that have not sent a key yet. One more closes the oldest of the host that has the most."""
+"""The most connections that may be waiting without having sent a key."""
 BACKLOG = 128
 ACCEPT_PAUSE_S = 1.0
-"""After a failed accept (no descriptor left)."""
+"""How long to pause after `accept` fails, for example because the process has run out of file descriptors."""
 
 
 @dataclass(slots=True)
@@ -52,17 +53,17 @@ class UnidentifiedConnection:
     host: str
     end: asyncio.TimerHandle
     begun: bytes = b""
-    """What has come of its hello."""
+    """The bytes of the hello that have arrived so far."""
 
 
 def first_of_most(hosts: Mapping[T, str]) -> T:
-    """The oldest of the host that has the most."""
+    """Return the oldest connection of the host that has the most. `hosts` maps each connection to its host."""
     most = Counter(hosts.values()).most_common(1)[0][0]
     return next(one for one, host in hosts.items() if host == most)
 
 
 class LaneListener:
-    """Used on the event loop only."""
+    """The listening socket for lanes, and the keys that have been offered. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -72,10 +73,10 @@ class LaneListener:
         counters: Counters,
         secure: Callable[[socket.socket], Awaitable[socket.socket]] | None = None,
     ) -> None:
-        """`secure`: returns the connection to use in place of one that came, or raises `OSError`; None: plain text."""
+        """`secure` performs the TLS handshake on a new connection or raises `OSError`. None disables TLS."""
         self._secure = secure
         self._securing: dict[asyncio.Task[None], str] = {}
-        """By host."""
+        """Maps each TLS handshake in progress to the client's host."""
         self.lanes_max = lanes_max
         self._stall_ms = stall_ms
         self._counters = counters
@@ -85,11 +86,11 @@ class LaneListener:
         self._unknown: dict[socket.socket, UnidentifiedConnection] = {}
         self._pause: asyncio.TimerHandle | None = None
         self.open = 0
-        """Lanes that are in use."""
+        """The number of lanes in use."""
         self.threads = LaneThreadPool()
 
     def listen(self, address: str) -> None:
-        """Take connections at host:port. Raises `OSError`."""
+        """Listen at host:port. Raise `OSError` if that fails."""
         self._socket = listening(places(address)[0], BACKLOG)
         self.port = self._socket.getsockname()[1]
         self._accept_again()
@@ -109,10 +110,10 @@ class LaneListener:
             self._socket.close()
             self._socket = None
 
-    # --- offers
+    # --- Offers
 
     def offer(self) -> lanes.LaneOffer | None:
-        """Offer a lane to the client that sends this key. None at the bound."""
+        """Create an offer with a new key. Return None if the listener is closed or has reached `lanes_max`."""
         if self._socket is None or self.open + len(self._offered) >= self.lanes_max:
             return None
         offer = lanes.LaneOffer(self.port, secrets.token_bytes(lanes.KEY_BYTES))
@@ -120,7 +121,7 @@ class LaneListener:
         return offer
 
     def withdraw(self, offer: lanes.LaneOffer) -> None:
-        """Make the key invalid."""
+        """Invalidate the offer's key, and close its lane if `opened` has not returned that lane."""
         waiting = self._offered.pop(offer.key, None)
         if waiting is not None:
             if waiting.done() and not waiting.cancelled() and waiting.exception() is None:
@@ -128,7 +129,7 @@ class LaneListener:
             waiting.cancel()
 
     async def opened(self, offer: lanes.LaneOffer) -> lanes.Lane:
-        """Wait for the lane that the client says it has opened. Raises `Refusal`."""
+        """Wait for the client to connect with the offer's key. Raise `Refusal` after KEY_LIFE_S."""
         try:
             async with asyncio.timeout(KEY_LIFE_S):
                 lane = await self._offered[offer.key]
@@ -137,7 +138,7 @@ class LaneListener:
         del self._offered[offer.key]
         return lane
 
-    # --- connections
+    # --- Incoming connections
 
     def _accept_again(self) -> None:
         if self._socket is not None:
@@ -170,7 +171,7 @@ class LaneListener:
         try:
             async with asyncio.timeout(KEY_LIFE_S):
                 connection = await securing
-        except OSError:  # a time-out, too
+        except OSError:  # This includes TimeoutError.
             self._counters.add("lanes_refused")
             return
         self._await_hello(connection, host)
@@ -181,11 +182,11 @@ class LaneListener:
             self._refuse(first_of_most({one: unknown.host for one, unknown in self._unknown.items()}))
         self._unknown[connection] = UnidentifiedConnection(host, loop.call_later(KEY_LIFE_S, self._refuse, connection))
         loop.add_reader(connection.fileno(), self._hello, connection)
-        if getattr(connection, "pending", lambda: 0)():  # it came with the end of the handshake
+        if getattr(connection, "pending", lambda: 0)():  # The hello arrived with the end of the TLS handshake.
             self._hello(connection)
 
     def _hello(self, connection: socket.socket) -> None:
-        """Read the key, which our clients send in one piece."""
+        """Read the available bytes of the hello. Once it is complete, turn the connection into a lane or reject it."""
         unknown = self._unknown[connection]
         try:
             more = connection.recv(lanes.HELLO_BYTES - len(unknown.begun))
@@ -221,8 +222,11 @@ class LaneListener:
 
 
 class PushLane:
-    """A push stream on its lane. `post`: runs a function on the event loop, in order, called from any thread.
-    `stalled`: makes the refusal for a client that reads nothing."""
+    """Serves one push stream on a lane.
+
+    Any thread may call `post`, which runs functions on the event loop in order. `stalled` returns the error for a
+    client that has stopped reading.
+    """
 
     def __init__(
         self,
@@ -242,8 +246,9 @@ class PushLane:
         self._stalled = stalled
         self._closed = False
         self._pressed = False
-        """Whether the event loop is to be woken for each reply that was written. Otherwise it counts them when it has
-        something else to do."""
+        """Whether each sent reply should wake the event loop. Otherwise the loop processes sent replies the next time
+        that it wakes for another reason.
+        """
         self._threads = threads.carrier(
             lane, LaneCallbacks(received=self._received, sent=self._sent, ended=self._ended)
         )
@@ -256,7 +261,7 @@ class PushLane:
         self._over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def serve(self) -> None:
-        """Run until the client ends the stream, or the leader does, and then `outbox.refusal` is set."""
+        """Run until the client or the leader ends the stream. If the leader ends it, `outbox.refusal` is set."""
         self._outbox.listener = self._look
         self._threads.start()
         try:
@@ -267,10 +272,10 @@ class PushLane:
             self._outbox.listener = None
             self._threads.close()
 
-    # --- on the event loop
+    # --- On the event loop
 
     def _look(self) -> None:
-        """Something was replied, written or ended."""
+        """Pass new replies to the sending thread, and end the stream if it is finished and all replies are sent."""
         self._pressed = self._outbox.pressed
         while (reply := self._outbox.take()) is not None:
             self._threads.send(block_header(reply), reply.payload)
@@ -299,7 +304,7 @@ class PushLane:
         if not self._over.done():
             self._over.set_result(None)
 
-    # --- on the lane's threads
+    # --- On the lane's threads
 
     def _sent(self) -> None:
         self._notify(self._written, wake=self._pressed)
@@ -318,11 +323,11 @@ class PushLane:
         elif isinstance(problem, BlockingIOError):
             self._notify(lambda: self._refuse(self._stalled(), at_once=True))
         elif isinstance(problem, lanes.LaneBroken):
-            # The client may try again: a proxy may have lost bytes that it sent.
+            # The error is retryable, because a proxy may have lost some of the client's bytes.
             broken = Refusal(Reason.NOT_READY, f"the data connection (lane) broke: {problem}", field="lane")
             self._notify(partial(self._refuse, broken, at_once=True))
         elif isinstance(problem, OSError):
-            # The connection broke. The client reconnects, and sends again what was not acknowledged.
+            # The connection broke. The client will reconnect and resend its unacknowledged frames.
             self._notify(self._end)
         else:
             log.error("a lane failed", exc_info=problem)

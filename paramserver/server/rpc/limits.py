@@ -1,6 +1,7 @@
-"""Bounds of what a node serves to clients, in one place.
+"""The limits on the resources that a node provides to clients.
 
-Every bound has a behaviour at the bound, named with it. Refusals are BUSY (RESOURCE_EXHAUSTED) with a retry time.
+A request that exceeds a limit is rejected with BUSY (RESOURCE_EXHAUSTED) and a retry delay, unless the limit's
+description states otherwise.
 """
 
 from __future__ import annotations
@@ -13,49 +14,56 @@ from paramserver.server import defaults
 
 MIB = 1 << 20
 SHARE_MIN = 64
-"""So many places of each kind an identity may take in any case: a node with few is one job's."""
+"""The smallest share of a limit that one identity gets. A node with lower limits is assumed to serve a single job."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Of one node. Connections between nodes, and questions for its status, count nowhere here."""
+    """The limits of one node. Connections between nodes and status requests do not count toward them."""
 
     connections_max: int = defaults.CONNECTIONS_MAX
-    """Connections of clients on which a call is served; a call on one more is refused."""
+    """The most client connections that have an active call."""
     calls_max: int = defaults.CALLS_MAX
-    """Calls and streams of clients at a time; one more is refused."""
+    """The most concurrent client calls, including streams."""
     streams_max: int = defaults.STREAMS_MAX
-    """Push streams at a time; one more is refused."""
+    """The most concurrent push streams."""
     initial_streams_max: int = 96
-    """Streams of initial values at a time; one more is refused."""
+    """The most concurrent streams that upload a model's initial values."""
     pulls_max: int = defaults.PULLS_MAX
-    """Pulls at a time, those that wait for a version too; one more is refused."""
+    """The most concurrent pulls, including those that are waiting for a version."""
     watchers_max: int = 1536
-    """Streams of announcements at a time; one more is refused."""
+    """The most concurrent streams of leader announcements."""
     identity_percent: int = defaults.IDENTITY_PERCENT
-    """Of each of the bounds above, for one identity; what it wants beyond that is refused, so that others find room."""
+    """The percentage of each limit above that one identity (a token, certificate or host) may use."""
     pull_blocks_max: int = 16_384
-    """Blocks named in one pull; more are a mistake (INVALID_ARGUMENT): without any, all of the group are meant."""
+    """The most blocks that one pull may list. A longer list fails with INVALID_ARGUMENT. An empty list selects all the
+    group's blocks.
+    """
     pulls_bytes_max: int = defaults.PULLS_BYTES_MAX
-    """Blocks being written to pulls. A further one waits, and readers that stand still meanwhile give way."""
+    """The most bytes being written to pulls at once. Further blocks wait, and meanwhile stalled pulls are terminated
+    after `reader_patience_ms`.
+    """
     replies_bytes_max: int = defaults.REPLIES_BYTES_MAX
-    """Weights that wait to be written to push streams, each version of a block counted once. Beyond it, replies go
-    without their weights: the worker pulls them."""
+    """The most bytes of weights queued for all push streams, counting each version of a block once. Beyond this limit,
+    replies omit their weights and the worker pulls them separately.
+    """
     stream_replies_bytes_max: int = 64 * MIB
-    """The same of one stream, so that one slow reader costs the others nothing."""
+    """The same limit for a single stream, so that one slow client cannot use up the node's limit."""
     reader_timeout_ms: int = defaults.READER_TIMEOUT_MS
-    """A reader that takes nothing of what waits for it for so long is ended; if it doesn't read that either for as long
-    again, its connection is closed."""
+    """A call is terminated if its client reads no pending data for this long. If the client then does not read the
+    error within the same time, its connection is closed.
+    """
     reader_patience_ms: int = 1000
-    """The same of a pull while others wait for its room."""
+    """The shorter timeout for a stalled pull while other pulls are waiting for its memory."""
     retry_after_ms: int = 100
     retry_after_ms_max: int = 5000
-    """What a refusal suggests: from the first to the second, the longer the more are refused."""
+    """The suggested retry delay grows with the load, from `retry_after_ms` up to this value."""
     refusals_per_s: int = 100
-    """So many the suggested time aims at: refusing costs time, too."""
+    """The target rate of rejections, which the retry delay is adjusted to reach. Rejecting a call costs CPU time too.
+    """
 
     def share(self, places: int) -> int:
-        """How many of them one identity may take."""
+        """Return how much of the limit `places` one identity may use."""
         return min(places, max(SHARE_MIN, places * self.identity_percent // 100))
 
     def validate(self) -> list[Problem]:

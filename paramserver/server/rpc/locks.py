@@ -1,4 +1,8 @@
-"""The `Locks` service, at the metadata group's leader: checks requests for locks and barriers, and serves them."""
+"""The `Locks` service, which provides distributed locks and barriers at the metadata group's leader.
+
+Each request for a lock gets a fencing token, a number that is higher than all earlier ones. The handlers validate
+requests and pass them to the `CatalogueLeader`.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,8 @@ class LocksService:
         meeting = await self._leader.barriers.arrive(arrival, request.wait_ms)
         if meeting is None:
             return pb.ArriveResponse(passed=True)
-        # The caller's earlier call stays in the meeting for a moment after its timeout, and cannot echo the roll.
+        # A call that timed out stays in `arrivals` briefly. Skip such an earlier call of this client, which is
+        # recognizable because it has not echoed the current roll-call number (`roll`).
         live = (one for one in meeting.arrivals if one.client != arrival.client or one.roll == meeting.roll)
         others = (one for one in live if one.party != arrival.party and one.step >= request.step)
         present = sorted([arrival.client, *(one.client for one in others)])
@@ -101,8 +106,11 @@ class LocksService:
         return response
 
     async def raise_tokens(self, floor: int) -> None:
-        """Make later tokens higher than `floor`, and than the Unix time in microseconds. No cluster issues a token per
-        microsecond, so they also exceed those of every earlier cluster (L3 rising-tokens). Raises `Refusal`."""
+        """Make future fencing tokens exceed both `floor` and the Unix time in microseconds. May raise `Refusal`.
+
+        No cluster issues a token every microsecond, so the new tokens also exceed those of every earlier cluster (L3
+        rising-tokens).
+        """
         _within("lock_token", floor, 0, NUMBER_MAX)
         self._leader.require_leadership()
         if not self._machine.locks.last_token and (lacking := nodes_without(LOCKS, self._leader.lacking)):
@@ -115,14 +123,14 @@ class LocksService:
         await self._leader.commit(RaiseLockToken(max(1, floor, int(self._wall.now_s() * 1e6))))
 
     async def _enable(self) -> None:
-        """Before the cluster's first lock or barrier."""
+        """Initialize the fencing tokens before the cluster's first lock or barrier."""
         self._leader.require_leadership()
         if not self._machine.locks.last_token:
             await self.raise_tokens(0)
 
 
 def _allowed(name: str) -> str:
-    """The name in its normal form. Raises `Refusal` if it is invalid, or the access token does not cover it."""
+    """Return the normalized name. Raise `Refusal` if it is invalid or the caller's access token does not cover it."""
     refuse_problems(name_problems("name", name))
     name, caller = composed(name), CALLER.get()
     if caller is not None and caller.models and not fnmatchcase(name, composed(caller.models)):

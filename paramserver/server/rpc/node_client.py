@@ -1,7 +1,8 @@
-"""How group 0's leader reaches nodes (`catalogue.observations.NodeClient`): over gRPC, its own node directly.
+"""Lets the leader of the metadata group (group 0) query the nodes and send them orders, such as creating a replica.
 
-Invariants: an answer is awaited for a bounded time; a node counts as up only if it answers with the data folder that
-group 0 has on record for it. Must not know: why nodes are asked.
+This module implements `catalogue.observations.NodeClient`. It calls other nodes over gRPC with a timeout, and its own
+node directly. A node counts as up only if it responds with the data directory id that group 0 has recorded for it.
+`orders.py` is the receiving side.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 
 ASK_TIMEOUT_S = 1.0
-"""For a node to say how it is."""
+"""The timeout of a status request."""
 ORDER_TIMEOUT_S = 12.0
 ORDER = f"/{SERVICE}/Order"
 STATUS = "/paramserver.v1.Admin/Status"
@@ -32,7 +33,7 @@ WAITING = "waiting"
 
 
 class GrpcNodeClient:
-    """For one term of group 0's leader. `own_status`, `own_order`: this node's own answers."""
+    """The client for one term of group 0's leader. `own_status` and `own_order` are this node's own handlers."""
 
     def __init__(
         self,
@@ -55,7 +56,7 @@ class GrpcNodeClient:
         self._own_status = own_status
         self._own_order = own_order
 
-    # --- looking
+    # --- Status queries
 
     async def survey(self, nodes: Iterable[NodeRecord], groups: Iterable[GroupId]) -> Survey:
         asked = [node for node in nodes if node.state is not NodeState.REMOVED]
@@ -108,7 +109,8 @@ class GrpcNodeClient:
             try:
                 found = await self._unary.call(address, STATUS, request, pb.NodeStatus, ASK_TIMEOUT_S, any_cluster=True)
             except Refusal as first:
-                cause = first.message.rpartition("last error: ")[2]  # gRPC tells the whole way to it
+                # Keep only the root cause from gRPC's long message.
+                cause = first.message.rpartition("last error: ")[2]
                 found = await self._unary.call(
                     address, STATUS, request, pb.NodeStatus, ASK_TIMEOUT_S, patient=True, any_cluster=True
                 )
@@ -131,7 +133,7 @@ class GrpcNodeClient:
         )
 
     async def _ask(self, node: NodeRecord) -> pb.NodeStatus | None:
-        """None: it does not answer, or somebody else does."""
+        """Return the node's status, or None if the node does not respond or a different node is at its address."""
         node = self._groups.found(node)
         request = pb.StatusRequest(brief=True)
         try:
@@ -144,7 +146,7 @@ class GrpcNodeClient:
         known = (node.node, node.node_uuid, self._cluster)
         return status if (status.node, status.node_uuid, status.cluster) == known else None
 
-    # --- ordering
+    # --- Orders
 
     async def tell(self, node: NodeRecord, placement: Placement) -> None:
         directory = protos.from_directory(placement)
@@ -197,7 +199,7 @@ class GrpcNodeClient:
     async def _order(self, home: Home, request: pb.OrderRequest) -> pb.OrderResponse:
         known = self._groups.nodes.get(home.node)
         if known is not None and known.node_uuid == home.uuid:
-            home = replace(home, address=known.address)  # it may have moved since
+            home = replace(home, address=known.address)  # The node may have moved since `home` was recorded.
         request.cluster = self._cluster
         request.node = home.node
         request.node_uuid = home.uuid
@@ -208,7 +210,7 @@ class GrpcNodeClient:
 
 
 def observed_group(state: pb.GroupState) -> ObservedGroup | None:
-    """None: the replica does not run, or tells of no configuration."""
+    """Return the group as a replica reports it, or None if the replica is stopped or has no configuration."""
     try:
         configuration = decode_configuration(state.configuration)
     except ValueError:
@@ -228,7 +230,7 @@ def observed_group(state: pb.GroupState) -> ObservedGroup | None:
 
 
 def _newer(seen: ObservedGroup, known: ObservedGroup | None) -> bool:
-    """A leader of the highest term tells best; without one, who has the newest configuration."""
+    """Return whether `seen` is the better report. Prefer the leader of the highest term, then the newest configuration."""
     if known is None:
         return True
     return (bool(seen.leader), seen.term if seen.leader else 0, seen.index) > (

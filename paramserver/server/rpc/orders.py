@@ -1,9 +1,11 @@
-"""Carries out the orders of group 0's leader on this node.
+"""Executes the orders that the leader of the metadata group (group 0) sends to this node.
 
-Invariants: an order names the cluster, the data folder and the leader's term, and is refused if the cluster or folder
-is another one, or the term is older than one seen here; a change of members names the configuration it was made from,
-and is refused if another one is in force; every order can be repeated. Must not know: why something
-is ordered.
+An order updates the list of nodes, creates or deletes a replica, changes a group's members or leader, or pauses and
+resumes training. Every order is safe to repeat.
+
+An order names the cluster, the node's data directory and the sender's term. It is rejected if the cluster or the
+directory differs, or if this node has seen a higher term. A membership change also names the configuration that it is
+based on, and is rejected if the group's configuration has changed since.
 """
 
 from __future__ import annotations
@@ -30,15 +32,19 @@ T = TypeVar("T")
 
 
 CHANGE_TIMEOUT_MS = 5_000
-"""For a change of members to be committed. It may still be committed later."""
+"""How long to wait for a membership change to commit. It may still commit after this timeout."""
 TRANSFER_TIMEOUT_MS = 2_000
 DRAINED_CHECK_S = 0.001
 NOTHING = commands.HoldShard(model=0, generation=0, number=0, step=0, check_only=True)
-"""A question about a model that there never is: it changes nothing."""
+"""A command that has no effect, because it only queries model 0, which never exists."""
 
 
 class Orders:
-    """`node_uuid`: of this node's folder. `term`: the highest that this node's own replica of group 0 knows."""
+    """Serves the `Order` call.
+
+    `node_uuid` is the id of this node's data directory. `term` returns the highest term that this node's replica of
+    group 0 has seen.
+    """
 
     def __init__(
         self,
@@ -168,12 +174,12 @@ class Orders:
                 )
 
     async def _pause(self, pause: pb.PauseSteps) -> list[tuple[ModelId, int]]:
-        """The highest version of each model in the group, once no update is on its way."""
+        """Pause training in the group, wait for the updates in progress, and return each model's highest version."""
         hosted, leader = self._led(pause.group), self._leaders[pause.group]
         leader.pause(pause.cut)
         while not leader.drained():  # noqa: ASYNC110 (seldom, and as short as a sum)
             await asyncio.sleep(DRAINED_CHECK_S)
-        # All that was proposed before stands before it in the log, and is applied when this is.
+        # Commit a no-op as a barrier. When it has been applied, all earlier proposals have been applied too.
         outcome = await propose(hosted.handle, bytes(commands.encode(NOTHING)))
         if not isinstance(outcome, Committed):
             raise Refusal(Reason.NOT_READY, f"group {pause.group} is not accepting commands", group=pause.group)
@@ -181,7 +187,7 @@ class Orders:
 
     async def _resume(self, resume: pb.ResumeSteps) -> None:
         leader = self._leaders.get(resume.group)
-        # A leader that was replaced and has not heard of it stood still, but its group did not.
+        # Confirm leadership. If this leader was replaced without noticing, its group did not stay paused.
         confirmed = leader is not None and await result_of(leader.confirm)
         if leader is None or not leader.resume(resume.cut) or not confirmed:
             raise Refusal(

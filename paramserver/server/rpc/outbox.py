@@ -1,8 +1,9 @@
-"""Holds the leader's replies to one push stream until they are written.
+"""Queues the leader's replies to one push stream until they are sent. It is used only on the event loop.
 
-Invariants: replies go out in order; while REPLIES_MAX wait, no more frames are read from the stream; waiting weights
-are bounded, for the stream and for the node. Beyond the bound a reply goes without its weights, unless it is the first
-one that waits, and the worker pulls them. Used on the event loop only. Must not know: gRPC, sums.
+Replies are sent in order. While REPLIES_MAX replies are queued, the server reads no more frames from the stream.
+
+The memory for queued weights is limited per stream and per node. Beyond either limit, a reply is sent without its
+weights, and the worker pulls them separately. A reply that enters an empty queue always keeps its weights.
 """
 
 from __future__ import annotations
@@ -18,32 +19,32 @@ from paramserver.server.rpc.read_budget import RetainedBuffers
 from paramserver.wire.frames import BlockFrame, BlockStatus
 
 REPLIES_MAX = 64
-"""Replies of one stream that wait to be written. At the bound no more of its frames are read."""
+"""The number of queued replies at which the server stops reading from the stream."""
 
 
 class StreamOutbox:
-    """A stream's sink (`paramserver.server.shard.streams.Sink`)."""
+    """The reply queue of one stream. It implements `paramserver.server.shard.streams.Sink`."""
 
     def __init__(self, held: RetainedBuffers, limits: Limits) -> None:
         self.refusal: Refusal | None = None
         self.unanswered = 0
-        """Frames offered and not replied to."""
+        """The number of frames that were offered to the leader and have no reply yet."""
         self.finished = False
-        """The client has sent its last frame."""
+        """Whether the client has sent its last frame."""
         self._rewound = False
-        """The leader has dropped frames without a reply, so `unanswered` is too high."""
+        """Whether the leader has dropped frames without replying, which leaves `unanswered` too high."""
         self.bare = 0
-        """Replies that went without their weights."""
+        """The number of replies whose weights were omitted."""
         self.changed = asyncio.Event()
         self.listener: Callable[[], None] | None = None
-        """Called at every change, for a writer that does not wait for `changed`."""
+        """Called whenever `changed` is set, for a writer that uses a callback instead of waiting."""
         self.room = asyncio.Event()
         self.room.set()
         self._held = held
         self._bytes_max = limits.stream_replies_bytes_max
         self._bytes = 0
         self._replies: deque[tuple[BlockFrame, bool]] = deque()
-        """Each with whether its weights are counted."""
+        """The queued replies, each with a flag for whether its weights count toward the memory limits."""
         self._taken = 0
 
     @property
@@ -55,7 +56,8 @@ class StreamOutbox:
         self._rewound |= frame.status is BlockStatus.RESEND
         if frame.status not in (BlockStatus.STREAM_OPEN, BlockStatus.SUMMED):
             self.unanswered -= 1
-        # A sum cannot be pulled, and its leader holds it anyway. REPLIES_MAX limits how many wait.
+        # A gradient sum is never omitted, because the worker cannot pull it and the leader keeps it in memory anyway.
+        # REPLIES_MAX limits the number of queued sums.
         has_weights = len(frame.payload) > 0 and frame.status is not BlockStatus.SUMMED
         counted = has_weights and self._hold(frame)
         if has_weights and not counted and self._replies:
@@ -79,7 +81,7 @@ class StreamOutbox:
         return True
 
     def end(self, refusal: Refusal) -> None:
-        """The leader ends the stream. Earlier replies still go out."""
+        """End the stream with an error. Replies that are already queued are still sent."""
         if self.refusal is None:
             self.refusal = refusal
         self._tell()
@@ -89,11 +91,11 @@ class StreamOutbox:
         self._tell()
 
     def next(self) -> BlockFrame | None:
-        """The reply to write now. It stays here until `written` is called."""
+        """Return the oldest reply, or None. It stays in the queue until `written` is called."""
         return self._replies[0][0] if self._replies else None
 
     def take(self) -> BlockFrame | None:
-        """The next reply, for a writer that works on several at once. It calls `written` for each."""
+        """Return the oldest reply not yet taken, for a writer that sends several at once. Call `written` for each."""
         if self._taken == len(self._replies):
             return None
         self._taken += 1
@@ -101,12 +103,12 @@ class StreamOutbox:
 
     @property
     def pressed(self) -> bool:
-        """Whether something waits for the next reply to be written, or may soon."""
+        """Whether `written` should be called promptly, because the stream is ending or is close to a limit."""
         ends = self.finished or self.refusal is not None
         return ends or not self.room.is_set() or 2 * self._bytes > self._bytes_max or self._held.scarce
 
     def written(self) -> None:
-        """The reply from `next`, or the oldest one from `take`, was written."""
+        """Remove the oldest reply, which has been sent, and release its memory."""
         frame, counted = self._replies.popleft()
         self._taken = max(0, self._taken - 1)
         if counted:
@@ -116,6 +118,6 @@ class StreamOutbox:
             self.room.set()
 
     def close(self) -> None:
-        """Drop all replies: the stream has ended."""
+        """Drop all replies after the stream has ended."""
         while self._replies:
             self.written()

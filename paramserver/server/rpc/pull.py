@@ -1,11 +1,14 @@
-"""Serves pulls: blocks of a wanted version from this replica, waiting for versions that it does not have yet.
+"""Serves pulls, which read a version of a model's blocks (its fixed-size slices) from this node's replica.
 
-Invariants: only committed state that was applied here is served. A linearizable pull gets nothing until a quorum has
-confirmed, after the request came, that this state is the newest; a bounded pull gets nothing older than its bound. A
-follower waits only for the next version, and refuses later ones, which another replica may have. A wait ends at the
-client's deadline or at the server's own, whichever is first. At most `pulls_max` pulls are served at a time. Weights
-are passed on by reference and copied once, into the frame; blocks that the client has already are not sent. Must not
-know: how a replica keeps versions, gRPC.
+- Only committed state that this replica has applied is served.
+- A linearizable pull waits until a quorum confirms, after the request arrived, that the replica is current.
+- A bounded pull never receives state that is older than its staleness limit.
+- A leader waits for any version. A follower waits only for the next one, and rejects later ones.
+- A wait ends at the client's deadline or the server's deadline, whichever is earlier.
+- At most `pulls_max` pulls are served at a time.
+
+Weights are passed by reference and copied at most once, when the frame is encoded. Weights that the client already has
+are not sent.
 """
 
 from __future__ import annotations
@@ -31,18 +34,26 @@ from paramserver.server.shard.reads import BlockRead, Value, stale_epoch
 from paramserver.wire.frames import BlockFrame, BlockStatus
 
 BOUNDED_MS_MAX = 86_400_000
-"""A longer bound is taken for a mistake. Without a bound, any committed state is served."""
+"""A larger staleness limit is rejected as a mistake. A pull without a limit accepts any committed state."""
 BEHIND_MAX = 1
-"""How many updates a follower may lack of a version that it waits for. All blocks are at version m or m + 1, so a later
-version is one that other replicas have already, or one that does not exist yet, and then the leader waits for it."""
+"""How many updates a follower may be missing and still wait for the requested version.
+
+All blocks of a model are at version m or m + 1. If a follower is at version 7, it waits for version 8 but rejects a
+pull of version 9. Either another replica already has version 9, or it does not exist yet and the leader can wait for
+it.
+"""
 NOT_YET_MS = 20
-"""Between two looks at a model that this replica does not know yet, or has not opened."""
+"""The polling interval for a model that this replica has not created or opened yet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullRequirement:
-    """`exact`: exactly `version`; otherwise at least `version`, and as new as `linearizable` or `bounded_ms` demand.
-    `blocks` empty: all blocks of the group. `if_newer_than`: send weights only of blocks above that version."""
+    """The blocks, version and consistency that a pull requests.
+
+    With `exact`, the pull needs exactly `version`. Otherwise it needs at least `version`, and must also satisfy
+    `linearizable` or `bounded_ms`. An empty `blocks` selects all the group's blocks. With `if_newer_than`, weights are
+    sent only for blocks above that version.
+    """
 
     group: GroupId
     model: int
@@ -76,7 +87,7 @@ class PullRequirement:
 
 
 class PullService:
-    """`leaders`: of this node's data groups, led here or not."""
+    """Serves pulls. `leaders` has an entry for each data group on this node, even if the node is a follower."""
 
     def __init__(
         self,
@@ -94,11 +105,11 @@ class PullService:
 
     @property
     def pulls(self) -> int:
-        """Served now."""
+        """The number of pulls in progress."""
         return self._places.taken
 
     async def frames(self, wanted: PullRequirement, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
-        """The blocks in order, each as soon as it is there. Raises `Refusal`."""
+        """Yield the requested blocks in order, each as soon as it is available. May raise `Refusal`."""
         cap_s = SERVER_DEADLINE_MS / 1000
         deadline = _now_s() + (cap_s if time_left_s is None else min(time_left_s, cap_s))
         with self._places.one():
@@ -128,7 +139,8 @@ class PullService:
 
     def _replica(self, group: GroupId) -> ShardLeader:
         replica = self._leaders.get(group)
-        if replica is None or group not in self._groups.hosted:  # It may be in the middle of its creation or deletion.
+        # The replica may be in the process of being created or deleted.
+        if replica is None or group not in self._groups.hosted:
             if group not in self._groups.layout or group == 0:
                 raise Refusal(Reason.NOT_FOUND, f"data group {group} does not exist", field="group")
             raise self._groups.elsewhere(group)
@@ -147,8 +159,10 @@ class PullService:
     async def _confirmed(
         self, wanted: PullRequirement, known: Confirmation | None, deadline: float
     ) -> Confirmation | None:
-        """Confirm that a block read now, without waiting in between, is new enough. None if any committed state will
-        do."""
+        """Confirm that the replica is current enough, or return None if the pull accepts any committed state.
+
+        The caller must read the block immediately afterwards, without an `await` in between.
+        """
         group = wanted.group
         if not wanted.linearizable and not wanted.bounded_ms:
             return None
@@ -163,15 +177,15 @@ class PullService:
             raise Refusal(Reason.DEADLINE, f"group {group}: this replica's state was not confirmed in time") from None
 
     async def _all_blocks(self, replica: ShardLeader, wanted: PullRequirement, deadline: float) -> range:
-        """Every block of the model in this group, once this replica knows the model."""
-        self._replica(wanted.group)  # It may have been deleted during a confirmation.
+        """Wait until this replica knows the model, and return the numbers of the model's blocks in this group."""
+        self._replica(wanted.group)  # The replica may have been deleted while the pull waited for a confirmation.
         machine = self._groups.hosted[wanted.group].machine
         while True:
             shard = machine.shards.get(wanted.model) if isinstance(machine, ShardMachine) else None
             if shard is not None:
                 return shard.info.numbers
             try:
-                replica.read(wanted.of(0), _nothing)  # says why not
+                replica.read(wanted.of(0), _nothing)  # This raises the reason why the model is missing.
             except Refusal as refusal:
                 await _later(refusal, deadline)
             else:
@@ -180,8 +194,10 @@ class PullService:
     async def _value(
         self, replica: ShardLeader, wanted: PullRequirement, block: int, confirmed: Confirmation | None, deadline: float
     ) -> tuple[Value, Confirmation | None, int]:
-        """The value, its confirmation, and its greatest possible age when it was read (0 if any committed state will
-        do)."""
+        """Wait for a block, and return its value, the confirmation, and its maximum staleness in milliseconds.
+
+        The staleness is 0 if the pull accepts any committed state.
+        """
         read = wanted.of(block)
         while True:
             awake = asyncio.Event()
@@ -196,7 +212,7 @@ class PullService:
             if isinstance(found, Value):
                 age_ms = confirmed.age_ms if confirmed is not None else 0
                 if wanted.bounded_ms and age_ms > wanted.bounded_ms:
-                    continue  # it has just become too old
+                    continue  # The confirmation has just expired.
                 return found, confirmed, age_ms
             try:
                 if found.behind > BEHIND_MAX and not replica.leading_now:
@@ -216,17 +232,18 @@ class PullService:
 
 
 async def _later(refusal: Refusal, deadline: float) -> None:
-    """Wait a little if the replica may only be behind. Raise the refusal if it is not, or if the time is up."""
+    """Sleep briefly if the replica may only be lagging and there is time left. Otherwise raise the refusal."""
     waiting_helps = refusal.reason in (Reason.NOT_READY, Reason.NOT_OPEN)
     if not waiting_helps or _now_s() + NOT_YET_MS / 1000 >= deadline:
         if refusal.field == "placement_epoch" and refusal.reason is Reason.NOT_READY:
-            raise stale_epoch(refusal.epoch, refusal.received)  # it had its time: there is none like that
+            # The replica had time to catch up, so the requested epoch does not exist.
+            raise stale_epoch(refusal.epoch, refusal.received)
         raise refusal
     await asyncio.sleep(NOT_YET_MS / 1000)
 
 
 def _now_s() -> float:
-    """On the loop's clock, which a simulation may have its own of."""
+    """Return the time of the event loop's clock, which the simulator replaces."""
     return asyncio.get_running_loop().time()
 
 
@@ -235,7 +252,7 @@ def _nothing() -> None:
 
 
 def checked(wanted: PullRequirement) -> PullRequirement:
-    """Form of the request, before anything is looked up. Raises `Refusal` naming the field."""
+    """Return the request if its fields are valid and consistent, or raise a `Refusal` that names the field."""
     if wanted.version >= STEP_MAX:
         raise invalid("version", f"less than {STEP_MAX}", wanted.version)
     if wanted.if_newer_than is not None and wanted.if_newer_than >= STEP_MAX:

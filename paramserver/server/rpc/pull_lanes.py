@@ -1,8 +1,9 @@
-"""Sends the blocks of pulls on lanes (`paramserver.net.lanes`), from where they lie.
+"""Sends pulled weights over data connections (lanes), which bypass gRPC and do not copy the weights.
 
-Owns the lanes that clients keep open between two pulls. Invariants: one pull at a time has a lane, and a lane whose
-pull did not end well is closed; most lanes of a node are left for training, and one that no pull uses gives way to the
-next; beyond that, and for clients that cannot get there, blocks go over gRPC. Must not know: versions.
+A lane serves one pull at a time. It stays open for the client's next pull, unless the pull failed. Pulls may use only a
+fraction of the node's lanes, which reserves the rest for training. At that limit, the least recently used idle lane is
+closed to make room. If no lane is idle, or the client cannot reach the lane port, the pull uses gRPC.
+`paramserver.net.lanes` describes the protocol.
 """
 
 from __future__ import annotations
@@ -23,11 +24,14 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
 
 SHARE = 4
-"""One in so many lanes of a node may be for pulls."""
+"""Pulls may use at most 1 / SHARE of a node's lanes."""
 
 
 class ServedPullLane:
-    """Used on the event loop. `post`: runs a function there. `ended`: told when no more can be sent."""
+    """The server's end of a lane for pulls. Its public methods run on the event loop.
+
+    `post` schedules a function on that loop. `ended` is called when the lane can no longer send.
+    """
 
     def __init__(
         self,
@@ -49,11 +53,14 @@ class ServedPullLane:
         self._threads.start()
 
     async def write(self, frame: BlockFrame) -> None:
-        """Returns when the kernel has all of it. Raises `TimeoutError` for a client that reads nothing, `Refusal`."""
+        """Send a block, and return when the kernel has accepted all of it.
+
+        Raise `TimeoutError` if the client has stopped reading, and `Refusal` if the lane broke.
+        """
         await self._write(block_header(frame), frame.payload)
 
     async def end(self) -> None:
-        """Tell the client that these were all blocks."""
+        """Send the frame that marks the end of the pull."""
         await self._write(*lanes.END)
 
     async def _write(self, header: bytes, payload: memoryview | bytes) -> None:
@@ -75,7 +82,7 @@ class ServedPullLane:
         self._written.set()
         self._told(self)
 
-    # --- on its threads
+    # --- On the lane's threads
 
     def _sent(self) -> None:
         self._notify(self._written.set)
@@ -89,7 +96,7 @@ def _nothing_comes(header: bytes, payload: memoryview) -> None:
 
 
 class ServedPullLanes:
-    """Used on the event loop only."""
+    """The pool of a server's pull lanes. Use it only on the event loop."""
 
     def __init__(self, listener: LaneListener, post: PostLetter) -> None:
         self._listener = listener
@@ -97,11 +104,14 @@ class ServedPullLanes:
         self._most = listener.lanes_max // SHARE
         self._open: set[ServedPullLane] = set()
         self._idle: dict[bytes, ServedPullLane] = {}
-        """By key; the one that was used longest ago first."""
+        """The idle lanes by key, starting with the least recently used."""
 
     async def take(self, key: bytes, context: Context) -> ServedPullLane | None:
-        """The lane of that key, or one that the client opens now, told to the client as its first reply. None: there is
-        none to spare. Raises `Refusal`."""
+        """Return the idle lane for `key`, or wait for the client to open a new lane.
+
+        In both cases, the first reply on the gRPC call tells the client which lane is used. Return None if no lane is
+        available. Raise `Refusal` if the client does not connect.
+        """
         lane = self._idle.pop(key, None)
         if lane is not None:
             try:
@@ -121,7 +131,8 @@ class ServedPullLanes:
             await context.write(lanes.encode_offer(offer))
             opened = await self._listener.opened(offer)
         except Refusal as refusal:
-            raise Refusal(Reason.NOT_READY, refusal.message) from None  # another replica may be reached
+            # NOT_READY makes the client try another replica.
+            raise Refusal(Reason.NOT_READY, refusal.message) from None
         finally:
             self._listener.withdraw(offer)
         lane = ServedPullLane(opened, offer.key, self._listener.threads, self._post, self._ended)
@@ -130,7 +141,7 @@ class ServedPullLanes:
         return lane
 
     def give_back(self, lane: ServedPullLane) -> None:
-        """The client may use it for its next pull."""
+        """Keep the lane for the client's next pull."""
         if lane in self._open:
             self._idle[lane.key] = lane
 
@@ -142,7 +153,7 @@ class ServedPullLanes:
 
 
 class PullResponses:
-    """The way of one pull's frames to its client. `lanes` None: its call."""
+    """Sends the frames of one pull, over a lane if possible and otherwise over the gRPC call."""
 
     def __init__(
         self, request: pb.PullRequest | pb.LookupRequest, context: Context, lanes: ServedPullLanes | None
@@ -154,13 +165,13 @@ class PullResponses:
         self._begun = False
 
     async def begin(self) -> None:
-        """Before the first frame: a pull that is refused needs no lane."""
+        """Choose the transport. Call this just before the first frame, so that a rejected pull never takes a lane."""
         if not self._begun and self._lanes is not None:
             self._lane = await self._lanes.take(self._request.lane_key, self._context)
         self._begun = True
 
     async def write(self, frame: BlockFrame) -> None:
-        """Raises `TimeoutError` and `Refusal`."""
+        """Send a frame. On a lane, this may raise `TimeoutError` or `Refusal`."""
         if self._lane is not None:
             await self._lane.write(frame)
         else:

@@ -1,7 +1,7 @@
-"""The calls `Gather`, `PutState` and `GetState`, at the leader of the group that holds a model's first block.
+"""The `Gather`, `PutState` and `GetState` calls, which exchange and store small per-rank values.
 
-Every call may be repeated without harm. A gather is answered only from applied state in which it is complete, so all
-ranks receive the same values.
+They are served by the leader of the Raft group that stores the model's first block, and are safe to repeat. A gather
+returns its values only after the complete result has been applied, so all ranks receive the same values.
 """
 
 from __future__ import annotations
@@ -39,7 +39,11 @@ _REASONS = {
 
 
 class RankValuesService:
-    """`leader_for(cluster, group, model)` checks the caller's access. `lacking(name)`: nodes without that feature."""
+    """Serves the three calls.
+
+    `leader_for(cluster, group, model)` checks the caller's access and returns the group's leader. `lacking(feature)`
+    returns the nodes that are not known to support a feature.
+    """
 
     def __init__(
         self,
@@ -82,7 +86,7 @@ class RankValuesService:
     async def get_state(self, request: pb.GetStateRequest, context: Context) -> pb.GetStateResponse:
         leader = self._leader_for(request.cluster, request.group, request.model)
         leader.serving(request.model, request.generation)
-        # A leader that serves has applied every record that was ever acknowledged.
+        # Once its leadership is confirmed, a serving leader has applied every record that was ever acknowledged.
         if not await result_of(leader.confirm):
             raise leader.not_leader()
         values = leader.serving(request.model, request.generation).shard.values
@@ -91,7 +95,7 @@ class RankValuesService:
         return pb.GetStateResponse(record=None if record is None else record.to_proto(), index=index)
 
     async def _commit(self, leader: ShardLeader, command: AddGathered | PutState) -> None:
-        """Returns once the command is applied here. Raises `Refusal`."""
+        """Check that all nodes support the command, and then commit it. May raise `Refusal`."""
         if not leader.serving(command.model, command.generation).shard.extended:
             self._check_all_nodes_know()
         await commit(leader, command)
@@ -107,7 +111,7 @@ class RankValuesService:
 
 
 async def commit(leader: ShardLeader, command: Small) -> None:
-    """Returns once the command is applied at this leader. Raises `Refusal`."""
+    """Propose a command and wait until this leader has applied it. Raise `Refusal` if it fails."""
     payload = encode(command)
     outcome = await result_of(partial(leader.handle().propose, payload, crc32c(payload)))
     if isinstance(outcome, Refused) and outcome.busy:

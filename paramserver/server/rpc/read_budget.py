@@ -1,9 +1,11 @@
-"""Bounds the bytes that wait for readers.
+"""Limits the memory of responses that are waiting for clients to read them.
 
-Owns two counts: of buffers held by reference (replies of push streams), each counted once however many streams hold it,
-and of blocks being written (pulls). Invariants: one block always fits, so a pull that holds nothing never waits for
-ever; waiting pulls are served in order; while one waits, a write whose reader has stalled is ended early. Must not
-know: gRPC, versions.
+`RetainedBuffers` counts the weights that are queued for push streams. A buffer counts once, however many streams refer
+to it.
+
+`WritingRoom` counts the blocks of weights that are being written to pulls. A single block is always admitted when
+nothing else is being written, so a pull cannot wait forever. Waiting pulls are admitted in order. While a pull waits,
+writes to stalled clients time out early.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from collections.abc import AsyncGenerator
 
 
 class RetainedBuffers:
-    """Buffers held by reference."""
+    """Counts the bytes of shared buffers that queued replies keep alive."""
 
     __slots__ = ("_count", "bytes", "bytes_max", "bytes_most")
 
@@ -24,15 +26,15 @@ class RetainedBuffers:
         self.bytes = 0
         self.bytes_most = 0
         self._count: dict[int, int] = {}
-        """Identity of a buffer -> how many hold it."""
+        """Maps the identity of each buffer to its number of holders."""
 
     @property
     def scarce(self) -> bool:
-        """More than half of the space is taken."""
+        """Whether more than half of the limit is in use."""
         return 2 * self.bytes > self.bytes_max
 
     def take(self, payload: memoryview | bytes) -> bool:
-        """Hold the buffer. False if there is no space."""
+        """Add a holder of the buffer. Return False instead if that would exceed the limit."""
         key = _identity(payload)
         count = self._count.get(key, 0)
         if not count:
@@ -54,35 +56,35 @@ class RetainedBuffers:
 
 
 def _identity(payload: memoryview | bytes) -> int:
-    """Identifies the memory as long as somebody holds it."""
+    """Return an id for the underlying buffer, which is unique for as long as the buffer is alive."""
     return id(payload.obj if isinstance(payload, memoryview) else payload)
 
 
 class NoRoom(Exception):
-    """Too many bytes are waiting already."""
+    """The queue of blocks that are waiting to be written is full."""
 
 
 class WritingRoom:
-    """Bounds the blocks being written to readers, and as many bytes again that wait for it."""
+    """Limits the bytes being written to pulls to `bytes_max`, and lets up to `bytes_max` more wait in a queue."""
 
     __slots__ = ("_patience_s", "_timeout_s", "_waiting", "_writing", "bytes", "bytes_max", "bytes_most", "waiting")
 
     def __init__(self, bytes_max: int, *, timeout_ms: int, patience_ms: int) -> None:
-        """A write may take `timeout_ms`; while others wait for its room, `patience_ms`."""
+        """A write times out after `timeout_ms`, or after `patience_ms` if other blocks are waiting."""
         self.bytes_max = bytes_max
         self.bytes = 0
         self.bytes_most = 0
         self.waiting = 0
-        """Bytes of blocks that wait for room."""
+        """The total size of the waiting blocks, in bytes."""
         self._timeout_s = timeout_ms / 1000
         self._patience_s = patience_ms / 1000
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._writing: dict[asyncio.Timeout, float] = {}
-        """When each write that goes on began."""
+        """Maps the timeout of each write in progress to the write's start time."""
 
     @contextlib.asynccontextmanager
     async def room(self, size: int) -> AsyncGenerator[None, None]:
-        """Wait for room, and hold it. Raises `NoRoom`."""
+        """Wait until `size` bytes are available, and reserve them. Raise `NoRoom` if the queue is full."""
         await self._enter(size)
         try:
             yield
@@ -92,7 +94,7 @@ class WritingRoom:
 
     @contextlib.asynccontextmanager
     async def write(self) -> AsyncGenerator[None, None]:
-        """Around one write. Raises `TimeoutError` when its reader takes too long."""
+        """Apply the timeout to one write. Raise `TimeoutError` if the client reads too slowly."""
         now_s = asyncio.get_running_loop().time()
         limit_s = self._patience_s if self._waiting else self._timeout_s
         async with asyncio.timeout_at(now_s + limit_s) as timeout:
@@ -116,7 +118,7 @@ class WritingRoom:
             await future
         except asyncio.CancelledError:
             if future.done() and not future.cancelled():
-                self.bytes -= size  # it was given meanwhile
+                self.bytes -= size  # The space was granted just before the cancellation.
             self._serve()
             raise
         finally:
@@ -140,7 +142,7 @@ class WritingRoom:
             self._waiting.popleft()
 
     def _hurry(self) -> None:
-        """A block waits for space: shorten the deadlines of the writes in progress."""
+        """Shorten the timeouts of the writes in progress, because a block is now waiting."""
         now_s = asyncio.get_running_loop().time()
         for timeout, begun_s in self._writing.items():
             due_s = max(now_s, begun_s + self._patience_s)

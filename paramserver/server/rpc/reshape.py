@@ -1,7 +1,7 @@
-"""`Members` and `Reshape` of the `Admin` service, at group 0's leader: protobuf to the values of
-`catalogue.administration` and back.
+"""The `Members` and `Reshape` calls of the `Admin` service, which list and change nodes and replicas.
 
-Must not know: how anything is planned or carried out.
+The leader of the metadata group (group 0) serves them. This module only converts between protobuf and the request types
+of `catalogue.administration`. The catalogue plans and executes the changes.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class ReshapeService:
 
 
 def admin_request_of(request: pb.ReshapeRequest) -> AdminRequest:
-    """Raises `Refusal` naming the field."""
+    """Convert the protobuf request. If it is invalid, raise a `Refusal` that names the field."""
     match request.WhichOneof("kind"):
         case "add":
             return AddNode(request.add.node, _address("add.address", request.add.address))

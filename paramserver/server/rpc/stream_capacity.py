@@ -1,7 +1,8 @@
 """Rejects a model or a rank whose push streams cannot all be open at once, because no step would ever complete.
 
-Each rank needs one stream per group of its model. The check assumes the best case, in which the nodes lead equally many
-of these groups, and that all nodes have the limits of this one. It is not a part of the replicated state.
+Each rank needs one stream per Raft group of its model. For example, 100 ranks of a model with 6 groups on 3 nodes need
+at least 200 streams per node. The check assumes the best case, in which leadership is spread evenly. It also assumes
+that all nodes have the same limits as this node. The check is not part of the replicated state.
 """
 
 from __future__ import annotations
@@ -19,25 +20,25 @@ from paramserver.server.rpc.limits import Limits
 
 
 class StreamCapacity:
-    """`nodes_of`: the nodes that have a replica of a group."""
+    """Checks models and ranks against the limits. `nodes_of(group)` returns the nodes that host the group."""
 
     def __init__(self, limits: Limits, nodes_of: Callable[[GroupId], Sequence[NodeId]]) -> None:
         self._limits = limits
         self._nodes_of = nodes_of
         self._claiming: list[tuple[ModelId, int, str]] = []
-        """The claims in progress, with their callers' identities."""
+        """The rank claims in progress, as (model, rank, identity of the caller)."""
         self._identities: dict[ModelId, dict[int, str]] = {}
-        """By model and rank: the identity that claimed it last at this node."""
+        """For each model and rank, the identity that last claimed the rank through this node."""
 
     def check_new(self, spec: ModelSpec, data_groups: Sequence[GroupId]) -> None:
-        """Raises `Refusal` if the ranks that every step needs are too many."""
+        """Raise `Refusal` if the limits cannot support the minimum number of ranks that a step of the model needs."""
         if spec.mode is not Mode.PUBLISHED:
             shards = len(data_groups) if spec.tables else min(len(data_groups), Layout(spec).blocks)
             self._check(spec, _needed_ranks(spec), self._led(shards, data_groups))
 
     @contextlib.contextmanager
     def claiming(self, model: ModelRecord, rank: int) -> Iterator[None]:
-        """Surrounds a claim. Raises `Refusal` if the rank is one too many, in all or for the caller's identity."""
+        """Track a rank claim while it runs. Raise `Refusal` if it would exceed the node's or the caller's limit."""
         identity = IDENTITY.get()
         if model.spec.mode is not Mode.PUBLISHED:
             known = self._identities.get(model.model, {})
@@ -59,13 +60,13 @@ class StreamCapacity:
         self._identities = {model: known for model, known in self._identities.items() if exists(model)}
 
     def _led(self, shards: int, groups: Sequence[GroupId]) -> int:
-        """How many of the model's groups the busiest node leads, at least."""
+        """Return the minimum number of the model's groups that the busiest node must lead."""
         nodes = {node for group in groups for node in self._nodes_of(group)}
         return -(-shards // max(1, len(nodes)))
 
     def _check(self, spec: ModelSpec, ranks: int, led: int, identity: str = "") -> None:
         limits, streams = self._limits, ranks * led
-        # Each rank also has a stream of announcements.
+        # Each rank uses one more call, for its stream of leader announcements.
         for needed, what, flag, most in (
             (streams, "push streams", "--streams-max", limits.streams_max),
             (streams + ranks, "calls", "--calls-max", limits.calls_max),

@@ -1,7 +1,12 @@
-"""The calls `Lookup`, at any replica, and `LoadRows`, at a group's leader.
+"""The `Lookup` and `LoadRows` calls, which read and initialize the rows of embedding tables.
 
-A lookup first pulls the part's block, which has no elements, so it waits for versions and confirms consistency exactly
-as a pull does. It then reads the rows of that version on a worker thread (T3 lookups-change-nothing).
+Any replica serves `Lookup`, and a group's leader serves `LoadRows`. Each Raft group stores one part of a model's
+tables, and an empty placeholder block carries that part's version. A lookup first pulls this block, so it waits for
+versions and confirms consistency exactly as a pull does. It then reads the rows of that version on a worker thread
+(T3 lookups-change-nothing).
+
+A lookup can also request a page of consecutive rows instead of keys. Checkpoints use this to read a pinned version,
+which the replica keeps until it has been saved (R4 pinned-step).
 """
 
 from __future__ import annotations
@@ -34,25 +39,25 @@ LOOKUP_THREAD = "lookup"
 REQUEST_BYTES_MAX = 8 * (LOOKUP_KEYS_MAX + TABLES_MAX) + 1024
 PAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + (64 << 10)
 BEHIND_STEPS_MAX = 4
-"""A follower that lacks more steps rejects a lookup, so that the client asks another replica without a timeout."""
+"""A follower that is more steps behind than this rejects a lookup, so that the client tries another replica without
+waiting for a timeout.
+"""
 
-
-# Responds to a `Lookup` that asks for a page of a pinned table instead of keys (R4 pinned-step).
 
 PAGES_THREAD = "pages"
-"""Sorting a part's rows must not delay lookups."""
+"""Pages are read on their own thread, because sorting the rows must not delay lookups."""
 PAGE_BYTES = PAYLOAD_BYTES_MAX - 4096
 
 
 def read_page(shard: TableShard, wanted: pb.PageRequest, head: BlockFrame) -> list[BlockFrame] | Refusal:
-    """One frame with the page at the version of `head`."""
+    """Return one frame with the requested page at the version of `head`, or the refusal if that fails."""
     stores, views, pin = shard.stores, shard.pinned_views, shard.info.steps.pin
     if wanted.table >= len(stores):
         return invalid("page.table", f"less than {len(stores)}", wanted.table)
     store = stores[wanted.table]
     view = views[wanted.table] if views and views[0].step == head.version else None
     if view is None and pin is not None and head.version == pin.step - 1:
-        view = store.previous_view(head.version)  # the job ended before all blocks had the pinned version
+        view = store.previous_view(head.version)  # The job ended before all blocks reached the pinned version.
     try:
         if view is None:
             raise ViewLost(f"this replica has no pinned rows of table {store.spec.name!r} at version {head.version}")
@@ -69,7 +74,7 @@ def check_lookup_bytes(data: bytes) -> None:
 
 
 class Lookup:
-    """One call. The rows count toward `room` from before they are read until the last frame is written."""
+    """One `Lookup` call. Memory for its rows is reserved in `room` before reading, until the last frame is sent."""
 
     def __init__(
         self, request: pb.LookupRequest, puller: PullService, replicas: Mapping[GroupId, ShardLeader], room: WritingRoom
@@ -98,7 +103,7 @@ class Lookup:
         self._room = room
 
     async def frames(self, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
-        """At least one frame, all of one version. Raises `Refusal` and `NoRoom`."""
+        """Yield one or more frames with rows, all of the same version. May raise `Refusal` or `NoRoom`."""
         self._reject_if_behind()
         async with contextlib.aclosing(self._puller.frames(self._wanted, time_left_s)) as pulled:
             head = await anext(pulled)
@@ -144,7 +149,7 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
             check_hashes(table, keys, buckets)
         except ValueError as error:
             return invalid("keys", "ascending hashes of this group's part", str(error))
-    # An asynchronous part may have had any number of pushes since `head`, so that version is only a minimum.
+    # In asynchronous training, more pushes may have been applied since `head`, so its version is only a minimum.
     rows = shard.lookup(hashes, None if head.clocks else head.version)
     if rows is None:
         now = shard.published[-1].version
@@ -158,12 +163,12 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
 async def load_rows(
     leader_for: Callable[[bytes, GroupId, int], ShardLeader], request: pb.LoadRowsRequest, _: Context
 ) -> pb.LoadRowsResponse:
-    """Commit one page of initial rows. The call may be repeated."""
+    """Commit one page of initial rows. The call is safe to repeat."""
     command: LoadRows = read(LoadRows, request.load)
     if len(command.page) > PAGE_BYTES_MAX:
         raise invalid("page", f"at most {PAGE_BYTES_MAX} bytes", len(command.page), reason=Reason.TOO_LARGE)
     leader = leader_for(request.cluster, request.group, command.model)
-    # Only a model with tables shows that every replica knows the command.
+    # Older releases cannot apply this command. A model with tables proves that every replica supports it.
     if not isinstance(leader.serving(command.model, command.generation).shard, TableShard):
         raise invalid("model", "a model with tables", "one without")
     await commit(leader, command)

@@ -1,8 +1,8 @@
-"""`Tokens` of the `Admin` service, at group 0's leader: access tokens are made, listed and revoked.
+"""The `Tokens` call of the `Admin` service, which creates, lists and revokes access tokens.
 
-Invariants: a change is answered when every node has it that answers in time, and says which have not; tokens that have
-ended take no room from new ones; digests leave the servers for backups alone (`backup.py`). Must not know: who may ask
-for it.
+The leader of the metadata group (group 0) serves it. A change returns once every responsive node has received it, and
+the response lists the nodes that have not. At the limit on tokens, an expired token is removed to make room for a new
+one. Token digests are never returned here. Only backups include them (`backup.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 
 class TokensService:
-    """`secured`: the server's connections are under TLS."""
+    """Serves `Tokens`. `secured` is true if the server uses TLS."""
 
     def __init__(
         self, leader: CatalogueLeader, machine: CatalogueMachine, *, secured: bool, wall: ClusterClock | None = None

@@ -1,9 +1,11 @@
-"""Lets pulls that can wait send one block at a time, so that a crowd of readers delays nobody else.
+"""Makes low-priority pulls take turns to send their blocks, so that many readers cannot delay other traffic.
 
-A reader that joins takes a whole version. Sixty-four of them at once would fill every queue on the way for many
-seconds, and a publish would stand behind them. Invariants: pulls that came first go first, so each is done as early as
-it can be and none waits for ever; a reader that is slow to take a block does not hold up the next one. Must not know:
-weights, gRPC.
+A new reader downloads a complete version of a model. If 64 readers did so at once, they would fill the network queues
+for many seconds and delay the publication of the next version. So these pulls send one block (a slice of the model) at
+a time.
+
+Earlier pulls have priority, so each finishes as early as possible and none starves. A slow reader delays the next block
+by at most SLOW_S.
 """
 
 from __future__ import annotations
@@ -15,28 +17,30 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from itertools import count
 
 SLOW_S = 0.25
-"""After so long the next block is sent beside one that its reader has not taken."""
+"""A turn ends after this time, even if its block is still being sent."""
 TELL_AFTER_S = 0.1
 TELL_AGAIN_S = 1.0
-"""When a pull that waits is told so, before its reader asks another replica."""
+"""A queued pull notifies its client after TELL_AFTER_S and then at this interval, so that the client does not switch to
+another replica.
+"""
 
 
 class Turns:
-    """Used on the event loop only."""
+    """The queue of pulls that are waiting to send. Use it only on the event loop."""
 
     def __init__(self) -> None:
         self._pulls = count()
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
         self._turn: object = None
-        """Of the block that is being written; None: anyone may write."""
+        """An object that identifies the current turn, or None if no pull has the turn."""
 
     def join(self) -> int:
-        """The place of a pull, for all its blocks."""
+        """Return a new pull's position in the queue, which applies to all its blocks."""
         return next(self._pulls)
 
     @contextlib.asynccontextmanager
     async def turn(self, place: int, tell: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
-        """Around the writing of one block. `tell`: says to the reader that it has to wait."""
+        """Wait for a turn, and hold it while one block is sent. `tell` notifies the client that the pull is queued."""
         if self._turn is not None:
             await self._wait(place, tell)
         loop, turn = asyncio.get_running_loop(), object()
@@ -46,7 +50,7 @@ class Turns:
             yield
         finally:
             slow.cancel()
-            # Not at once, so that this pull can ask for its next block first.
+            # End the turn in the next loop iteration, so that this pull can queue its next block first.
             loop.call_soon(self._end, turn)
 
     async def _wait(self, place: int, tell: Callable[[], Awaitable[None]]) -> None:
@@ -63,7 +67,7 @@ class Turns:
             raise
 
     def _end(self, turn: object) -> None:
-        """Let the next one write, if this one's turn is not over already."""
+        """End `turn` if it is still the current turn, and wake the next pull."""
         if self._turn is not turn:
             return
         self._turn = None
@@ -72,5 +76,5 @@ class Turns:
             if not waiting.done():
                 self._turn = waiting
                 waiting.set_result(None)
-                # Its reader may take nothing, not even that it has to wait.
+                # Start the timer now, because the woken pull may be stuck in `tell` if its client is not reading.
                 asyncio.get_running_loop().call_later(SLOW_S, self._end, waiting)

@@ -1,7 +1,4 @@
-"""Unary calls to other servers, over one channel for each address.
-
-Invariant: at most CHANNELS_MAX channels are open. Must not know: what is called, or why.
-"""
+"""Makes unary gRPC calls to other servers, keeping one channel per address and at most CHANNELS_MAX in total."""
 
 from __future__ import annotations
 
@@ -21,12 +18,14 @@ CHANNEL_OPTIONS = (("grpc.use_local_subchannel_pool", 1),)
 
 Answer = TypeVar("Answer", bound=Message)
 OpenChannel: TypeAlias = Callable[[str, Options], grpc.aio.Channel]
-"""As `open_async_channel`."""
+"""A function that opens a channel, such as `open_async_channel`."""
 
 
 class Channels:
-    """One to each address that was asked for; at the bound the one unused for longest is closed. `dial`: addresses that
-    are reached at another one (`NodeConfig.dial`)."""
+    """A cache of channels by address. When it is full, the least recently used channel is closed.
+
+    `dial` maps a server's address to a different address to connect to (`NodeConfig.dial`).
+    """
 
     def __init__(self, dial: Mapping[str, str] | None = None, open_channel: OpenChannel = open_async_channel) -> None:
         self._dial = dial or {}
@@ -52,8 +51,7 @@ class Channels:
 
 
 class UnaryClient:
-    """Unary calls to servers, by address. `named`: metadata with the cluster. `patience`: time-outs are so many times
-    longer."""
+    """Calls servers by address. `named` returns the metadata that names the cluster. `patience` scales timeouts."""
 
     def __init__(
         self,
@@ -78,9 +76,12 @@ class UnaryClient:
         patient: bool = False,
         any_cluster: bool = False,
     ) -> Answer:
-        """`patient`: wait for a server that has just been started; otherwise a connection that failed before, and is
-        still in its back-off, fails again at once. `any_cluster`: do not name our cluster, since the question is which
-        one the server belongs to. Raises `Refusal`."""
+        """Call `method` and return its response, or raise `Refusal`.
+
+        With `patient`, wait for a server that is still starting. Otherwise the call fails immediately while the channel
+        is backing off after a failed connection. With `any_cluster`, omit the cluster's identity, which lets the caller
+        find out which cluster the server belongs to.
+        """
         call: Any = self._channels.to(address).unary_unary(method)
         metadata = () if any_cluster else self._named()
         timeout_s *= self.patience
@@ -95,7 +96,7 @@ class UnaryClient:
 
 
 def refusal_of(error: grpc.aio.AioRpcError) -> Refusal:
-    """What another node said, or that it did not answer."""
+    """Convert a gRPC error into a `Refusal`, with the other node's error details if it sent any."""
     detail = next((value for key, value in error.trailing_metadata() or () if key == ERROR_METADATA_KEY), None)
     raw = detail if isinstance(detail, bytes) else None
     return Refusal.from_detail(error.code().name, error.details() or "", raw)

@@ -1,8 +1,8 @@
-"""The `Watch` service: announces the groups' leaders to workers, on one small stream each (C7 announced-leaders).
+"""The `Watch` service, which tells workers when this node becomes a Raft group's leader (C7 announced-leaders).
 
-Invariants: an announcement is made once a leader's no-op is applied, never before; a subscriber gets what this node
-leads at once, and then each change; a slow subscriber holds at most one announcement a group (the newest). Must not
-know: what subscribers do with it.
+Each worker subscribes with one stream. It immediately receives the groups that this node leads, and then each new
+leadership. A leader is announced only after it has applied the no-op entry of its term. For a slow subscriber, only the
+newest announcement per group is kept.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SERVICE = "paramserver.v1.Watch"
 
 @dataclass(frozen=True, slots=True)
 class LeadershipNotice:
-    """This node leads `group` in `term` and serves."""
+    """Announces that this node leads `group` in `term` and is ready to serve it."""
 
     group: GroupId
     term: int
@@ -36,7 +36,7 @@ class WatchStream:
     def __init__(self) -> None:
         self.pending: dict[GroupId, LeadershipNotice] = {}
         self.directory = 0
-        """The version to announce; 0: none."""
+        """The version of the directory (the list of nodes and members) to announce, or 0 if there is nothing new."""
         self.wake = asyncio.Event()
 
     def put(self, leads: LeadershipNotice) -> None:
@@ -49,15 +49,15 @@ class WatchStream:
 
 
 class LeadershipBoard:
-    """What this node leads now. `leading` and `deposed` come from the groups' listeners."""
+    """The groups that this node leads, and the subscribers. `LeadershipListener` calls `leading` and `deposed`."""
 
     def __init__(self) -> None:
         self._leads: dict[GroupId, LeadershipNotice] = {}
         self.leaderships: Counter[GroupId] = Counter()
-        """How often this node began to lead."""
+        """How many times this node has become the leader of each group."""
         self._directory = 0
         self._subscribers: dict[WatchStream, None] = {}
-        """In the order in which they came."""
+        """The subscribers, in the order in which they subscribed."""
 
     def leading(self, group: GroupId, term: int) -> None:
         self.leaderships[group] += 1
@@ -70,7 +70,7 @@ class LeadershipBoard:
         self._leads.pop(group, None)
 
     def directory(self, version: int) -> None:
-        """Nodes or members changed: subscribers are told to ask for them again."""
+        """Notify the subscribers that nodes or members have changed, so that they fetch the cluster's description."""
         if version > self._directory:
             self._directory = version
             for subscriber in self._subscribers:
@@ -93,7 +93,7 @@ class LeadershipBoard:
 
 
 class LeadershipListener:
-    """A group's listener that puts changes of leadership on the board, and passes every call on to `owner`."""
+    """A group listener that records leadership changes on the board, and forwards every call to `owner`."""
 
     def __init__(self, group: GroupId, owner: GroupListener, board: LeadershipBoard) -> None:
         self._group = group
@@ -131,7 +131,7 @@ class LeadershipListener:
 
 
 class WatchService:
-    """`places`: for streams of announcements."""
+    """Serves `Announcements`. `places` limits the number of concurrent streams."""
 
     def __init__(
         self, board: LeadershipBoard, places: Quota, *, node: int, address: str, cluster: bytes, zone: str = ""
