@@ -1,1 +1,9 @@
-"""The client's threads and event loop, how coroutines are awaited, and where the caller's functions run."""
+"""The threads and the event loop on which a client runs its calls.
+
+- `event_loop`: the client's background thread and its asyncio loop.
+- `calls`: starts each API call on that loop, with a timeout.
+- `futures`: the `Future` that an unfinished call returns.
+- `callbacks`, `user_threads`: run user code and slow functions outside the loop.
+- `tasks`, `within`: run coroutines together, or with a deadline.
+- `interpreter_exit`: closes clients when the interpreter exits.
+"""

@@ -1,7 +1,6 @@
-"""Calls the caller's callbacks, on threads that nothing else depends on.
+"""Runs the user's callbacks on separate threads.
 
-Invariant: none of them runs on the client's event loop, so a slow callback delays other callbacks and nothing else.
-Must not know: what they are told.
+A callback never runs on the client's event loop, so a slow callback can delay other callbacks but not the client.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 Progress: TypeAlias = Callable[[int, int], None]
-"""(bytes so far, bytes in all)."""
+"""A progress callback, which receives the bytes transferred so far and the total bytes."""
 
 
 class Callbacks:
-    """Calls functions one after the other, on a thread that begins with the first one."""
+    """Runs functions in order on one thread, which starts when the first function is queued."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -35,22 +34,22 @@ class Callbacks:
 
     @property
     def inside(self) -> bool:
-        """Whether the caller stands on this thread."""
+        """Whether the current thread is the callback thread."""
         return threading.current_thread() is self._thread
 
     def call(self, function: Callable[[], Any]) -> None:
-        """Call it soon. What it raises is logged. This method must always be called from the same thread."""
+        """Queue `function`. Its exceptions are logged. Always call this method from the same thread."""
         if self._thread is None:
             thread = threading.Thread(target=self._run, name=self._name, daemon=True)
             try:
                 thread.start()
             except RuntimeError:
-                return  # the interpreter ends, and begins no more threads
+                return  # The interpreter is exiting and cannot start threads.
             self._thread = thread
         self._functions.put(function)
 
     def stop(self, timeout_s: float) -> None:
-        """Wait at most `timeout_s` until all functions given so far were called."""
+        """Stop the thread after the queued functions have run. Wait at most `timeout_s` for that."""
         if self._thread is not None:
             self._functions.put(None)
             self._thread.join(timeout_s)
@@ -64,9 +63,12 @@ class Callbacks:
 
 
 async def reporting(progress: Progress | None, work: Callable[[Progress], Coroutine[Any, Any, T]]) -> T:
-    """The result of `work(tell)`, where `work` calls `tell` with its progress. `progress` is called with the first and
-    the last figures, and in between with the newest: those that came while it was busy are left out. What it raises
-    ends the work, and is raised."""
+    """Run `work(tell)` and return its result, forwarding the progress that it passes to `tell` to `progress`.
+
+    `progress` runs on another thread and always receives the first and the last update. If several updates arrive while
+    it is busy, it receives only the newest. If it raises an exception, the work is cancelled and the exception
+    propagates.
+    """
     if progress is None:
         return await work(lambda *_: None)
     figures: deque[tuple[int, int]] = deque()

@@ -1,8 +1,7 @@
-"""How calls of a client and of its models run: each on the client's own thread, with one finite budget.
+"""Runs the API calls of a client and its models on the client's background thread, each with a finite timeout.
 
-Owns that thread, and whether calls are still taken. Invariants: a call after `close()` raises Closed; in a process that
-forked from the one that connected every call raises Forked, for gRPC does not survive a fork. Must not know: what is
-called.
+A call after `close()` raises Closed. In a child process that was forked after connecting, every call raises Forked,
+because gRPC does not survive a fork.
 """
 
 from __future__ import annotations
@@ -26,20 +25,23 @@ T = TypeVar("T")
 SPAWN_HINT = 'start the child with multiprocessing.get_context("spawn"), or fork before the first connect()'
 _instances: weakref.WeakValueDictionary[int, Calls] = weakref.WeakValueDictionary()
 _processes: set[int] = set()
-"""This process and its ancestors by fork, if they have had a client."""
+"""The ids of the processes that have created a client, among this process and those that it was forked from."""
 
 
 def forked_after_connecting() -> bool:
-    """Whether gRPC may be unusable here. Its threads can outlive a closed client, but never survive a fork."""
+    """Return whether an ancestor process created a client before forking, which can make gRPC unusable here.
+
+    gRPC's threads can outlive a closed client, and they never survive a fork.
+    """
     return bool(_processes - {os.getpid()})
 
 
 class Calls:
-    """Of one client. `timeout_s`: of calls that are given none."""
+    """The background thread and the open or closed state of one client. `timeout_s` is the default timeout."""
 
     def __init__(self, timeout_s: float) -> None:
-        """Raises Forked."""
-        for reference in _instances.valuerefs():  # a copy, because other threads may be connecting
+        """Start the thread. Raise Forked if this process was forked while a client was open."""
+        for reference in _instances.valuerefs():  # This iterates over a copy, because other threads may be connecting.
             if (other := reference()) and not other.closed and not other.own_process:
                 raise Forked("this process was forked while a client was open, so it cannot connect", SPAWN_HINT)
         self.timeout_s = timeout_s
@@ -51,11 +53,11 @@ class Calls:
 
     @property
     def own_process(self) -> bool:
-        """False in a process that forked from the one that connected."""
+        """Whether this is the process that created the client, rather than a forked child."""
         return os.getpid() == self._pid
 
     def check_process(self) -> None:
-        """Raises Forked."""
+        """Raise Forked if this process is a forked child."""
         if not self.own_process:
             raise Forked(
                 "this client was created before a fork, which gRPC does not survive",
@@ -63,7 +65,7 @@ class Calls:
             )
 
     def check(self) -> None:
-        """Raises Closed, Forked."""
+        """Raise Forked or Closed if the client cannot accept calls."""
         self.check_process()
         if self.closed:
             interpreter_exit.rest()
@@ -72,8 +74,10 @@ class Calls:
     def start(
         self, work: Coroutine[Any, Any, T], timeout_s: float | None, what: str, why: Callable[[], str] = lambda: ""
     ) -> Future[T]:
-        """Run `work` on the thread, and end it with DeadlineExceeded after `timeout_s` (None: the client's). `what` it
-        is and `why` it takes so long are said in that error."""
+        """Start `work` on the thread, and fail it with DeadlineExceeded after `timeout_s` or the default timeout.
+
+        The error message includes `what`, the name of the call, and `why()`, the cause of the delay.
+        """
         try:
             budget = Budget(self.timeout_s if timeout_s is None else timeout_s, what)
         except BaseException:
@@ -82,7 +86,7 @@ class Calls:
         return self._submit(work, budget, what, why, ends=True)
 
     def start_step(self, work: Coroutine[Any, Any, T], budget: Budget, what: str, why: Callable[[], str]) -> Future[T]:
-        """Run `work`, which keeps to `budget` itself: a step whose time is up rests, and is not ended."""
+        """Start a training step, which enforces `budget` itself. A step that times out is suspended, not cancelled."""
         return self._submit(work, budget, what, why, ends=False)
 
     def _submit(
@@ -97,8 +101,11 @@ class Calls:
         return Future(self.thread.submit(with_our_errors(), work), budget, what, why, self.check_process)
 
     def result(self, future: Future[T]) -> T:
-        """Wait for it. Ctrl-C ends the call, and is raised when nothing of it runs any more. In a callback waiting is
-        refused even if the call is done: whether a program works must not depend on how fast the answer came."""
+        """Wait for a call and return its result.
+
+        Ctrl-C cancels the call, and KeyboardInterrupt is raised once the call has stopped. Inside a callback, this
+        raises even if the call is already done, so that a program's correctness does not depend on timing.
+        """
         try:
             future._refuse_in_callbacks()
             return future.result()

@@ -1,7 +1,7 @@
-"""The background thread of a client: one asyncio event loop that all its streams run on.
+"""The background thread of a client, which runs all the client's streams on one asyncio event loop.
 
-Invariants: coroutines reach the loop only through `submit`; a `LoopTask` is done only when nothing of its coroutine
-runs any more; after `stop` nothing runs at all and `submit` raises Closed. Must not know: what runs on it.
+Other threads start coroutines only through `submit`. A `LoopTask` is done only when its coroutine has completely
+stopped. After `stop`, nothing runs on the loop and `submit` raises Closed.
 """
 
 from __future__ import annotations
@@ -24,13 +24,16 @@ T = TypeVar("T")
 
 STOP_TIMEOUT_S = 5.0
 LOOK_S = 0.5
-"""How often a waiting thread wakes to notice Ctrl-C. A signal that arrives between CPython's last check and the system
-call that waits does not end that wait; on a busy machine this happens to one in some hundreds."""
+"""How often a waiting thread wakes up to check for Ctrl-C. If the signal arrives between CPython's last check and the
+blocking system call, it does not interrupt the wait. On a busy machine, this happens to one signal in a few hundred.
+"""
 
 
 def outcome(future: concurrent.futures.Future[T], timeout_s: float = math.inf) -> T:
-    """Wait for `future`, and return or raise what it ends with. Also raises TimeoutError, and KeyboardInterrupt within
-    `LOOK_S` of Ctrl-C."""
+    """Wait for `future`, and return its result or raise its exception.
+
+    Raise TimeoutError after `timeout_s`, and KeyboardInterrupt within `LOOK_S` of Ctrl-C.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         left_s = deadline - time.monotonic()
@@ -44,8 +47,7 @@ def outcome(future: concurrent.futures.Future[T], timeout_s: float = math.inf) -
 
 
 class LoopTask(concurrent.futures.Future[T]):
-    """A coroutine that runs on a `LoopThread`. It ends with its result or error, or with CancelledError after
-    `stop`."""
+    """The future of a coroutine that runs on a `LoopThread`. After `stop`, it raises CancelledError."""
 
     def __init__(self, thread: LoopThread, coroutine: Coroutine[Any, Any, T], awaits: Coroutine[Any, Any, Any]) -> None:
         super().__init__()
@@ -53,30 +55,34 @@ class LoopTask(concurrent.futures.Future[T]):
         self._coroutine = coroutine
         self._awaits = awaits
         self._task: asyncio.Task[T] | None = None
-        self.set_running_or_notify_cancel()  # `cancel()` would say that it is done while it still runs
+        # Otherwise `cancel()` could mark the future as done while the coroutine is still running.
+        self.set_running_or_notify_cancel()
 
     @property
     def own_thread(self) -> bool:
-        """Whether the calling thread is the one that does the work, or the one for callbacks. It must not wait for this
-        job: the first would wait for itself, the second would hold up all other callbacks."""
+        """Whether the current thread is the loop thread or the callback thread.
+
+        Neither may wait for this task. The loop thread would deadlock, and the callback thread would block all other
+        callbacks.
+        """
         return self._thread.inside
 
     def stop(self) -> None:
-        """Cancel it. It is done a little later, when its coroutine has ended."""
+        """Request cancellation without waiting. The task is done once its coroutine has exited."""
         self._thread.call_soon(self._cancel)
 
     def end(self) -> None:
-        """Cancel it, and return when nothing of it runs any more: the caller may use the buffers it was given again."""
+        """Cancel the task and wait until it has stopped, so that the caller can reuse the buffers that it passed."""
         self.stop()
         if not self.own_thread:
             concurrent.futures.wait([self], STOP_TIMEOUT_S)
 
     def call_back(self, function: Callable[[], Any]) -> None:
-        """Call `function()` when it is done, on the thread for callbacks; or at once, if it is done already."""
+        """Call `function()` on the callback thread when the task is done, or immediately if it is already done."""
         self.add_done_callback(lambda _: self._thread.call_back(function))
 
     def begin(self) -> None:
-        """On the loop."""
+        """Start the coroutine. This must run on the loop thread."""
         self._task = asyncio.get_running_loop().create_task(self._coroutine)
         self._task.add_done_callback(self._ended)
 
@@ -85,7 +91,7 @@ class LoopTask(concurrent.futures.Future[T]):
             self._task.cancel()
 
     def _ended(self, task: asyncio.Task[T]) -> None:
-        self._awaits.close()  # it was never awaited if the job was stopped before it began
+        self._awaits.close()  # This coroutine was never awaited if the task was cancelled before it started.
         if task.cancelled():
             self.set_exception(concurrent.futures.CancelledError())
         elif (error := task.exception()) is not None:
@@ -95,9 +101,12 @@ class LoopTask(concurrent.futures.Future[T]):
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """gRPC has one queue of events for all event loops of a process, and any of these loops may deliver an event to its
-    owner. So the last events of a client may arrive after its loop was closed. They are dropped here: asyncio would
-    raise, on another client's loop, in the midst of delivering that client's events."""
+    """An event loop that ignores callbacks scheduled after it was closed.
+
+    gRPC has one event queue per process, and any event loop may forward an event from that queue to another loop. A
+    client's last events can therefore arrive after its loop was closed. A standard loop would raise an exception on the
+    forwarding loop and interrupt the delivery of another client's events.
+    """
 
     def __init__(self) -> None:
         super().__init__(BatchingSelector())
@@ -114,31 +123,31 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class LoopThread:
-    """`submit(coroutine)` from any thread."""
+    """A thread that runs an event loop. Any thread may call `submit`."""
 
     def __init__(self, name: str) -> None:
         self._loop = _Loop()
         self._lock = threading.Lock()
         self._stopped = False
-        # A daemon: a training script that ends without close() must not hang on it.
+        # The thread is a daemon, so that a training script can exit without calling close().
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._callbacks = Callbacks(f"{name}-callbacks")
         self._thread.start()
 
     @property
     def inside(self) -> bool:
-        """Whether the calling thread is this one, or the one for callbacks."""
+        """Whether the current thread is the loop thread or the callback thread."""
         return threading.current_thread() is self._thread or self._callbacks.inside
 
     def call_back(self, function: Callable[[], Any]) -> None:
-        """Call a function of the caller's: on the thread for callbacks if this is the event loop's, else at once."""
+        """Run a user's callback. From the loop thread, queue it for the callback thread. Otherwise call it directly."""
         if threading.current_thread() is self._thread:
             self._callbacks.call(function)
         else:
             function()
 
     def submit(self, coroutine: Coroutine[Any, Any, T], awaits: Coroutine[Any, Any, Any] | None = None) -> LoopTask[T]:
-        """`awaits`: a coroutine that `coroutine` will await. It is closed if that never happens."""
+        """Start `coroutine` on the loop. `awaits` is an inner coroutine that is closed if it is never awaited."""
         job = LoopTask(self, coroutine, awaits or coroutine)
         if not self.call_soon(job.begin):
             coroutine.close()
@@ -148,7 +157,7 @@ class LoopThread:
         return job
 
     def call_soon(self, function: Any) -> bool:
-        """Call it on the loop. Returns False, and does not call it, if the thread was stopped."""
+        """Schedule `function` on the loop and return True, or return False if the thread has been stopped."""
         with self._lock:
             if self._stopped:
                 return False
@@ -156,7 +165,7 @@ class LoopThread:
             return True
 
     def stop(self) -> None:
-        """End every task and the thread."""
+        """Cancel all tasks and stop the thread."""
         with self._lock:
             if self._stopped:
                 return

@@ -1,7 +1,4 @@
-"""The futures that calls return while they are still running.
-
-Must not know: what runs.
-"""
+"""The future that a non-blocking call, such as `push_pull`, returns."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Budget
 T = TypeVar("T")
 
 GRACE_S = 5.0
-"""How much longer than the call's own budget `result()` waits, should the call fail to end in time by itself."""
+"""How long `result()` waits beyond the call's own timeout, in case the call does not stop in time."""
 
 
 class Future(Generic[T]):
@@ -117,8 +114,7 @@ class Future(Generic[T]):
 
 
 async def settled(future: Future[T]) -> T:
-    """Await the result on the caller's event loop. When this is cancelled it ends the call, and returns when nothing of
-    the call runs any more."""
+    """Await the result on the caller's event loop. On cancellation, cancel the call and wait until it has stopped."""
     loop, done = asyncio.get_running_loop(), asyncio.Event()
 
     def tell(_: object) -> None:
@@ -134,6 +130,6 @@ async def settled(future: Future[T]) -> T:
             try:
                 await done.wait()
             except asyncio.CancelledError:
-                continue  # the call is being ended already
+                continue  # The call is already being cancelled.
         raise
     return future.result()

@@ -1,8 +1,10 @@
-"""What happens to clients that are still open when the interpreter ends.
+"""Closes the clients that are still open when the interpreter exits.
 
-They are closed, so that the next process finds their ranks free. A script that crashed keeps its ranks: it may be
-started again, and elastic steps would go on without it. Daemon threads may still be calling the clients. These threads
-are about to be stopped anyway, so their calls do not return: an error would only be printed. Must not know: clients.
+Closing releases their ranks, so that the next process can claim them. A script that crashed keeps its ranks instead,
+because it may be restarted and elastic training would otherwise continue without it.
+
+Daemon threads may still be calling a client during exit. Their calls block forever instead of raising, because the
+threads are about to be stopped and an exception would only print a traceback.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ class Closable(Protocol):
 
 
 def close_at_end(client: Closable) -> Callable[[], None]:
-    """Close it when the interpreter ends, without keeping it alive until then. Returns what undoes this."""
+    """Close the client at exit, without keeping it alive until then. Return a function that cancels this."""
     reference = weakref.ref(client)
 
     def close() -> None:
@@ -30,14 +32,13 @@ def close_at_end(client: Closable) -> Callable[[], None]:
         _begun = True
         found = reference()
         if found is not None:
-            found.close(release=not hasattr(sys, "last_value"))  # which an uncaught exception sets
+            found.close(release=not hasattr(sys, "last_value"))  # An uncaught exception sets sys.last_value.
 
     atexit.register(close)
     return lambda: atexit.unregister(close)
 
 
 def rest() -> None:
-    """Call this before raising an error. On a daemon thread it does not return once the interpreter has begun to
-    end."""
+    """Block forever if this is a daemon thread and the interpreter is exiting. Call this before raising an error."""
     if _begun and threading.current_thread().daemon:
         threading.Event().wait()

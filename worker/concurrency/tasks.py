@@ -1,6 +1,4 @@
-"""Running several coroutines as one. Like asyncio.TaskGroup, but errors are raised as they are, not in exception
-groups.
-"""
+"""Runs several coroutines concurrently, like asyncio.TaskGroup, but raises errors without an ExceptionGroup."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ T = TypeVar("T")
 
 
 async def all_of(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run all at the same time. The first error ends the others and is raised."""
+    """Run the coroutines concurrently. If one fails, cancel the others and raise its error."""
     tasks = [asyncio.ensure_future(one) for one in coroutines]
     try:
         await asyncio.gather(*tasks)
@@ -23,7 +21,10 @@ async def all_of(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
 
 
 async def beside(work: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, None]) -> T:
-    """The result of `work`. `others` run as long as it does; an error in one of them ends it, and is raised."""
+    """Return the result of `work`, running `others` in the background until it finishes.
+
+    If a background coroutine fails, cancel `work` and raise that error.
+    """
     working = asyncio.ensure_future(work)
     running: set[asyncio.Future[Any]] = {working, *map(asyncio.ensure_future, others)}
     tasks = list(running)
@@ -41,7 +42,7 @@ async def beside(work: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, None
 
 
 async def first_of(*coroutines: Coroutine[Any, Any, T]) -> T:
-    """Return or raise as the first coroutine to finish does, and cancel the others."""
+    """Return the result or raise the error of the first coroutine that finishes, and cancel the others."""
     tasks = [asyncio.ensure_future(one) for one in coroutines]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -1,7 +1,7 @@
-"""Runs functions on threads of their own: those of the caller's program, and those that take long. They must not block
-the client's event loop, on which its leases are renewed and all its models depend.
+"""Runs user code and slow functions on threads of their own.
 
-Invariant: a function that never returns occupies one daemon thread and holds up nothing else. Must not know: what runs.
+Such functions must not block the client's event loop, which renews leases and serves all the client's models. A
+function that never returns occupies one daemon thread and blocks nothing else.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ T = TypeVar("T")
 
 
 async def apart(function: Callable[[], T]) -> T:
-    """What `function` returns or raises. When this is cancelled the function runs on, and its result is dropped."""
+    """Run `function` on a new thread and return its result, or raise its exception.
+
+    If this coroutine is cancelled, the function keeps running and its result is discarded.
+    """
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
     result: list[T] = []
@@ -29,9 +32,9 @@ async def apart(function: Callable[[], T]) -> T:
     def run() -> None:
         try:
             result.append(function())
-        except BaseException as error:  # whatever it is, it is raised where the result is awaited
+        except BaseException as error:  # The awaiting coroutine reports the error.
             errors.append(error)
-        with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
+        with contextlib.suppress(RuntimeError):  # The loop may have been closed.
             loop.call_soon_threadsafe(tell)
 
     threading.Thread(target=run, name="paramserver-apart", daemon=True).start()
@@ -40,13 +43,15 @@ async def apart(function: Callable[[], T]) -> T:
         return result[0]
     if isinstance(errors[0], Exception):
         raise errors[0]
-    # SystemExit and the like would end the event loop, and with it all other calls.
+    # Raising SystemExit or KeyboardInterrupt here would stop the event loop and all other calls.
     raise RuntimeError(f"{type(errors[0]).__name__}: {errors[0]}") from errors[0]
 
 
 async def to_its_end(function: Callable[[], T]) -> T:
-    """As `apart`, for a function that writes into the caller's arrays: a cancellation or a deadline does not end the
-    wait for it, so that it never writes after the call has returned."""
+    """Run `function` as `apart` does, but wait for it to finish even after a cancellation or a timeout.
+
+    Use this for a function that writes into the user's arrays, so that it never writes after the call has returned.
+    """
     work = asyncio.ensure_future(apart(function))
     while not work.done():
         with contextlib.suppress(asyncio.CancelledError):

@@ -1,4 +1,4 @@
-"""A coroutine under a budget."""
+"""Runs a coroutine with the deadline of an API call."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 async def within(budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[], str]) -> T:
-    """The result of `work`. Raises DeadlineExceeded, with what `why` says at that moment, when the budget ends."""
+    """Return the result of `work`. If `budget` expires first, raise DeadlineExceeded with `why()` as the cause."""
     try:
         async with asyncio.timeout(budget.remaining_s):
             return await work

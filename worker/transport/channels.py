@@ -1,7 +1,7 @@
-"""The real network: grpc.aio channels, one an address, kept open to all nodes.
+"""Implements the client's `Network` interface with one persistent grpc.aio channel per server address.
 
-Owns the options of a client's channels and the translation of gRPC's errors. Invariants: a message is bounded in both
-directions; a dead connection is noticed by keepalive. Must not know: who leads, what is retried.
+Message sizes are limited in both directions, and keepalive pings detect dead connections. gRPC errors are converted to
+`Refusal`. The callers choose the server and decide whether to retry.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ("grpc.keepalive_permit_without_calls", 1),
-    # Less than a restarted server needs to become electable, so that the client can reach it as soon as it leads.
+    # This is shorter than a restarted server needs to become leader, so the client is connected by then.
     ("grpc.max_reconnect_backoff_ms", 100),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.max_frame_size", (16 << 20) - 1),
     ("grpc.http2.lookahead_bytes", 64 << 20),
-    # The engine retries, not gRPC: only the engine knows which blocks were acknowledged.
+    # The client retries instead of gRPC, because only the client knows which blocks were acknowledged.
     ("grpc.enable_retries", 0),
 )
 
@@ -82,12 +82,14 @@ RESPONSES: dict[Method, Callable[[bytes], Any]] = {
 
 
 class GrpcNetwork:
-    """`paramserver.worker.transport.network.Network` over grpc.aio, and on lanes where servers offer them. `transport`:
-    one of `paramserver.worker.environment.TRANSPORTS`; None: what the environment says. `certificates` None: plain
-    text."""
+    """A `Network` that uses gRPC, and data connections (lanes) for gradients and weights if a server offers them.
+
+    `transport` is one of `paramserver.worker.environment.TRANSPORTS`, and defaults to the setting in the environment.
+    Without `certificates`, connections are unencrypted.
+    """
 
     def __init__(self, transport: str | None = None, certificates: Certificates | None = None) -> None:
-        # gRPC reads it when the first channel is opened. What a handshake failed of is in our errors, once.
+        # gRPC reads this when the first channel opens. The client's own errors already explain failed handshakes.
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
         self._certificates = certificates
         self._channels: dict[str, grpc.aio.Channel] = {}
@@ -105,7 +107,7 @@ class GrpcNetwork:
         try:
             return await multicallable(request, timeout=timeout_s, metadata=self.metadata())
         except grpc.aio.AioRpcError as error:
-            # Only whoever looks for a cluster gives up: in one that is known other servers may do.
+            # A TLS problem is fatal only during discovery. Once the cluster is known, other servers may work.
             if method is Method.DESCRIBE_CLUSTER and tls_problems.may_explain(error.details() or ""):
                 problem = await asyncio.to_thread(tls_problems.explain, address, self._certificates)
                 if problem:
@@ -113,7 +115,7 @@ class GrpcNetwork:
             raise refusal_of(error) from None
 
     def push(self, address: str, method: PushMethod) -> PushStream:
-        # Frames are written and read by hand (wire.frames): gRPC gets and gives bytes.
+        # `wire.frames` encodes and decodes the frames, so gRPC handles only bytes.
         call = GrpcPushStream(self._channel(address).stream_stream(PREFIX + method)(metadata=self.metadata()))
         return (
             LanePushStream(call, address, self._shut_lanes, self._certificates)
@@ -173,7 +175,7 @@ class GrpcNetwork:
 
 
 class GrpcPushStream:
-    """`paramserver.worker.transport.network.PushStream` over one grpc.aio call."""
+    """Implements `paramserver.worker.transport.network.PushStream` with one grpc.aio call."""
 
     def __init__(self, call: Any) -> None:
         self._call = call
@@ -190,7 +192,7 @@ class GrpcPushStream:
     def cancel(self) -> None:
         self._call.cancel()
 
-    # --- `paramserver.worker.transport.lanes.Call`
+    # --- The methods of `paramserver.worker.transport.lanes.Call`
 
     async def write(self, data: bytes) -> None:
         try:
@@ -210,9 +212,12 @@ class GrpcPushStream:
 
 
 class _TrueStatus:
-    """A call of grpc.aio that keeps the server's own status. When a write meets a stream that the server has just
-    ended, grpc.aio sets the status INTERNAL, and the server's, which says when to try again, is lost. Here that is
-    ignored, because the server's status is about to arrive."""
+    """Wraps the internal object of a grpc.aio call to preserve the server's status.
+
+    If the client writes to a stream that the server has just ended, grpc.aio sets the status to INTERNAL. That would
+    hide the server's status and its retry delay. This wrapper ignores the INTERNAL status, because the server's status
+    is about to arrive.
+    """
 
     __slots__ = ("_call",)
 
@@ -227,7 +232,7 @@ class _TrueStatus:
 
 
 def refusal_of(error: grpc.aio.AioRpcError) -> Refusal:
-    """The server's refusal, or one made from gRPC's status if the server sent no details."""
+    """Return the server's refusal, or build one from the gRPC status if the server sent no details."""
     detail = next((value for key, value in error.trailing_metadata() or () if key == ERROR_METADATA_KEY), None)
     return Refusal.from_detail(
         error.code().name, error.details() or error.code().name, detail if isinstance(detail, bytes) else None

@@ -1,8 +1,11 @@
-"""A push stream whose frames travel on a lane (`paramserver.net.lanes`) where the server offers one.
+"""Sends a push stream over a data connection (lane), which bypasses gRPC, if the server offers one.
 
-Owns the choice between lane and gRPC, made once a stream, and which servers' lanes did not let this client through.
-Invariants: a stream is on one of the two from its first frame on; how it ended is said by the gRPC call, which stands
-beside the lane; at most AHEAD frames are handed over and not sent. Must not know: who leads, what a step is made of.
+The stream starts as a gRPC call and chooses between the lane and gRPC once, before its first data frame. The call stays
+open alongside the lane and reports how the stream ended. At most AHEAD frames wait for the lane's sending thread. If a
+server's lane port is unreachable, the client uses gRPC for that server for a while.
+
+This code runs on the client's event loop, except where a heading names the lane's threads. `paramserver.net.lanes`
+describes the protocol.
 """
 
 from __future__ import annotations
@@ -35,25 +38,27 @@ from paramserver.worker.transport.network import StreamEnded
 log = logging.getLogger("paramserver")
 
 CONNECT_S = 1.0
-"""For opening a lane; a firewall that swallows the attempt costs a stream so much, once in AVOID_S."""
+"""The timeout for opening a lane. If a firewall drops the packets, a stream loses this much time once per AVOID_S."""
 AVOID_S = 300.0
 AVOID_FIRST_S = 5.0
-"""The first failure may be a lost packet, or a server that was killed at that moment."""
+"""How long lanes to a server are avoided after the first failure, which may be only a lost packet or a crash. After
+further failures, they are avoided for AVOID_S.
+"""
 BREAKS_MAX = 3
-"""So many lanes in a row that open, and break before they have carried a block, count as a shut port."""
+"""A port counts as unreachable after this many consecutive lanes have broken before carrying a block."""
 AHEAD = 2
 END_S = 1.0
-"""How long the gRPC call may leave open why the lane ended."""
+"""After a lane ends, how long to wait for the gRPC call to report the reason."""
 
 
 class Call(Protocol):
     """A gRPC stream of bytes."""
 
     async def write(self, data: bytes) -> None:
-        """Raises StreamEnded."""
+        """Send a message. Raise StreamEnded if the call has ended."""
 
     async def read(self) -> bytes | None:
-        """None: the server ended it without a complaint. Raises Refusal."""
+        """Return the next message, or None if the call ended successfully. Raise Refusal if it failed."""
 
     def on_end(self, told: Callable[[], None]) -> None: ...
 
@@ -61,7 +66,7 @@ class Call(Protocol):
 
 
 class ShutLanes:
-    """Servers whose lanes this client cannot reach; one for all streams of a client."""
+    """The servers whose lane ports are currently unreachable. All streams of a client share one instance."""
 
     def __init__(self) -> None:
         self._until_s: dict[str, float] = {}
@@ -81,13 +86,13 @@ class ShutLanes:
             self._until_s[address] = time.monotonic() + (AVOID_S if address in self._until_s else AVOID_FIRST_S)
 
     def broke(self, address: str, port: int) -> None:
-        """A lane ended before it had carried a block."""
+        """Record that a lane ended before it carried a block."""
         self._breaks[address] += 1
         if self._breaks[address] >= BREAKS_MAX:
             self.add(address, port, lanes.LaneBroken("each breaks before a block has passed"))
 
     def carried(self, address: str) -> None:
-        """A block has passed, so earlier failures no longer count."""
+        """Record that a lane carried a block, which resets the count of failures."""
         del self._breaks[address]
         if address not in self:
             self._until_s.pop(address, None)
@@ -107,8 +112,10 @@ class ShutLanes:
 
 
 class LanePushStream:
-    """`paramserver.worker.transport.network.PushStream`. `address`: at which `call` reaches the server. `certificates`:
-    for the lane; None: plain text."""
+    """A `paramserver.worker.transport.network.PushStream` that uses a lane if possible.
+
+    `call` is the gRPC call to the server at `address`. Without `certificates`, the lane is unencrypted.
+    """
 
     def __init__(self, call: Call, address: str, shut: ShutLanes, certificates: Certificates | None = None) -> None:
         self._certificates = certificates
@@ -119,18 +126,18 @@ class LanePushStream:
         self._lane: LaneThreads | None = None
         self._port = 0
         self._carried = False
-        """Whether a block was answered on the lane."""
+        """Whether a response for a block has arrived on the lane."""
         self._answers: deque[BlockFrame] = deque()
-        """Filled on the lane's thread."""
+        """The responses, which the lane's receiving thread appends."""
         self._waits = False
-        """Whether the event loop waits for an answer: otherwise the thread leaves it alone."""
+        """Whether the event loop is waiting for a response. The thread wakes the loop only if this is set."""
         self._changed = asyncio.Event()
         self._ended = False
         self._problem: Exception | None = None
         self._handed = self._sent = 0
-        """Frames: the first is counted on the event loop, the second on the lane's thread."""
+        """The number of frames that the event loop has queued, and the number that the sending thread has sent."""
         self._asked = False
-        """Whether the event loop waits for room: otherwise the thread leaves it alone."""
+        """Whether the event loop is waiting to queue a frame. The thread wakes the loop only if this is set."""
         self._room = asyncio.Event()
         self._notify = partial(notify, asyncio.get_running_loop().call_soon_threadsafe)
 
@@ -151,7 +158,9 @@ class LanePushStream:
 
     def _full(self) -> bool:
         self._room.clear()
-        self._asked = True  # first, so that the thread, which counts and then looks, misses no question
+        # Set the flag before reading the count. The thread updates the count before reading the flag, so no wake-up is
+        # lost.
+        self._asked = True
         self._asked = self._handed - self._sent >= AHEAD
         return self._asked
 
@@ -167,7 +176,8 @@ class LanePushStream:
             if self._ended:
                 return await self._end()
             self._changed.clear()
-            self._waits = True  # first, so that the thread, which adds and then looks, misses no question
+            # Set the flag before checking the queue. The thread appends before reading the flag, so no wake-up is lost.
+            self._waits = True
             if not self._answers:
                 await self._changed.wait()
         answer = self._answers.popleft()
@@ -181,10 +191,10 @@ class LanePushStream:
             self._lane.close()
         self._call.cancel()
 
-    # --- agreeing
+    # --- Negotiation
 
     async def _agree(self) -> bytes | None:
-        """The server's first reply, where it is no offer."""
+        """Read the server's first reply. If it is an offer, try to open the lane and return None, else return it."""
         data = await self._call.read()
         offer = lanes.decode_offer(data) if data is not None else None
         if offer is not None:
@@ -203,10 +213,10 @@ class LanePushStream:
         self._agreed.set()
         return data
 
-    # --- on the event loop
+    # --- On the event loop
 
     async def _end(self) -> BlockFrame | None:
-        """The lane ended; the call says why."""
+        """After the lane has ended, get the outcome from the gRPC call. Return None or raise `Refusal`."""
         of_lane = True
         try:
             async with asyncio.timeout(END_S):
@@ -230,7 +240,7 @@ class LanePushStream:
         self._changed.set()
         self._room.set()
 
-    # --- on the lane's threads
+    # --- On the lane's threads
 
     def _one_sent(self) -> None:
         self._sent += 1
@@ -251,7 +261,7 @@ class LanePushStream:
 async def opened(
     address: str, offer: lanes.LaneOffer, shut: ShutLanes, certificates: Certificates | None
 ) -> lanes.Lane | None:
-    """The lane that the server at this address offers. None: the way there is shut, which `shut` then knows."""
+    """Open the lane that the server offers. If that fails, add the server to `shut` and return None."""
     host = address.rpartition(":")[0].strip("[]")
     opening = asyncio.ensure_future(
         asyncio.to_thread(lanes.connect, host, offer, timeout_s=CONNECT_S, certificates=certificates)
@@ -268,6 +278,6 @@ async def opened(
 
 
 def _close(opening: asyncio.Future[lanes.Lane]) -> None:
-    """A lane that came when nobody wanted it any more."""
+    """Close a lane that finished opening after its caller was cancelled."""
     if not opening.cancelled() and opening.exception() is None:
         opening.result().close()

@@ -1,7 +1,7 @@
-"""What the client needs of a network, as protocols, so that tests and the simulator can run it without sockets.
+"""The network interface of the client. Tests and the simulator implement it without sockets.
 
-Invariant: every failure, on the way to a server or at the server, is a `Refusal` (paramserver.common.errors), with the
-server's own detail if there is one; no type of gRPC appears here. Must not know: who leads, what is retried.
+Every failure, whether in the network or at the server, raises `paramserver.common.errors.Refusal` with any details that
+the server sent. The interface exposes no gRPC types. The callers choose the server and decide whether to retry.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from paramserver.wire.frames import BlockFrame, PushFrame
 
 
 class Method(StrEnum):
-    """Unary calls, as `Service/Method`."""
+    """The names of the unary calls, in the form `Service/Method`."""
 
     DESCRIBE_CLUSTER = "Catalogue/DescribeCluster"
     OPEN_SESSION = "Catalogue/OpenSession"
@@ -50,7 +50,7 @@ class Method(StrEnum):
 
 
 READS = {"PullRequest": "Data/Pull", "LookupRequest": "Data/Lookup"}
-"""The calls that `Network.pull` makes, by the name of the request's message."""
+"""Maps the type name of a request to the streaming call that `Network.pull` makes for it."""
 
 
 class PushMethod(StrEnum):
@@ -59,41 +59,41 @@ class PushMethod(StrEnum):
 
 
 class StreamEnded(Exception):
-    """The stream takes no more frames. `receive` raises the reason."""
+    """The stream accepts no more frames. Call `receive`, which raises the reason."""
 
 
 class PushStream(Protocol):
     """One PushPull or Initialize stream."""
 
     async def send(self, frame: PushFrame) -> None:
-        """Send a frame. Returns when flow control has accepted it. Raises StreamEnded."""
+        """Send a frame, and return when flow control has accepted it. Raise StreamEnded if the stream has ended."""
 
     async def receive(self) -> BlockFrame | None:
-        """The next answer; None when the server ended the stream without an error. Raises Refusal."""
+        """Return the next response, or None if the stream ended successfully. Raise Refusal if it failed."""
 
     def cancel(self) -> None:
-        """End the stream at once. Answers that have not been received are lost."""
+        """End the stream immediately. Responses that have not been received are lost."""
 
 
 class Network(Protocol):
-    """Channels to servers, by address. Every method must be called on the event loop that it was made on."""
+    """The connections to servers. Call its methods only on the event loop on which it was created."""
 
     metadata: Callable[[], Metadata]
-    """Sent with each call: the cluster that it is for, once that is known."""
+    """Returns the metadata for each call, which names the intended cluster once the client knows it."""
 
     async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
-        """A unary call: protobuf message in, protobuf message out. Raises Refusal."""
+        """Make a unary call with a protobuf request, and return the response. Raise Refusal if it fails."""
 
     def push(self, address: str, method: PushMethod) -> PushStream:
-        """Open a stream. Raises Refusal if it is known already that the server cannot serve it."""
+        """Open a push stream. Raise Refusal if the server is already known to be unable to serve it."""
 
     def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
-        """The frames that one call of READS returns. Raises Refusal."""
+        """Make the call in READS that matches the request, and yield its frames. Raise Refusal if it fails."""
 
     def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
-        """`Announcement` messages, until the stream breaks (Refusal) or ends."""
+        """Yield the server's `Announcement` messages until the stream ends. Raise Refusal if it breaks."""
 
     def reachable(self, address: str) -> bool:
-        """Whether there is a connection now."""
+        """Return whether the client is currently connected to the server."""
 
     async def close(self) -> None: ...

@@ -1,9 +1,11 @@
-"""Pulls whose blocks come on a lane (`paramserver.net.lanes`) where the server offers one.
+"""Receives pulled weights over a data connection (lane), which bypasses gRPC, if the server offers one.
 
-Owns the lanes that a client has open between two pulls, for IDLE_S: whoever follows a model soon pulls again, and a new
-connection would begin slowly each time. Invariants: the lane says where a pull ends, and the gRPC call beside it
-how; a lane is used again only when all of its last pull has come; where the way is shut the pull is asked for again,
-over gRPC. Must not know: versions, which replica is asked.
+Each pull is still a gRPC call. An end frame on the lane marks the last block, and the call reports success or failure.
+If the lane's port is unreachable, the pull is requested again over gRPC alone.
+
+A lane stays open for IDLE_S after a pull, because a reader usually pulls again soon and a new TCP connection starts
+slowly. A lane is reused only if its previous pull was received completely. `paramserver.net.lanes` describes the
+protocol.
 """
 
 from __future__ import annotations
@@ -23,27 +25,27 @@ from paramserver.worker.transport.lanes import AHEAD, END_S, Call, ShutLanes, op
 
 IDLE_S = 30.0
 REST_S = 1.0
-"""How long the end of a pull may be in coming after its last block."""
+"""How long to wait for the end frame after the caller has read all the blocks that it needs."""
 
 
 class PullLane:
-    """Used on the event loop; each has two threads."""
+    """The client's end of a lane for pulls. It has two threads, and its public methods run on the event loop."""
 
     def __init__(self, lane: lanes.Lane, key: bytes) -> None:
         self.key = key
         self.carried = False
-        """Whether a block has come on it."""
+        """Whether a block has arrived on this lane."""
         self.ended = False
         self.problem: Exception | None = None
         self._frames: deque[BlockFrame | None] = deque()
-        """None: the end of a pull."""
+        """The received frames. None marks the end of a pull."""
         self._changed = asyncio.Event()
         self._notify = partial(notify, asyncio.get_running_loop().call_soon_threadsafe)
         self._threads = LaneThreads(lane, LaneCallbacks(received=self._received, ended=self._ended), ahead=AHEAD)
         self._threads.start()
 
     async def next(self) -> BlockFrame | None:
-        """The next block of the pull; None: that was the last. Raises `LaneBroken`."""
+        """Return the next block, or None at the end of the pull. Raise `LaneBroken` if the lane has ended."""
         while not self._frames:
             if self.ended:
                 raise lanes.LaneBroken(str(self.problem or "it was closed"))
@@ -55,7 +57,7 @@ class PullLane:
     def close(self) -> None:
         self._threads.close()
 
-    # --- on its threads
+    # --- On the lane's threads
 
     def _received(self, header: bytes, payload: memoryview) -> None:
         self._notify(partial(self._add, join_block(header, payload) if header else None))
@@ -63,7 +65,7 @@ class PullLane:
     def _ended(self, problem: Exception | None) -> None:
         self._notify(partial(self._end, problem))
 
-    # --- on the event loop
+    # --- On the event loop
 
     def _add(self, frame: BlockFrame | None) -> None:
         self._frames.append(frame)
@@ -75,21 +77,25 @@ class PullLane:
 
 
 class PullLanes:
-    """Of one client."""
+    """The pool of pull lanes of one client."""
 
     def __init__(self, shut: ShutLanes, certificates: Certificates | None) -> None:
         self._shut = shut
         self._certificates = certificates
         self._idle: dict[str, dict[PullLane, asyncio.TimerHandle]] = {}
-        """By server; each with when it is closed."""
+        """Maps each server address to its idle lanes and the timers that will close them."""
         self._resting: set[asyncio.Task[None]] = set()
 
     async def frames(self, address: str, ask: Callable[[int, bytes], Call]) -> AsyncGenerator[BlockFrame, None]:
-        """The blocks of one pull. `ask`: begins it, given which lane this client speaks (0: none) and the key of one
-        that it has. Raises `Refusal`."""
+        """Yield the blocks of one pull. Raise `Refusal` if it fails.
+
+        `ask(version, key)` starts the gRPC call. `version` is the lane protocol version, or 0 to use gRPC alone. `key`
+        identifies an idle lane to reuse, or is empty.
+        """
         lane = self._take(address)
         call = ask(lanes.VERSION, lane.key if lane is not None else b"")
-        # The server may send blocks on the lane as soon as it has the key, whether or not its offer is ever read.
+        # The lane counts as used from now on. The server may send blocks on it as soon as it receives the key, even if
+        # the client never reads the offer.
         used, waited_for = True, False
         offer = None
         try:
@@ -126,7 +132,7 @@ class PullLanes:
             raise await _why(call, broken) from None
         finally:
             if lane is not None and waited_for:
-                # Whoever reads has all it wants, and does not wait for the end.
+                # The caller stopped before the end frame. Read that frame in the background to keep the lane.
                 self._rest(address, lane, call)
             else:
                 call.cancel()
@@ -152,7 +158,7 @@ class PullLanes:
         self._resting.add(task)
         task.add_done_callback(self._resting.discard)
 
-    # --- lanes that no pull uses
+    # --- Idle lanes
 
     def _take(self, address: str) -> PullLane | None:
         idle = self._idle.get(address, {})
@@ -186,7 +192,7 @@ class PullLanes:
 
 
 async def _why(call: Call, broken: lanes.LaneBroken) -> Refusal:
-    """The lane ended; the call says why."""
+    """Return the refusal that explains a broken lane, preferring the error of the gRPC call."""
     try:
         async with asyncio.timeout(END_S):
             while await call.read() is not None:

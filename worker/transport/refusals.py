@@ -1,4 +1,4 @@
-"""From a server's refusal to the error a caller sees."""
+"""Converts a server's error (`Refusal`) into a public exception, and decides which errors are worth a retry."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from paramserver.worker import errors
 
 
 class LeaseGone(errors.FailedPrecondition):
-    """The lease that the request needs has ended, or another client has done meanwhile what it asks for. Describe the
-    model, and claim the lease again if it still has to be done."""
+    """The lease for the request has expired, or another client has already done the requested work.
+
+    The caller should fetch the model's description, and claim the lease again if the work is still needed.
+    """
 
 
 _BY_CODE: dict[str, type[errors.ParameterServerError]] = {
@@ -24,23 +26,23 @@ _BY_CODE: dict[str, type[errors.ParameterServerError]] = {
     "RESOURCE_EXHAUSTED": errors.ResourceExhausted,
 }
 _TRANSIENT_CODES = frozenset({"UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED", "INTERNAL", "UNKNOWN", "ABORTED"})
-"""Statuses that gRPC, a proxy or a dying server gives for a broken connection, if the server sent no details of its
-own."""
+"""The status codes that gRPC, a proxy or a crashing server can return for a broken connection."""
 _LATER = frozenset({Reason.DEADLINE, Reason.SUPERSEDED})
-"""Not retryable in general. But every request of this client may be repeated without harm, so it is, until its budget
-ends."""
+"""Reasons that are not retryable in general. This client retries them until its timeout, because all its requests are
+safe to repeat.
+"""
 _NEWER_MODES = {str(mode.value): mode.name.lower() for mode in Mode if mode.asynchronous}
 _OVER = frozenset({"FAILED_PRECONDITION", "ABORTED"})
 _OTHER_SERVER = "check that this is a paramserver server, and that it is not older than this client"
 
 
 def transient(refusal: Refusal) -> bool:
-    """Whether the same request may be sent again, now or a little later, perhaps elsewhere."""
+    """Return whether the request may be retried, possibly after a delay or at another server."""
     return refusal.retryable or refusal.reason in _LATER or refusal.code in _TRANSIENT_CODES
 
 
 def to_error(refusal: Refusal) -> errors.ParameterServerError:
-    """The error of paramserver.worker.errors that says what the server said."""
+    """Return the exception from `paramserver.worker.errors` that corresponds to the refusal."""
     match refusal.reason:
         case Reason.RANK_TAKEN:
             ends = f", lease ends in {refusal.lease_ends_ms / 1000:.1f} s" if refusal.lease_ends_ms else ""
@@ -74,7 +76,7 @@ def to_error(refusal: Refusal) -> errors.ParameterServerError:
             return LeaseGone(_cause(refusal), refusal.hint)
         case Reason.TOO_LARGE:
             error = errors.ResourceExhausted(_cause(refusal), refusal.hint)
-            error.retryable = False  # sent again, the same request would be just as long
+            error.retryable = False  # The same request would be too large again.
             return error
     if refusal.code == "UNIMPLEMENTED":
         return errors.ProtocolError(_cause(refusal), refusal.hint or _OTHER_SERVER)

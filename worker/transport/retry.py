@@ -1,10 +1,13 @@
-"""How long a call may go on, and how long to wait before the next attempt.
+"""Deadlines for API calls, and backoff between their attempts.
 
-Invariants: every call has exactly one `Budget`, made where the user called and handed down; no retry outlives it.
-Waits are jittered, so that ranks that lost the same leader do not all return at the same moment, and news ends them
-early (`Routes.wait_for_news`): they bound how often a silent cluster is asked, not how fast a change is followed. After
-a failure all attempts of a client draw on one `RetryBudget`, so a client with many groups does not flood the servers.
-Must not know: what is being retried.
+Each API call creates one `Budget` (a deadline) and passes it down, so no retry outlives the call.
+
+Backoff delays are randomized, so that ranks that lost the same leader do not all retry at once. An announcement from
+the cluster ends a delay early (`Routes.wait_for_news`). Backoff therefore limits the requests to an unresponsive
+cluster without slowing down failover.
+
+All retries of a client share one `RetryBudget` (a rate limit), so a client that uses many Raft groups does not flood
+the servers.
 """
 
 from __future__ import annotations
@@ -19,20 +22,19 @@ from dataclasses import dataclass
 from paramserver.worker.errors import DeadlineExceeded, InvalidArgument
 
 JITTER = random.Random()
-"""Not the global generator: a retry must not change the random numbers that a training script draws."""
+"""A private generator, so that retries do not change the random numbers that a training script draws."""
 os.register_at_fork(after_in_child=JITTER.seed)
 
 TIMEOUT_S = 30.0
-"""Default budget of a call."""
+"""The default timeout of a call."""
 TIMEOUT_S_MAX = 86_400.0
-"""A longer one is a mistake; waiting on is what a loop around a bounded call is for."""
+"""A longer timeout is rejected as a mistake. To wait longer, repeat the call in a loop."""
 CLOSE_TIMEOUT_S = 2.0
-"""What closing may take: ranks are let go of if group 0 answers in that time, otherwise their leases end by
-themselves."""
+"""How long closing a client waits for the cluster to release its ranks. After that, their leases simply expire."""
 
 
 class Budget:
-    """A deadline on the monotonic clock, made once for a call."""
+    """The deadline of one API call, on the monotonic clock."""
 
     __slots__ = ("_clock", "_deadline_s", "_what", "timeout_s")
 
@@ -52,7 +54,7 @@ class Budget:
         return self._clock() >= self._deadline_s
 
     def part(self, longest_s: float) -> float:
-        """Timeout of one attempt: never longer than what is left."""
+        """Return the timeout for one attempt, which is `longest_s` or the remaining time if that is shorter."""
         return min(longest_s, self.remaining_s)
 
     def exceeded(self, why: str = "") -> DeadlineExceeded:
@@ -78,7 +80,7 @@ def check_timeout(timeout_s: float, what: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class BackoffOptions:
-    """`first_ms` doubles up to `most_ms`; each wait is drawn from the upper half of that."""
+    """The backoff interval doubles from `first_ms` to `most_ms`. Each delay is a random 50% to 100% of it."""
 
     first_ms: float = 10.0
     most_ms: float = 250.0
@@ -97,8 +99,11 @@ RETRIES_AT_ONCE = 100
 
 
 class RetryBudget:
-    """How often a client asks again, over all it does: `per_s` in the long run, `at_once` after a quiet time. Used on
-    the client's event loop only."""
+    """A token bucket that limits all retries of a client. Use it only on the client's event loop.
+
+    It allows a burst of `at_once` retries, and `per_s` retries per second on average. With the defaults, 100
+    simultaneous retries start immediately, the 101st waits 20 ms, and the 102nd waits 40 ms.
+    """
 
     __slots__ = ("_at_once", "_clock", "_left", "_per_s", "_seen_s")
 
@@ -108,7 +113,7 @@ class RetryBudget:
         at_once: int = RETRIES_AT_ONCE,
         clock: Callable[[], float] | None = None,
     ) -> None:
-        """`clock`: seconds; the running loop's when None."""
+        """`clock` returns seconds, and defaults to the clock of the running event loop."""
         self._per_s = per_s
         self._at_once = at_once
         self._clock = clock or _loop_s
@@ -116,7 +121,7 @@ class RetryBudget:
         self._seen_s: float | None = None
 
     def wait_s(self) -> float:
-        """Take the next attempt; how long it has to wait."""
+        """Reserve one retry, and return how many seconds it must wait."""
         now_s = self._clock()
         if self._seen_s is not None:
             self._left = min(float(self._at_once), self._left + (now_s - self._seen_s) * self._per_s)
@@ -130,7 +135,7 @@ def _loop_s() -> float:
 
 
 class Backoff:
-    """Waits of one sequence of attempts. `reset()` after something worked."""
+    """The delays between the attempts of one operation. Call `reset()` after a success."""
 
     __slots__ = ("_budget", "_draw", "_next_ms", "_options")
 
@@ -140,7 +145,7 @@ class Backoff:
         draw: Callable[[], float] = JITTER.random,
         budget: RetryBudget | None = None,
     ) -> None:
-        """`draw` gives numbers in [0, 1). `budget`: what the client's attempts share."""
+        """`draw` returns random numbers in [0, 1). `budget` is the client's shared limit on retries."""
         self._options = options or BackoffOptions()
         self._draw = draw
         self._budget = budget
@@ -150,7 +155,7 @@ class Backoff:
         self._next_ms = self._options.first_ms
 
     def next_s(self, at_least_ms: float = 0.0) -> float:
-        """Seconds to wait; at least what the server asked for, which is jittered upwards."""
+        """Return the next delay in seconds. It is at least `at_least_ms`, the server's requested delay, plus jitter."""
         wait_ms = self._next_ms * (0.5 + 0.5 * self._draw())
         self._next_ms = min(self._next_ms * 2, self._options.most_ms)
         if at_least_ms > 0:

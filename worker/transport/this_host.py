@@ -7,12 +7,12 @@ from collections.abc import Iterable
 
 
 def on_this_host(addresses: Iterable[str]) -> frozenset[str]:
-    """Those of the host:port addresses that belong to this machine. It resolves names, so it may block."""
+    """Return the host:port addresses that belong to this machine. This resolves names, so it may block."""
     return frozenset(address for address in addresses if _is_local(address.rpartition(":")[0].strip("[]")))
 
 
 def _is_local(host: str) -> bool:
-    """A socket can only be bound to an address of this machine. Nothing is sent."""
+    """Test the host by binding a socket to it, which works only for a local address. Nothing is sent."""
     try:
         family, kind, protocol, _, place = socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind, protocol) as probe:
