@@ -5,8 +5,8 @@ any replica can serve a pull. If the client supports it, blocks are sent over a 
 (`lanes.py`, `pull_lanes.py`). All handlers run on the event loop.
 
 A push stream over gRPC has two loops. The reading loop validates a frame, offers it to the leader, and waits until the
-leader admits it. A rank that is ahead of the others therefore gets back-pressure instead of an error (S5
-one-block-order). The writing loop sends replies as they become available.
+leader admits it. A rank that is ahead of the others therefore gets back-pressure instead of an error
+(S5 one-block-order). The writing loop sends replies as they become available.
 
 At most `streams_max` streams are open. The memory for unsent replies is limited (`outbox.py`, `read_budget.py`), and a
 stream whose client stops reading is terminated. A stream ends either with a `Refusal`, or after the reply to the

@@ -108,8 +108,8 @@ class LocksService:
     async def raise_tokens(self, floor: int) -> None:
         """Make future fencing tokens exceed both `floor` and the Unix time in microseconds. May raise `Refusal`.
 
-        No cluster issues a token every microsecond, so the new tokens also exceed those of every earlier cluster (L3
-        rising-tokens).
+        No cluster issues a token every microsecond, so the new tokens also exceed those of every earlier cluster
+        (L3 rising-tokens).
         """
         _within("lock_token", floor, 0, NUMBER_MAX)
         self._leader.require_leadership()

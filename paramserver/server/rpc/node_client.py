@@ -230,7 +230,7 @@ def observed_group(state: pb.GroupState) -> ObservedGroup | None:
 
 
 def _newer(seen: ObservedGroup, known: ObservedGroup | None) -> bool:
-    """Return whether `seen` is the better report. Prefer the leader of the highest term, then the newest configuration."""
+    """Return whether `seen` is the better report: from a leader of a higher term, or with a newer configuration."""
     if known is None:
         return True
     return (bool(seen.leader), seen.term if seen.leader else 0, seen.index) > (

@@ -177,7 +177,7 @@ class Orders:
         """Pause training in the group, wait for the updates in progress, and return each model's highest version."""
         hosted, leader = self._led(pause.group), self._leaders[pause.group]
         leader.pause(pause.cut)
-        while not leader.drained():  # noqa: ASYNC110 (seldom, and as short as a sum)
+        while not leader.drained():  # noqa: ASYNC110 (pauses are rare, and this waits only for one sum)
             await asyncio.sleep(DRAINED_CHECK_S)
         # Commit a no-op as a barrier. When it has been applied, all earlier proposals have been applied too.
         outcome = await propose(hosted.handle, bytes(commands.encode(NOTHING)))
