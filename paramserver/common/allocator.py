@@ -103,18 +103,18 @@ def keep_memory(environment: Mapping[str, str] | None = None) -> str:
     environment = os.environ if environment is None else environment
     choice = environment.get(SWITCH, "keep")
     if choice == "default":
-        return f"malloc: as it is ({SWITCH}=default)"
+        return f"malloc: unchanged ({SWITCH}=default)"
     try:
         libc = ctypes.CDLL(None)
         mallopt = libc.mallopt
     except (OSError, AttributeError):
-        return "malloc: as it is (no glibc)"
+        return "malloc: unchanged (no glibc)"
     mallopt.argtypes, mallopt.restype = (ctypes.c_int, ctypes.c_int), ctypes.c_int
     # Older versions of glibc accept a threshold of at most 32 MiB, which is half of an arena's heap.
     threshold = next((size for size in (_GIB, 32 * _MIB) if mallopt(_M_MMAP_THRESHOLD, size)), 0)
     done = mallopt(_M_TRIM_THRESHOLD, 2 * _GIB - 1) and mallopt(_M_TOP_PAD, _TOP_PAD) and mallopt(_M_ARENA_MAX, 1)
     if not (threshold and done):
-        return "malloc: as it is (settings refused)"
-    trims = "" if keep_protobuf_from_trimming() else "; protobuf gives it back now and then"
+        return "malloc: unchanged (settings rejected)"
+    trims = "" if keep_protobuf_from_trimming() else "; protobuf still releases it periodically"
     pages = ", in huge pages" if lengthen_heap(libc, partial(mallopt, _M_TOP_PAD), _TOP_PAD) else ""
     return f"malloc: memory is kept{pages}, mmap above {threshold // _MIB} MiB{trims} ({SWITCH}=default turns this off)"

@@ -31,7 +31,7 @@ def read_text(path: str | os.PathLike[str], bytes_max: int = BYTES_MAX) -> str:
     try:
         mode = os.stat(path).st_mode
         if stat.S_ISDIR(mode):
-            raise TextFileError("is a folder, and a file is expected")
+            raise TextFileError("is a directory, not a file")
         with Path(path).open("rb") as file:
             data = file.read(bytes_max + 1)
     except OSError as error:
@@ -51,7 +51,7 @@ def decoded(data: bytes) -> str:
         before = data[start:at].decode(encoding)
         line, column = before.count("\n") + 1, len(before) - (before.rfind("\n") + 1) + 1
         raise TextFileError(
-            f"line {line}, column {column} (byte {at}): 0x{data[at]:02x} is no {encoding.upper()}; "
+            f"line {line}, column {column} (byte {at}): 0x{data[at]:02x} is not valid {encoding.upper()}; "
             "save it again with the encoding UTF-8"
         ) from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
@@ -66,7 +66,7 @@ def typeset(text: str) -> str:
     if found is None:
         return ""
     line = text.count("\n", 0, found.start()) + 1
-    return f"; line {line} has {'a no-break space' if found[0] == chr(0xA0) else found[0]}: type it again, plain"
+    return f"; line {line} has {'a no-break space' if found[0] == chr(0xA0) else found[0]}: retype it as plain ASCII"
 
 
 def _encoding(data: bytes) -> tuple[str, int]:

@@ -72,12 +72,12 @@ def check(asked: ClusterIdentity | None, here: ClusterIdentity, address: str) ->
             Reason.WRONG_CLUSTER,
             f"the server at {address} belongs to cluster {here}, and the call is for cluster {asked}",
             field="cluster",
-            hint="another cluster was started at this address: name servers of the one you mean, and connect again",
+            hint="another cluster was started at this address; reconnect with the intended cluster's addresses",
         )
     if asked.begun_anew(here):
         raise Refusal(
             Reason.WRONG_CLUSTER,
-            f"cluster {here} was begun anew: the server at {address} has none of the data folders that the caller knew",
+            f"cluster {here} was recreated: the server at {address} has none of the data directories the caller knew",
             field="folders",
-            hint="its models, ranks and sessions of before are gone: connect again to use it as it is now",
+            hint="its previous models, ranks and sessions are gone; reconnect to use the new cluster",
         )

@@ -36,7 +36,7 @@ HELLO_BYTES = len(_HELLO) + KEY_BYTES
 _PREFIX = struct.Struct("<2sHI")
 PREFIX_BYTES = _PREFIX.size
 _MAGIC = b"LF"
-STALLED, CUT_SHORT = "nothing more comes of a frame", "it ended within a frame"
+STALLED, CUT_SHORT = "the connection stalled within a frame", "the connection ended within a frame"
 _EMPTY = memoryview(b"")
 END = b"", b""
 """The frame after the last block of a pull."""
@@ -116,7 +116,7 @@ def connect(host: str, offer: LaneOffer, *, timeout_s: float, certificates: Cert
             connection = secure_blocking(connection, certificates.current().client, host)
         connection.sendall(_HELLO + offer.key)
         if connection.recv(len(_WELCOME), socket.MSG_WAITALL) != _WELCOME:
-            raise LaneBroken("it was not taken up")
+            raise LaneBroken("the server did not accept the connection's key")
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(REPLY_STALL_MS))
         return Lane(connection)
     except BaseException:
@@ -163,10 +163,10 @@ def buffers_for(prefix: bytearray) -> tuple[memoryview, memoryview]:
     """Allocate the header and payload buffers that a frame's prefix announces. Raise `LaneBroken` if it is invalid."""
     magic, header_bytes, payload_bytes = _PREFIX.unpack(prefix)
     if magic != _MAGIC:
-        raise LaneBroken("what came is no frame")
+        raise LaneBroken("the received data is not a frame")
     if header_bytes > HEADER_BYTES_MAX or payload_bytes > PAYLOAD_BYTES_MAX:
         raise LaneBroken(
-            f"a header of {header_bytes} and a payload of {payload_bytes} bytes, "
+            f"received a header of {header_bytes} and a payload of {payload_bytes} bytes, "
             f"expected at most {HEADER_BYTES_MAX} and {PAYLOAD_BYTES_MAX}"
         )
     # Unlike bytearray, np.empty does not fill the payload buffer with zeros.

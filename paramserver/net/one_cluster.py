@@ -11,7 +11,7 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.net.identity import ClusterIdentity
 from paramserver.v1 import paramserver_pb2 as pb
 
-HINT = "name servers of one cluster only"
+HINT = "list only servers that belong to the same cluster"
 
 
 def identity_of(description: pb.ClusterDescription) -> ClusterIdentity:
@@ -57,7 +57,7 @@ def mixed(clusters: Mapping[str, ClusterIdentity]) -> str:
     ids = {identity.cluster for identity in clusters.values()}
     again = len(ids) < len(set(clusters.values()))  # A recreated cluster has the same id as the original.
     told = [
-        f"{address} to {identity}" + (f" of data folders {_folders(identity)}" if again else "")
+        f"{address} to {identity}" + (f" with data directories {_folders(identity)}" if again else "")
         for address, identity in sorted(clusters.items())
     ]
     return f"the servers belong to different clusters: {', '.join(told)}"

@@ -399,7 +399,7 @@ def _split(data: bytes, header_kind: Any, frame_kind: Any) -> tuple[Any, memoryv
     except DecodeError:
         raise Refusal(
             Reason.INVALID,
-            f"frame: expected a {frame_kind.DESCRIPTOR.name} message, received {len(data)} bytes that are none",
+            f"frame: expected a {frame_kind.DESCRIPTOR.name} message, received {len(data)} bytes that cannot be parsed",
             field="frame",
             expected=frame_kind.DESCRIPTOR.name,
             received=f"{len(data)} bytes",
@@ -414,7 +414,7 @@ def parse_header(kind: Any, data: bytes) -> Any:
         return kind.FromString(data)
     except DecodeError:
         name = kind.DESCRIPTOR.name
-        raise invalid("frame", f"a {name}", f"{len(data)} bytes that are none") from None
+        raise invalid("frame", f"a {name}", f"{len(data)} bytes that cannot be parsed") from None
 
 
 def _varint(value: int) -> bytes:

@@ -55,7 +55,7 @@ def check_spec_size(message: pb.ModelSpec) -> None:
             field="spec",
             expected=expected,
             received=received,
-            hint="give the tensors shorter names, or put small ones together into one",
+            hint="give the tensors shorter names, or merge small tensors",
         )
 
 

@@ -109,9 +109,9 @@ def test_a_client_notices_that_its_cluster_was_begun_anew() -> None:
             assert new.cluster == old.cluster
             new.model("mine", {"w": (8,)}, **how).close()
             for call in (old.models, lambda: old.delete("mine"), lambda: model.push_pull(zeros).result()):
-                with pytest.raises(paramserver.errors.FailedPrecondition, match="was begun anew"):
+                with pytest.raises(paramserver.errors.FailedPrecondition, match="was recreated"):
                     call()
             for request in (admin.members, lambda: admin.restore_tokens([])):
-                with pytest.raises(RequestRejected, match="was begun anew"):
+                with pytest.raises(RequestRejected, match="was recreated"):
                     request()
             assert [(one.name, one.ranks_held) for one in new.models()] == [("mine", 0)]

@@ -94,7 +94,7 @@ def test_all_problems_at_once(tmp_path: Path) -> None:
     [
         (b"node = ", "Invalid value (at end of document)"),
         (b"node 1\n", "line 1"),
-        (b"zone = '\xff'\n", "0xff is no UTF-8"),
+        (b"zone = '\xff'\n", "0xff is not valid UTF-8"),
         (None, "No such file"),
     ],
 )
@@ -121,8 +121,8 @@ def test_each_flag_is_a_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        (SOUND.replace('"data/1"', "\u201cdata/1\u201d"), "line 3 has \u201c: type it again, plain"),
-        (SOUND.replace("node = 1", "node\xa0= 1"), "line 2 has a no-break space: type it again, plain"),
+        (SOUND.replace('"data/1"', "\u201cdata/1\u201d"), "line 3 has \u201c: retype it as plain ASCII"),
+        (SOUND.replace("node = 1", "node\xa0= 1"), "line 2 has a no-break space: retype it as plain ASCII"),
         ("a = " + "[" * 5000, "nested too deep"),
     ],
     ids=["quotes of a word processor", "spaces of a web page", "nested"],

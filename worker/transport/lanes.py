@@ -89,7 +89,7 @@ class ShutLanes:
         """Record that a lane ended before it carried a block."""
         self._breaks[address] += 1
         if self._breaks[address] >= BREAKS_MAX:
-            self.add(address, port, lanes.LaneBroken("each breaks before a block has passed"))
+            self.add(address, port, lanes.LaneBroken("connections keep breaking before they carry a block"))
 
     def carried(self, address: str) -> None:
         """Record that a lane carried a block, which resets the count of failures."""
@@ -98,14 +98,14 @@ class ShutLanes:
             self._until_s.pop(address, None)
 
     def none_offered(self, address: str) -> None:
-        cause = f"{address} offers no connection for blocks (it is of an older release, or has too many)"
-        self._say_once(address, cause, "upgrade it")
+        cause = f"{address} offers no data connection (it runs an older release, or has reached its limit)"
+        self._say_once(address, cause, "upgrade the server")
 
     def _say_once(self, address: str, cause: str, remedy: str) -> None:
         if address not in self._said:
             self._said.add(address)
             log.warning(
-                "%s: gradients and weights go over gRPC, which is slower; %s, or say transport='grpc' to have it so",
+                "%s: gradients and weights go over gRPC, which is slower; %s, or set transport='grpc' to accept this",
                 cause,
                 remedy,
             )

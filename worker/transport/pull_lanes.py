@@ -48,7 +48,7 @@ class PullLane:
         """Return the next block, or None at the end of the pull. Raise `LaneBroken` if the lane has ended."""
         while not self._frames:
             if self.ended:
-                raise lanes.LaneBroken(str(self.problem or "it was closed"))
+                raise lanes.LaneBroken(str(self.problem or "the data connection was closed"))
             self._changed.clear()
             await self._changed.wait()
         self._threads.taken()

@@ -108,7 +108,7 @@ class DataService:
         limits = self._limits
         self.streams = Quota(limits.streams_max, "push streams are open at this node", limits, self._busy)
         self.initial_streams = Quota(
-            limits.initial_streams_max, "models are given values at this node", limits, self._busy
+            limits.initial_streams_max, "initialization streams are open at this node", limits, self._busy
         )
         self.bare_replies = 0
         """The number of replies that were sent without their weights because a memory limit was reached."""

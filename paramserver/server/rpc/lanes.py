@@ -312,7 +312,7 @@ class PushLane:
     def _received(self, header: bytes, payload: memoryview) -> None:
         frame = join_push(header, payload)
         if frame.hello is not None:
-            raise invalid("hello", "none on a lane: the call that offered it had one", "another one")
+            raise invalid("hello", "no hello on a data connection (lane)", "another one")
         self._notify(partial(self._arrived.add, frame))
 
     def _ended(self, problem: Exception | None) -> None:

@@ -86,7 +86,7 @@ class Orders:
             case "resume":
                 await self._resume(request.resume)
             case _:
-                raise invalid("kind", "an order that this build knows", "another one")
+                raise invalid("kind", "an order that this version supports", "another one")
         return pb.OrderResponse()
 
     def _check(self, request: pb.OrderRequest) -> None:
@@ -95,15 +95,15 @@ class Orders:
         if request.node != self._groups.node or request.node_uuid != self._node_uuid:
             raise Refusal(
                 Reason.CONFLICT,
-                f"the order is for node {request.node} with data folder {request.node_uuid.hex()}; here is node "
-                f"{self._groups.node} with {self._node_uuid.hex()}",
+                f"the order is for node {request.node} with data directory {request.node_uuid.hex()}, but this is "
+                f"node {self._groups.node} with {self._node_uuid.hex()}",
                 field="node_uuid",
             )
         self._seen = max(self._seen, self._term())
         if request.term < self._seen:
             raise Refusal(
                 Reason.STALE_EPOCH,
-                f"the order is of term {request.term} of group 0, and term {self._seen} is known here",
+                f"the order is from term {request.term} of group 0, but this node has seen term {self._seen}",
                 field="term",
                 group=0,
                 term=self._seen,
@@ -137,7 +137,7 @@ class Orders:
             index = 0 if core is None else core.configuration_index
             raise Refusal(
                 Reason.STALE_EPOCH,
-                f"group {change.group} has the configuration of index {index}, not of {change.expected_index}",
+                f"group {change.group} has the configuration at index {index}, expected {change.expected_index}",
                 group=change.group,
             )
         homes: tuple[Home, ...] = ()
@@ -149,11 +149,11 @@ class Orders:
             case Committed():
                 return
             case Refused(reason=reason, busy=True):
-                raise Refusal(Reason.NOT_READY, reason or "not now", group=change.group)
+                raise Refusal(Reason.NOT_READY, reason or "the group is busy", group=change.group)
             case Refused(reason=reason):
                 if self._groups.leader(change.group)[0] != self._groups.node:
                     raise self._groups.elsewhere(change.group)
-                raise Refusal(Reason.CONFLICT, reason or "refused", group=change.group)
+                raise Refusal(Reason.CONFLICT, reason or "the membership change was rejected", group=change.group)
             case _:
                 raise Refusal(Reason.NOT_READY, f"group {change.group}'s leader changed before the outcome was known")
 
@@ -164,7 +164,7 @@ class Orders:
             case Transferred(term=term):
                 return self._groups.leader(transfer.group)[0], term
             case Refused(reason=reason, busy=True):
-                raise Refusal(Reason.NOT_READY, reason or "not now", group=transfer.group)
+                raise Refusal(Reason.NOT_READY, reason or "the group is busy", group=transfer.group)
             case _:
                 reason = getattr(outcome, "reason", "")
                 raise Refusal(

@@ -263,9 +263,9 @@ def checked(wanted: PullRequirement) -> PullRequirement:
         field = "linearizable" if wanted.linearizable else "bounded_ms"
         raise invalid(field, "min_version as well, because an exact version is the same on every replica", "version")
     if wanted.part and not (wanted.exact or wanted.pin):
-        raise invalid("part", "0, or an exact version with it", wanted.part)
+        raise invalid("part", "0 unless an exact version is requested", wanted.part)
     if wanted.current and not wanted.exact:
-        raise invalid("current", "an exact version with it", "min_version")
+        raise invalid("current", "an exact version", "min_version")
     if wanted.linearizable and wanted.bounded_ms:
         raise invalid("bounded_ms", "0, as linearizable is set", wanted.bounded_ms)
     if wanted.bounded_ms > BOUNDED_MS_MAX:

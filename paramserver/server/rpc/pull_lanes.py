@@ -92,7 +92,7 @@ class ServedPullLane:
 
 
 def _nothing_comes(header: bytes, payload: memoryview) -> None:
-    raise invalid("lane", "nothing from a client that pulls", f"{len(header) + len(payload)} bytes")
+    raise invalid("lane", "no data from the client during a pull", f"{len(header) + len(payload)} bytes")
 
 
 class ServedPullLanes:

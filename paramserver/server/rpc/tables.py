@@ -153,7 +153,7 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
     rows = shard.lookup(hashes, None if head.clocks else head.version)
     if rows is None:
         now = shard.published[-1].version
-        message = f"the rows of version {head.version} are no longer kept, now is {now}"
+        message = f"the rows of version {head.version} are no longer kept; the current version is {now}"
         return Refusal(Reason.GONE, message, field="version", received=str(head.version), version=now)
     data = rows.view("u1").data
     payloads = [data[start : start + PAYLOAD_BYTES_MAX] for start in range(0, len(data), PAYLOAD_BYTES_MAX)]

@@ -181,10 +181,10 @@ def test_a_plan_is_read_as_editors_and_windows_save_it(tmp_path: Path, name: str
 def test_a_plan_in_another_encoding_names_the_place(tmp_path: Path) -> None:
     path = tmp_path / "plan.toml"
     path.write_bytes('version = 1\nname = "Zürich"\n'.encode("latin-1"))
-    with pytest.raises(PlanError, match=r"plan\.toml: line 2, column 10 .*0xfc is no UTF-8"):
+    with pytest.raises(PlanError, match=r"plan\.toml: line 2, column 10 .*0xfc is not valid UTF-8"):
         load(path)
     path.write_text("version = 1\nname = \u201cnight\u201d\n", encoding="utf-8")
-    with pytest.raises(PlanError, match="line 2 has \u201c: type it again, plain"):
+    with pytest.raises(PlanError, match="line 2 has \u201c: retype it as plain ASCII"):
         load(path)
 
 

@@ -103,8 +103,8 @@ def test_frames_pass_under_tls(tmp_path):
     [
         (b"", True, None),
         (b"LF", True, "ended within"),
-        (b"LF", False, "nothing more"),
-        (b"GET / HT", False, "no frame"),
+        (b"LF", False, "stalled"),
+        (b"GET / HT", False, "not a frame"),
     ],
 )
 def test_the_end_of_a_lane_is_reported_with_its_reason(data, finish, why):

@@ -112,10 +112,10 @@ def test_a_lane_ends_whose_replies_do_not_arrive_although_the_kernel_took_them()
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"GET / HTTP/1.1", "no frame"),
+        (b"GET / HTTP/1.1", "not a frame"),
         (struct.pack("<2sHI", b"LF", 8, 3 << 20), "3145728"),
         (struct.pack("<2sHI", b"LF", 65535, 0), "65535"),
-        (struct.pack("<2sHI", b"LF", 8, 0) + b"half", "nothing more comes"),
+        (struct.pack("<2sHI", b"LF", 8, 0) + b"half", "stalled within a frame"),
     ],
 )
 def test_what_is_no_whole_frame_is_refused_with_a_reason(data: bytes, why: str) -> None:
@@ -135,5 +135,5 @@ def test_what_is_no_whole_frame_is_refused_with_a_reason(data: bytes, why: str) 
 
 @pytest.mark.parametrize("decode", [decode_offer, decode_answer])
 def test_a_garbled_offer_or_answer_is_refused(decode: Callable[[bytes], object]) -> None:
-    with pytest.raises(Refusal, match="bytes that are none"):
+    with pytest.raises(Refusal, match="bytes that cannot be parsed"):
         decode(join_frame(b"\xff\xff\xff", b""))

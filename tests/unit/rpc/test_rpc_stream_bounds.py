@@ -170,7 +170,7 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]], **limits: int) -> N
 
 
 @pytest.mark.parametrize(
-    ("method", "words"), [("PushPull", "1 push streams are open"), ("Initialize", "1 models are given values")]
+    ("method", "words"), [("PushPull", "1 push streams are open"), ("Initialize", "1 initialization streams are open")]
 )
 def test_streams_of_a_node_are_bounded_and_one_that_ends_makes_room(method: str, words: str) -> None:
     async def story(world: World) -> None:

@@ -95,4 +95,4 @@ def test_codec_round_trip_without_a_copy() -> None:
 
 
 def test_memory_settings_can_be_left_alone() -> None:
-    assert "as it is" in allocator.keep_memory({"PARAMSERVER_MALLOC": "default"})
+    assert "unchanged" in allocator.keep_memory({"PARAMSERVER_MALLOC": "default"})

@@ -66,5 +66,5 @@ def test_two_clusters_are_told_apart() -> None:
 def test_two_lives_of_a_cluster_are_told_apart_by_their_folders() -> None:
     before, now = described(A, "x:1", "y:1", life=b"\x11"), described(A, "x:1", "y:1", life=b"\x22")
     said = refused({"x:1": before, "y:1": now})
-    assert "of data folders 111111+111111" in said
-    assert "of data folders 222222+222222" in said
+    assert "with data directories 111111+111111" in said
+    assert "with data directories 222222+222222" in said

@@ -26,12 +26,12 @@ def test_marks_of_the_high_byte_first() -> None:
 def test_another_encoding_is_named_with_its_place(tmp_path: Path) -> None:
     path = tmp_path / "plan.toml"
     path.write_bytes('version = 1\nname = "Zürich"\n'.encode("latin-1"))
-    with pytest.raises(TextFileError, match=r"line 2, column 10 \(byte 21\): 0xfc is no UTF-8; save it again"):
+    with pytest.raises(TextFileError, match=r"line 2, column 10 \(byte 21\): 0xfc is not valid UTF-8; save it again"):
         read_text(path)
 
 
 def test_what_is_no_file_or_too_long(tmp_path: Path) -> None:
-    with pytest.raises(TextFileError, match="is a folder, and a file is expected"):
+    with pytest.raises(TextFileError, match="is a directory, not a file"):
         read_text(tmp_path)
     with pytest.raises(TextFileError, match="No such file"):
         read_text(tmp_path / "none")

@@ -31,7 +31,7 @@ def resident_mb(setting: str) -> int:
     root = str(Path(trimming.__file__).parents[2])
     environment = {**os.environ, "PYTHONPATH": root, "PARAMSERVER_MALLOC": setting}
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, env=environment, check=True)
-    assert ("as it is" in done.stdout) == (setting == "default"), done.stdout
+    assert ("unchanged" in done.stdout) == (setting == "default"), done.stdout
     return int(done.stdout.split()[-1]) >> 10
 
 

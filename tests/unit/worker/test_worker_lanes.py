@@ -46,7 +46,7 @@ def test_a_reply_that_stops_half_way_breaks_the_lane(monkeypatch: pytest.MonkeyP
             far.sendall(b"PSLANE1<LF")
             monkeypatch.setattr(socket, "create_connection", lambda *_: near)
             monkeypatch.setattr(lanes, "REPLY_STALL_MS", 50)
-            with pytest.raises(lanes.LaneBroken, match="nothing more comes"):
+            with pytest.raises(lanes.LaneBroken, match="stalled within a frame"):
                 lanes.connect("127.0.0.1", lanes.LaneOffer(2, KEY), timeout_s=1).receive()
 
 

@@ -145,9 +145,9 @@ def test_a_cluster_begun_anew_is_another_one() -> None:
     with client_of(cluster, taken, servers=addresses[:1]) as client:
         for address in addresses:
             taken[address] = described(CLUSTER, *addresses, folders=20)
-        with pytest.raises(errors.FailedPrecondition, match=f"cluster {CLUSTER.hex()[:12]} was begun anew") as raised:
+        with pytest.raises(errors.FailedPrecondition, match=f"cluster {CLUSTER.hex()[:12]} was recreated") as raised:
             client.describe("demo")
-        assert "connect again" in raised.value.hint
+        assert "reconnect" in raised.value.hint
 
 
 def test_a_cluster_that_kept_one_of_its_folders_is_the_same() -> None:
@@ -155,7 +155,7 @@ def test_a_cluster_that_kept_one_of_its_folders_is_the_same() -> None:
     for folders in ((1, 8, 9), ()):
         check(whole, ClusterIdentity(CLUSTER, frozenset(map(folder, folders))), "here")
     check(None, whole, "here")
-    with pytest.raises(Refusal, match="begun anew"):
+    with pytest.raises(Refusal, match="recreated"):
         check(whole, ClusterIdentity(CLUSTER, frozenset(map(folder, (7, 8, 9)))), "here")
 
 

@@ -208,5 +208,5 @@ def test_a_session_file_that_an_editor_saved_is_read(tmp_path: Path) -> None:
     assert again.session.starts == 2
     again.close()
     path.write_bytes(b'{"model": "Z\xfcrich"}')
-    with pytest.raises(SessionFileError, match=r"cannot be read: line 1, column 13 .*0xfc is no UTF-8"):
+    with pytest.raises(SessionFileError, match=r"cannot be read: line 1, column 13 .*0xfc is not valid UTF-8"):
         SessionFile.open(path, CLUSTER)
