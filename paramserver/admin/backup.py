@@ -1,10 +1,14 @@
-"""Makes a backup of a running cluster, and restores one into a new cluster.
+"""Creates a backup of a running cluster, and restores a backup into a new cluster.
 
-A backup is everything as it was at one moment (`cut.py`): each model with all blocks at one step, published versions,
-rates and tokens. Models are read one after the other, while the servers keep these versions. After an interruption only
-what has not changed since is taken over. Invariants: tokens are restored last; what is restored has the digests of what
-was saved, or the command fails; a model that is there and is not from this backup is never touched. Must not know:
-command lines, what lies in a folder (`backup_folder.py`).
+A backup contains the models, published versions, learning rates and tokens as they were at one moment. That consistent
+view is called a cut (`cut.py`). The models are read one after another, while the servers keep the versions of the cut.
+An interrupted backup resumes from a new cut, and reuses only the files whose contents have not changed.
+`backup_folder.py` defines the files.
+
+Invariants of a restore:
+- Access tokens are restored last.
+- The restored data has the same digests as the saved data, or the command fails.
+- An existing model that does not come from this backup is never modified.
 """
 
 from __future__ import annotations
@@ -61,22 +65,22 @@ from paramserver.worker.publish.subscriber import Subscriber
 T = TypeVar("T")
 
 LEADER_S = 30.0
-"""How long a group may be without a leader before the command ends. An election takes less, also on busy machines."""
+"""How long a group may have no leader before the command fails. An election takes less, even on busy machines."""
 POLL_S = 0.25
 IN_THE_WAY = re.compile("(is|are) being (saved|loaded)")
-"""Refusals that are over when somebody else is done, as group 0 words them."""
+"""Matches the metadata group's error for a model that another client is saving or loading. A retry can succeed."""
 CUTS_MAX = 5
-"""Cuts that may come to nothing, because a model was deleted or loaded meanwhile."""
+"""How many cuts are tried. A cut becomes unusable if a model is deleted or loaded while it is read."""
 PATIENCE_S, RETRY_S = 60.0, 1.0
-"""How long, and how often, a model is asked for that somebody else is saving or loading."""
-
-
-# The digests that the parts of a model's tables must have after its checkpoint was loaded.
+"""How long to retry a model that another client is saving or loading, and the pause between attempts."""
 
 
 def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[int, tuple[int, str]]:
-    """The version and the digest, by the block number of each part of the loaded model, which has `spec`. It reads all
-    rows. Raises CheckpointError."""
+    """Compute the version and digest that each part of the embedding tables must have after loading `checkpoint`.
+
+    A part is one data group's share of the tables, and has a block number of its own, which is the key of the result.
+    `spec` is the spec of the loaded model. This reads all rows, and may raise `CheckpointError`.
+    """
     layout, ticks = Layout(checkpoint.spec), clocks.of_parts(checkpoint.part_clocks, parts)
     versions = [sum(one) if one else checkpoint.step for one in ticks]
     digests: dict[int, list[bytes]] = {}
@@ -99,7 +103,7 @@ def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[in
 
 
 class BackupProgress(Protocol):
-    """Tells people how far it is."""
+    """Shows progress to the user."""
 
     def line(self, text: str) -> None: ...
 
@@ -107,15 +111,15 @@ class BackupProgress(Protocol):
 
 
 class Leaderless(BackupError):
-    """A group serves nobody. Nothing was changed."""
+    """A group has no leader. Nothing was changed."""
 
 
 class ClusterNotEmpty(BackupError):
-    """The cluster has what is not of this backup. Nothing was changed."""
+    """The cluster has models that are not from this backup. Nothing was changed."""
 
 
 def _led(admin: Admin) -> ClusterView:
-    """The cluster, once each of its groups has a leader: without one, nothing of its blocks can be read or written."""
+    """Wait until every group has a leader, and return the view of the cluster."""
     until = time.monotonic() + LEADER_S
     while True:
         view = admin.members()
@@ -129,8 +133,11 @@ def _led(admin: Admin) -> ClusterView:
 
 
 def _patiently(name: str, work: Callable[[], T], report: BackupProgress) -> T:
-    """The result. Somebody else may be saving, loading or deleting a model, or a command before this one was killed
-    while it did, and its lease has not ended."""
+    """Call `work` and return its result, retrying while the model is busy.
+
+    Another client may be saving, loading or deleting the model. An earlier command that was killed may also still have
+    a lease on it.
+    """
     until, told = time.monotonic() + PATIENCE_S, False
     while True:
         try:
@@ -150,8 +157,11 @@ def _patiently(name: str, work: Callable[[], T], report: BackupProgress) -> T:
 
 
 def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, report: BackupProgress) -> Manifest:
-    """Finish the backup in the folder. `timeout_s`: for each model, and each published version. Raises BackupError,
-    AdminError, ParameterServerError; what is done by then stays, and the next call goes on behind it."""
+    """Write a backup to `to`, or resume the unfinished backup there.
+
+    `timeout_s` applies to each model and each published version. Raises `BackupError`, `AdminError` or
+    `ParameterServerError`. Files that were completed before an error are kept, so the next call resumes.
+    """
     view = _led(admin)
     for _ in range(CUTS_MAX):
         try:
@@ -163,14 +173,15 @@ def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, 
             try:
                 return _write(client, to, cut, timeout_s, report)
             except (NotFound, Gone, FailedPrecondition) as error:
-                # A model was deleted or loaded, or this process stood still for longer than its leases.
+                # A model was deleted or loaded, or this process stalled until its leases expired.
                 report.line(f"restarting from a new point in time: {error.cause}")
     raise BackupError(f"models were deleted or loaded during each of {CUTS_MAX} attempts", GO_ON)
 
 
 def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report: BackupProgress) -> Manifest:
     now = {(one.model, one.generation, cut.step(one), needed_rates(one.rates, cut.step(one))) for one in cut.trained}
-    # Whole ones before the newest, too. Others are differences, kept for readers: each would take the size of a whole.
+    # Save the versions that the cut needs, and all older ones that are stored in full. The remaining versions exist
+    # only as deltas, and each would take as much space in the backup as a full version.
     wanted = {
         model.spec.name: [one for one in model.published if one.weights or cut.holds(one)] for model in cut.published
     }
@@ -190,7 +201,7 @@ def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report:
     for name in cut.without:
         report.line(f"{name}: skipped, because it has no values yet")
     _check_room(to, cut, wanted)
-    # Published versions first: the servers keep them for readers, too, and get rid of them sooner.
+    # Save published versions first, because the servers drop them sooner than pinned models.
     files = {one.digest: one.stored for one in kept.published}
     found: list[StoredVersion] = []
     for model in cut.published:
@@ -206,7 +217,7 @@ def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report:
 def _check_room(to: BackupWriter, cut: Cut, wanted: Mapping[str, Sequence[PublishedVersion]]) -> None:
     there = {one.model for one in to.manifest.models}
     sizes = [_size(model) for model in cut.trained if model.model not in there]
-    needed = sum(sizes) + max(filter(is_large, sizes), default=0)  # a large model passes through temporary files
+    needed = sum(sizes) + max(filter(is_large, sizes), default=0)  # A large model also needs temporary files.
     versions = {_weights(one): one.size for of_name in wanted.values() for one in of_name}
     needed += sum(versions[file] for file in versions.keys() - {one.stored.file for one in to.manifest.published})
     free = to.free_bytes()
@@ -238,7 +249,7 @@ def _save(
 
 
 def _rounds(rounds: Sequence[Round], step: int) -> tuple[StoredRound, ...]:
-    """Those that the version has."""
+    """Convert the rounds that are included in version `step` of the model."""
     return tuple(
         StoredRound(
             one.round,
@@ -262,7 +273,11 @@ def _versions(
     timeout_s: float,
     report: BackupProgress,
 ) -> list[StoredVersion]:
-    """Oldest first. Older ones may go while they are read, unless the cut needs them. `files`: by digest."""
+    """Save the `wanted` versions of a published model, and return their records, oldest first.
+
+    A version that the servers drop in the meantime is skipped, unless the cut needs it. `files` maps digests to the
+    files written so far, and is updated.
+    """
     name = model.spec.name
     reader = Subscriber(client, name)
     found: list[StoredVersion] = []
@@ -271,7 +286,8 @@ def _versions(
         if digest not in files:
             try:
                 with report.progress(f"{name} version {one.version}"):
-                    # Of parts it is their list: they have names of their own, and are saved with these.
+                    # For a version that was published in parts, this reads only the list of parts. Each part is
+                    # published under its own name, and is saved under that name.
                     reading = reader._start(reader._core.exactly(one.version, one.digest), timeout_s)
                     weights = client._calls.result(reading)
             except (Gone, NotFound):
@@ -296,9 +312,11 @@ def _weights(version: PublishedVersion) -> str:
 def restore(
     client: Client, admin: Admin, folder: Path, manifest: Manifest, *, timeout_s: float, report: BackupProgress
 ) -> tuple[int, ...]:
-    """Restore a backup whose files were checked. `timeout_s`: for each model, and each published version. Returns nodes
-    that do not know the tokens yet. What was restored stays if it fails, and the next call goes on behind it. Raises
-    BackupError, AdminError, ParameterServerError."""
+    """Restore a backup whose files have been verified, and return the nodes that have not confirmed the tokens yet.
+
+    `timeout_s` applies to each model and each published version. Raises `BackupError`, `AdminError` or
+    `ParameterServerError`. Models that were restored before an error are kept, so the next call resumes.
+    """
     admin.restore_tokens(manifest.tokens, check_only=True)
     _led(admin)
     there = _restored(client, folder, manifest)
@@ -322,8 +340,11 @@ def restore(
 
 
 def lock_token_floor(manifest: Manifest, now_s: float) -> int:
-    """A number above every fencing token that the old cluster can have issued, also since the backup. It allows for one
-    token per microsecond, and does not depend on the clocks of either cluster (L3 rising-tokens)."""
+    """Return a number above every fencing token that the old cluster can have issued, even after the backup.
+
+    The result allows for one token per microsecond since the backup finished. It does not depend on the servers' clocks
+    in either cluster (L3 rising-tokens).
+    """
     elapsed_s = now_s - datetime.fromisoformat(manifest.finished).timestamp()
     if elapsed_s < 0:
         raise BackupError(
@@ -349,13 +370,16 @@ def _load(client: Client, folder: Path, model: StoredModel, timeout_s: float, re
 
 
 class _Compared:
-    """Of a model with its checkpoint: nodes with blocks of that version, and what differs."""
+    """The result of comparing a model with its checkpoint.
+
+    `nodes` lists the nodes that have blocks at the checkpoint's version, and `differing` describes the mismatches.
+    """
 
     def __init__(self) -> None:
         self.nodes: set[int] = set()
         self.differing: list[str] = []
         self.trained = False
-        """Some blocks are of a later version."""
+        """True if some blocks have a later version than the checkpoint."""
 
 
 def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
@@ -373,7 +397,7 @@ def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
         else:
             slots = () if layout.holds_buffers(block) else checkpoint.slots
             arrays = [array[layout.block_slice(block)].data.cast("B") for array in (weights, *slots)]
-            scalars = checkpoint.scalars[block, : len(first_scalars(layout, block))]  # the file pads shorter rows
+            scalars = checkpoint.scalars[block, : len(first_scalars(layout, block))]  # The file pads shorter rows.
             if checkpoint.spec.mode.asynchronous:
                 version = sum(clocks.in_scalars(checkpoint.spec, tuple(scalars)))
             right = block_digest(version, arrays, scalars.tolist()).hex()
@@ -388,7 +412,10 @@ def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
 
 
 def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
-    """Models that an interrupted restore of this backup has brought. Raises Occupied if there are others."""
+    """Return the models that an interrupted restore of this backup has already loaded.
+
+    Raises `ClusterNotEmpty` if the cluster has any other model.
+    """
     models = {one.name: one for one in manifest.models}
     versions = {(one.name, one.digest) for one in manifest.published}
     there, others = set(), []
@@ -397,7 +424,7 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
         if model.spec.mode is Mode.PUBLISHED:
             others += [name] if any((name, one.digest.hex()) not in versions for one in model.published) else []
         elif owner_of(model) is not None:
-            continue  # the load of its owner has created it
+            continue  # This is a companion model, which was created when its owner was loaded.
         elif name not in models:
             others.append(name)
         elif _is(client, model, folder / models[name].stored.file):
@@ -413,7 +440,7 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
 
 
 def _is(client: Client, model: Description, path: Path) -> bool:
-    """Whether the model has the bits of that file, and was not trained since."""
+    """Return whether the model is bit-identical to the checkpoint file and has not been trained since."""
     checkpoint = files.read(path)
     if not model.open or model.spec != checkpoint.spec:
         return False
@@ -424,7 +451,7 @@ def _is(client: Client, model: Description, path: Path) -> bool:
 def _publish(
     client: Client, folder: Path, versions: Sequence[StoredVersion], timeout_s: float, report: BackupProgress
 ) -> None:
-    """Versions of one name, oldest first. One that is there is left as it is."""
+    """Publish the versions of one model, which are given oldest first. Versions that already exist are skipped."""
     name = versions[0].name
     keep = min(len(versions), KEEP_MAX)
     with _patiently(

@@ -1,12 +1,12 @@
-"""A backup as a folder of files: written part by part, and read back.
+"""Writes and reads the directory that holds a backup.
 
-    DIR/manifest.json              what is in it, and the size and SHA-256 of each file; written last
+    DIR/manifest.json              the contents, with the size and SHA-256 of each file; written last
     DIR/model-3.npz                a model at one step, as `model save` writes it
-    DIR/weights-9f2c.safetensors   a published version, named by its digest
+    DIR/weights-9f2c.safetensors   a published version, named after its digest
 
-Owns names, the manifest and every check of a folder. Invariants: a folder has a manifest only when all that it names is
-durable; until then `unfinished.json` has what is there so far, and whoever goes on takes it over; what `read` and
-`check` let pass is what was written. Must not know: clusters.
+The manifest appears only when every file that it lists is durable. Until then, `unfinished.json` lists the files
+completed so far, and the next run resumes from it. A backup that passes `read` and `check` is exactly the backup that
+was written. This module does not contact a cluster.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ from paramserver.wire.block_runs import Runs
 
 T = TypeVar("T")
 Progress: TypeAlias = Callable[[int, int], None]
-"""(bytes so far, bytes in all)."""
+"""A callback that receives the bytes processed so far and the total bytes."""
 
 KIND = "paramserver backup"
 VERSION = 1
 MANIFEST, UNFINISHED = "manifest.json", "unfinished.json"
 MANIFEST_BYTES_MAX = 1 << 30
 NEW = ".new"
-"""At the end of a file's name until it is whole."""
+"""The suffix of a file that is still being written."""
 READ_BYTES = 4 << 20
 _OURS = re.compile(r"\.?(model-\d+\.npz|weights-[0-9a-f]+\.safetensors|unfinished\.json)(\..+)?")
 _FILE = re.compile(r"model-\d+\.npz|weights-[0-9a-f]+\.safetensors")
 NOT_OURS = {"lost+found"}
-"""In the root of a file system, which may be the folder."""
+"""Entries that are ignored, because the directory may be the root of a file system."""
 
 
 class BackupError(Exception):
-    """One line of cause, one of hint.
+    """An error of a backup or restore, with a one-line cause and a one-line hint.
 
     BackupError
-    ├── WrongFolder   the folder that was named is none to write to, or none to read from; nothing was changed
-    └── Damaged       a file is missing, damaged, or of a newer version
+    ├── WrongFolder   the directory cannot be used for writing or reading a backup; nothing was changed
+    └── Damaged       a file is missing, corrupt, or in a newer format
     """
 
     def __init__(self, cause: str, hint: str = "") -> None:
@@ -89,12 +89,16 @@ class StoredRound:
     members: tuple[StoredMember, ...]
     late: tuple[int, ...]
     blocks: Runs | None = None
-    """Those that had it with these members; None: all."""
+    """The blocks that were updated by these members in this round. None means all blocks."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredModel:
-    """`model`: its id in the cluster that it is of. `rounds`: the latest. `rates`: as in its file."""
+    """A saved model.
+
+    `model` is its id in the original cluster. `rounds` lists its latest rounds of elastic training. `rates` repeats the
+    learning rate changes that are stored in its file.
+    """
 
     name: str
     model: int
@@ -107,7 +111,7 @@ class StoredModel:
 
 @dataclass(frozen=True, slots=True)
 class StoredVersion:
-    """Published weights. `digest`: as `weights list` shows it."""
+    """A saved version of published weights. `digest` has the form that `weights list` prints."""
 
     name: str
     epoch: int
@@ -118,7 +122,11 @@ class StoredVersion:
 
 @dataclass(frozen=True, slots=True)
 class StoredToken:
-    """`digest`: SHA-256 of the secret. `role`: 1 reader, 2 worker, 3 admin. `ends_s`: of the Unix clock; 0: never."""
+    """A saved access token.
+
+    `digest` is the SHA-256 of the secret. `role` is 1 for a reader, 2 for a worker and 3 for an admin. `ends_s` is the
+    Unix time at which the token expires, or 0 if it never does.
+    """
 
     token: str
     digest: str
@@ -129,8 +137,11 @@ class StoredToken:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """`cluster`: the id of the one that it is of, and `folders` those of its nodes' data folders, hexadecimal. `begun`,
-    `finished`: UTC, ISO 8601. Versions of a name stand in their order."""
+    """The contents of a backup.
+
+    `cluster` is the id of the original cluster, and `folders` are the ids of its data directories, all in hexadecimal.
+    `begun` and `finished` are UTC times in ISO 8601. The published versions of each model are listed oldest first.
+    """
 
     cluster: str = ""
     folders: tuple[str, ...] = ()
@@ -140,7 +151,7 @@ class Manifest:
     published: tuple[StoredVersion, ...] = ()
     tokens: tuple[StoredToken, ...] = ()
     lock_token: int = 0
-    """The last fencing token; 0: the cluster never used locks."""
+    """The last fencing token that was issued, or 0 if the cluster never used locks."""
 
     @property
     def files(self) -> tuple[StoredFile, ...]:
@@ -156,17 +167,20 @@ class Manifest:
 
 @dataclass(slots=True)
 class BackupWriter:
-    """A backup that is being made, by this process alone."""
+    """An unfinished backup, whose directory this process has locked."""
 
     folder: Path
     manifest: Manifest
     _lock: int = field(repr=False)
     _made: bool = False
-    """The folder was not there before."""
+    """True if this process created the directory."""
 
     def begin(self, cluster: str, folders: Iterable[str]) -> None:
-        """Go on with what is there, or begin. Raises WrongFolder if that is of another cluster. One that was begun anew
-        since may have the same id, but no folder in common."""
+        """Start the backup, or resume the unfinished one.
+
+        Raises `WrongFolder` if the unfinished backup belongs to another cluster. A recreated cluster may have the same
+        id as its predecessor, so the two must also have a data directory in common.
+        """
         found, folders = self.manifest, tuple(sorted(folders))
         if found.cluster and (found.cluster != cluster or not set(found.folders) & set(folders)):
             raise WrongFolder(
@@ -176,8 +190,10 @@ class BackupWriter:
         self.put(replace(found, cluster=cluster, folders=folders, begun=found.begun or _now()))
 
     def put(self, manifest: Manifest) -> None:
-        """Record what is durable. Files that it does not name are removed: a process that was killed left them, or they
-        are of models that are gone."""
+        """Record the files that are durable so far, and delete all other backup files.
+
+        Such files were left by a killed process, or belong to models that no longer exist.
+        """
         self.manifest = manifest
         self.write(UNFINISHED, _text(manifest).encode())
         kept = {UNFINISHED, *(one.file for one in manifest.files)}
@@ -193,7 +209,7 @@ class BackupWriter:
         return self.manifest
 
     def write(self, name: str, contents: bytes | memoryview) -> StoredFile:
-        """Atomically, and durable when it returns. Raises BackupError."""
+        """Write a file atomically and durably. Raises `BackupError`."""
         path = self.folder / name
         new = path.with_name(name + NEW)
         with _writing(path):
@@ -206,7 +222,7 @@ class BackupWriter:
         return self.stored(name)
 
     def stored(self, name: str) -> StoredFile:
-        """A file that is written. It is read again, for what the disk gives back is what counts."""
+        """Return the size and checksum of a file. They are computed by reading it back, to reflect what was stored."""
         path = self.folder / name
         with _writing(path):
             return StoredFile(name, path.stat().st_size, _sha256(path))
@@ -225,7 +241,10 @@ class BackupWriter:
 
 
 def open_new(folder: Path) -> BackupWriter:
-    """An empty folder, which is made if it is missing, or one in which a backup was begun. Raises WrongFolder."""
+    """Open and lock a directory that is empty or holds an unfinished backup, creating it if necessary.
+
+    Raises `WrongFolder` for any other directory.
+    """
     shown = repr(str(folder))
     try:
         if made := not folder.exists():
@@ -267,7 +286,7 @@ def _lock(number: int, shown: str) -> None:
     except OSError as error:
         if error.errno in (errno.EAGAIN, errno.EACCES):
             raise WrongFolder(f"another process is writing a backup to {shown}", "wait for it to finish") from None
-        # A file system without locks: nothing keeps two from it there.
+        # Any other error means that the file system has no locks, so concurrent backups cannot be prevented.
 
 
 @contextlib.contextmanager
@@ -286,7 +305,7 @@ _NAME_BACKUP = "pass the directory that backup create wrote"
 
 
 def read(folder: Path) -> Manifest:
-    """The manifest of a finished backup. Raises WrongFolder, Damaged."""
+    """Return the manifest of a finished backup. Raises `WrongFolder` or `Damaged`."""
     shown = repr(str(folder))
     if not folder.is_dir():
         raise WrongFolder(f"{shown} {'is not a directory' if folder.exists() else 'does not exist'}", _NAME_BACKUP)
@@ -298,7 +317,7 @@ def read(folder: Path) -> Manifest:
 
 
 def check(folder: Path, manifest: Manifest, progress: Progress) -> None:
-    """Read every file. Raises Damaged, which names all that are missing or damaged."""
+    """Verify every file. Raises `Damaged` with a list of the files that are missing or corrupt."""
     problems, before = [], 0
     for one in manifest.files:
 
@@ -359,7 +378,7 @@ def _text(manifest: Manifest) -> str:
 
 
 def _named(contents: Any) -> str:
-    """SHA-256 of the contents in the one form that has no choice of spaces and order."""
+    """Return the SHA-256 of `contents` as canonical JSON, with sorted keys and no spaces."""
     return hashlib.sha256(json.dumps(contents, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
@@ -370,11 +389,14 @@ _INNER: dict[str, Callable[..., Any]] = {
     "rounds": StoredRound,
     "members": StoredMember,
 }
-"""What the lists of these names hold."""
+"""The type of the elements of each list in the manifest, by its key."""
 
 
 def _made(kind: Callable[..., T], said: dict[str, Any]) -> T:
-    """Keys that a later build adds are left out. Raises TypeError, ValueError."""
+    """Build the dataclass `kind` from parsed JSON, ignoring keys that a later release added.
+
+    Raises `TypeError` or `ValueError`.
+    """
     known: Any = kind
     values = {one.name: said[one.name] for one in fields(known) if one.name in said}
     for name, value in values.items():
@@ -389,7 +411,7 @@ def _made(kind: Callable[..., T], said: dict[str, Any]) -> T:
     return kind(**values)
 
 
-# --- parts
+# --- helpers
 
 
 def _sha256(path: Path, progress: Callable[[int], None] = lambda _: None) -> str:

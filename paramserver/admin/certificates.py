@@ -1,10 +1,16 @@
-"""Makes a CA, and certificates for the nodes and clients of a cluster.
+"""Creates a certificate authority (CA) and the TLS certificates of a cluster's nodes and clients.
 
-Owns what is in them: nodes may serve and connect, clients only connect. A new CA has a bridge from the one before, a
-certificate of its key that the old CA signed. It goes with each new certificate, so that machines with the old `ca.crt`
-accept that, and those with the new one, which has both CAs, the old certificates: files can be replaced in any order.
-Invariants: a file with a key can be read by its owner alone; what a running process reads is replaced whole, and a
-certificate that is made again keeps its key, so that the two always fit. Must not know: who uses them.
+A node's certificate is valid for both serving and connecting. A client's certificate is valid only for connecting.
+
+When the CA is replaced, the old CA signs the new CA's key. This cross-signed certificate is called the bridge, and is
+appended to each new certificate. Machines with the old `ca.crt` therefore accept the new certificates. The new `ca.crt`
+contains both CAs, so machines that have it accept the old certificates too. As a result, the files can be replaced in
+any order.
+
+Invariants:
+- Only the owner of a key file can read it.
+- Files are replaced atomically, because running processes read them.
+- A renewed certificate keeps its key, so that the certificate and the key file always match.
 """
 
 from __future__ import annotations
@@ -28,14 +34,14 @@ CA_NAME = "paramserver CA"
 CLIENT = "client"
 BRIDGE = "ca.bridge.crt"
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
-"""Stand in the certificate of every node, for commands on its own machine."""
+"""Names in every node's certificate, for commands that run on the node's own machine."""
 EARLY = timedelta(days=1)
-"""Clocks of other machines may be behind, by up to a day if they are set to the wrong time zone."""
+"""How far certificates are backdated. A machine with the wrong time zone may be up to a day behind."""
 LAST_YEAR = timedelta(days=365)
-"""Of a CA: a new one is due."""
+"""A CA should be replaced when it has less than this time left."""
 
 Valid: TypeAlias = tuple[datetime, int]
-"""Since when, and for how many days."""
+"""The start of a certificate's validity, and its length in days."""
 
 
 def create(
@@ -48,14 +54,18 @@ def create(
     drop_old_ca: bool = False,
     now: datetime | None = None,
 ) -> list[Path]:
-    """`ca`, one pair of files for each host, and `client`. `also`: names that stand for any of the hosts. Where there
-    is a CA it is used again, unless a new one is wanted; `drop_old_ca`: the ones before are trusted no more. Returns
-    the certificates. Raises `ValueError` if a CA or a key that is there cannot be used."""
+    """Write a CA, a key and certificate for each host, and a key and certificate for clients.
+
+    `also` lists additional names for every host's certificate. An existing CA is reused unless `new_ca` is set.
+    `drop_old_ca` stops trusting the earlier CAs.
+
+    Returns the paths of the certificates. Raises `ValueError` if an existing CA or key cannot be used.
+    """
     now = now or datetime.now(UTC)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     root = folder / "ca.crt"
     if root.exists() and not (folder / "ca.key").exists():
-        raise ValueError("ca.crt exists without its ca.key")  # another key would sign what nobody trusts
+        raise ValueError("ca.crt exists without its ca.key")  # No machine would trust a new key.
     authority = _key(folder / "ca.key")
     if not root.exists():
         _write(root, _pem(_root(authority, now)))
@@ -81,10 +91,14 @@ def create(
 
 
 def from_secret(folder: Path, secret: bytes, host: str | None) -> None:
-    """Write `ca.crt` and the certificates `client` and, with a host, `node`. The CA's key is derived from the secret,
-    so machines that share it trust each other without exchanging files. That key is not stored."""
+    """Write `ca.crt`, the `client` certificate and, if `host` is given, the `node` certificate.
+
+    The CA's key is derived from the secret and is not stored. Machines that share the secret therefore trust each other
+    without exchanging files.
+    """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # scrypt makes it expensive to test guesses against a certificate. 248 bits are below the order of the curve.
+    # scrypt makes it expensive to test guessed secrets against a certificate. A 248-bit number is always below the
+    # order of the curve.
     digest = hashlib.scrypt(secret, salt=CA_NAME.encode(), n=1 << 15, r=8, p=1, maxmem=1 << 26, dklen=31)
     authority, now = ec.derive_private_key(int.from_bytes(digest) + 1, ec.SECP256R1()), datetime.now(UTC)
     issuer = _root(authority, now)
@@ -99,17 +113,20 @@ def from_secret(folder: Path, secret: bytes, host: str | None) -> None:
 
 
 def ends(folder: Path) -> datetime:
-    """When the CA in that folder does."""
+    """Return the time at which the CA in `folder` expires."""
     return _issuer(folder / "ca.crt", _key(folder / "ca.key")).not_valid_after_utc
 
 
 def near(end: datetime) -> bool:
-    """Whether a CA that ends then should be replaced."""
+    """Return whether a CA that expires at `end` should be replaced now."""
     return end - datetime.now(UTC) < LAST_YEAR
 
 
 def left_out(folder: Path) -> list[str]:
-    """Hosts whose certificates there are not of the newest CA. Nobody accepts them once the one before is dropped."""
+    """Return the hosts whose certificates in `folder` were not issued by the newest CA.
+
+    These certificates are rejected once the old CA is dropped.
+    """
     issuer = _issuer(folder / "ca.crt", _key(folder / "ca.key"))
     found = []
     for path in sorted(folder.glob("*.crt")):
@@ -119,24 +136,27 @@ def left_out(folder: Path) -> list[str]:
             except InvalidSignature:
                 found.append(path.stem)
             except ValueError:
-                continue  # not made here
+                continue  # This module did not create the certificate.
     return found
 
 
 def _replaced(
     folder: Path, before: ec.EllipticCurvePrivateKey, old: x509.Certificate, now: datetime
 ) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
-    """Another CA in place of `old`, which stays trusted, as do those before it. The key comes last: broken off before,
-    the old one goes on."""
+    """Replace the CA `old` with a new one, and return its key and certificate. All earlier CAs stay trusted.
+
+    The key file is replaced last, so the old CA remains usable if this function is interrupted.
+    """
     beside = folder / "ca.key.next"
     key = _key(beside)
     root = _root(key, now)
-    # Both CAs have one name: so the bridge counts as no step of its own, of which the old one allows none.
-    # Whose key signed it tells it from one that signed itself.
+    # The old CA allows no intermediate certificates. The bridge does not count as one, because both CAs have the same
+    # name. Only the identifier of the signing key distinguishes the bridge from a self-signed certificate.
     signer = _identifier(old, before)
     valid = now, max(1, (old.not_valid_after_utc - now).days)
     bridge = _authority(key, old.subject, valid).add_extension(signer, critical=False).sign(before, hashes.SHA256())
-    # Machines may have files of any CA since one was dropped last, so there is a way from each to the newest.
+    # Keep the earlier bridges and CAs. A machine may trust any CA that was not dropped, and needs a chain from that CA
+    # to the newest one.
     for path, first in ((folder / BRIDGE, bridge), (folder / "ca.crt", root)):
         others = [one for one in _certificates(path) if one.public_key() != key.public_key()]
         _write(path, b"".join(map(_pem, (first, *others))))
@@ -153,7 +173,7 @@ def _certificates(path: Path) -> list[x509.Certificate]:
 
 
 def _issuer(root: Path, authority: ec.EllipticCurvePrivateKey) -> x509.Certificate:
-    """That of `authority`: while the CA is changed there are others in the file."""
+    """Return the certificate in `root` whose key is `authority`. During a CA rotation, the file holds several."""
     for one in _certificates(root):
         if one.public_key() == authority.public_key():
             return one
@@ -161,7 +181,7 @@ def _issuer(root: Path, authority: ec.EllipticCurvePrivateKey) -> x509.Certifica
 
 
 def _key(path: Path) -> ec.EllipticCurvePrivateKey:
-    """The one in that file, or a new one."""
+    """Load the key from `path`, or create and store a new key if the file does not exist."""
     if path.exists():
         try:
             found = serialization.load_pem_private_key(path.read_bytes(), None)
@@ -234,7 +254,10 @@ def _signed(
 
 
 def _identifier(issuer: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> x509.AuthorityKeyIdentifier:
-    """Copied from the issuer if possible: other tools derive it from the key in other ways."""
+    """Return the identifier of the issuer's key.
+
+    It is copied from the issuer's certificate if possible, because other tools derive it from the key differently.
+    """
     try:
         own = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     except x509.ExtensionNotFound:

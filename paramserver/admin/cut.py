@@ -1,8 +1,11 @@
-"""A cut of a cluster: everything as it was at one moment, which the servers keep while it is read.
+"""Takes a cut of a cluster: a consistent view of all models at one moment, for a backup to read.
 
-Owns what keeps it: one pin of each trained model, and holds of published versions. Invariants: a model's pin ends when
-it was saved, all others when the cut is closed; what was asked for is of that moment, or the call fails with NotFound,
-Gone or FailedPrecondition, and another cut has to be taken. Must not know: where it is written to.
+The servers keep the versions of that moment while training continues. A pin keeps the version of each trained model,
+and a hold keeps each published version. Both expire, so `Cut` renews them in the background. A model's pin is released
+when the model has been saved, and the remaining pins are released when the cut is closed.
+
+A read returns the state of that moment or raises `NotFound`, `Gone` or `FailedPrecondition`. After such an error, the
+caller must take another cut.
 """
 
 from __future__ import annotations
@@ -27,23 +30,26 @@ from paramserver.worker.publish.subscriber import HOLD_S
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 
 CUT_TIMEOUT_S = 60.0
-"""Many times longer than one takes: where a leader goes meanwhile, it is taken again."""
+"""Many times the duration of a cut, because the cut is retried if a leader fails in the meantime."""
 RENEWALS_A_LEASE = 4
 CLOSE_S = 5.0
-"""How long releasing what was not saved may take; its lease ends anyway."""
+"""The timeout for releasing the remaining pins. Their leases expire in any case."""
 
 
 class Cut:
-    """`trained`: models with values; `without`: names of those that have none yet. `published`: names under which
-    weights are published, with their versions. `tokens`: with the hashes that servers keep."""
+    """A cut that the servers keep until it is closed.
+
+    `trained` lists the models that have values, and `without` the names of models that have none yet. `published` lists
+    the published models with their versions. `tokens` lists the access tokens with the hashes of their secrets.
+    """
 
     def __init__(self, client: Client) -> None:
-        """Raises BackupError, and ParameterServerError: NotFound if a model was deleted since."""
+        """Take the cut. Raises `BackupError` or `ParameterServerError`, such as `NotFound` if a model is deleted."""
         self._client = client
         self._catalogue = client._catalogue
         self._pins: dict[int, tuple[Description, PinGrant]] = {}
         self._owners: set[int] = set()
-        """The models that have companions."""
+        """The models that have companions, which are auxiliary models that store their owner's shared state."""
         calls = client._calls
         answer = calls.result(
             calls.start(self._catalogue.cut(), CUT_TIMEOUT_S, "a cut of the cluster", lambda: self._catalogue.problem)
@@ -66,7 +72,7 @@ class Cut:
                 model = replace(now, rates=rates_of(one.model), published=published_of(one.model))
                 if model.spec.mode is Mode.PUBLISHED:
                     self.published.append(model)
-                elif (owner := owner_of(model)) is not None:  # a companion is saved with its owner
+                elif (owner := owner_of(model)) is not None:  # A companion is saved with its owner.
                     self._release(model, one.pin)
                     self._owners.add(owner)
                 elif one.pin:
@@ -86,11 +92,12 @@ class Cut:
         return self._pins[model.model][1].step
 
     def save(self, model: Description, path: Path, timeout_s: float, progress: Progress) -> Saved:
-        """As `Client.save`, of the version at that moment."""
-        # The save renews this pin, and releases it before it writes the file: the others must not depend on it then.
+        """Save the model's pinned version, like `Client.save`."""
+        # The save renews this pin, and releases it before writing the file. `_keep` must therefore use another pin to
+        # renew the rest.
         _, pin = self._pins.pop(model.model)
         if model.model in self._owners or isinstance(model.spec.optimizer, Replace):
-            self._release(model, pin.pin)  # its shared state may have been at another step at that moment
+            self._release(model, pin.pin)  # The model's shared state may have been at another step during the cut.
             return self._client.save(model.spec.name, path, timeout=timeout_s, progress=progress)
         return self._client._calls.result(self._client._start_save_pinned(model, pin, path, timeout_s, progress))
 
@@ -100,19 +107,21 @@ class Cut:
             calls.result(calls.start(self._catalogue.release_pin(model, pin), None, "releasing a pin"))
 
     def holds(self, version: PublishedVersion) -> bool:
-        """Whether the servers keep it until it was read: the newest of each name, and what that is made of."""
+        """Return whether the cut keeps this version. It keeps each model's newest version and the parts of that
+        version.
+        """
         return _held(version) in self._held
 
     def release(self, version: PublishedVersion) -> None:
-        """It was read, and need not be kept any more."""
+        """Stop keeping a version that has been read."""
         self._held.discard(_held(version))
 
     async def _keep(self) -> None:
         next_s = 0.0
         while True:
             if time.monotonic() >= next_s and (pinned := next(iter(tuple(self._pins.values())), None)):
-                with contextlib.suppress(ParameterServerError):  # who reads it is told
-                    await self._catalogue.renew(pinned[0], pin=pinned[1].pin)  # and with it all others
+                with contextlib.suppress(ParameterServerError):  # The read of the model reports the failure.
+                    await self._catalogue.renew(pinned[0], pin=pinned[1].pin)  # This renews all pins of the session.
                 next_s = time.monotonic() + max(self._lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000
             await asyncio.gather(*map(self._catalogue.hold, tuple(self._held)), return_exceptions=True)
             await asyncio.sleep(HOLD_S)
@@ -137,5 +146,5 @@ class Cut:
 
 
 def _held(version: PublishedVersion) -> int:
-    """The model that stands for it: as long as it is held, so is what the version rests on."""
+    """Return the id to hold for this version. Holding a delta also keeps the versions that it is based on."""
     return version.weights or version.delta

@@ -1,8 +1,7 @@
-"""Sums up, from the status of every node, what groups and nodes hold and do.
+"""Computes the size and load of each group and node from the status of all nodes.
 
-Owns the sums. Invariants: a group's bytes are counted once, as its leader reports them, or without a leader the replica
-that holds most; what replicas do for clients is added up, because each serves other requests; a node that did not
-answer adds nothing. Must not know: how it is shown.
+A group's bytes are counted once, as its leader reports them. Without a leader, the replica with the most bytes is used.
+The load is summed over all replicas, because each serves different requests. Nodes that did not respond are ignored.
 """
 
 from __future__ import annotations
@@ -18,8 +17,12 @@ CATALOGUE_GROUP = 0
 
 @dataclass(frozen=True, slots=True)
 class GroupTotal:
-    """`leader`: 0 if there is none. `weight_bytes`: one version of its blocks; `state_bytes`: what a replica keeps for
-    them, with the version before and the optimizer's state. `load`: of all replicas together."""
+    """The size and load of one data group.
+
+    `leader` is 0 if the group has none. `weight_bytes` is the size of one version of its blocks. `state_bytes` is the
+    size of one replica, which includes the previous version and the optimizer state. `load` is the sum over all
+    replicas.
+    """
 
     group: int
     leader: int
@@ -31,8 +34,11 @@ class GroupTotal:
 
 @dataclass(frozen=True, slots=True)
 class NodeTotal:
-    """`groups`: data groups with a replica here; `leads`: those that this node leads, with so many blocks and bytes of
-    weights."""
+    """The size and load of one node.
+
+    `groups` is the number of data groups with a replica on the node. `leads` lists the groups that the node leads, and
+    `blocks_led` and `weight_bytes_led` are their total size.
+    """
 
     node: int
     zone: str
@@ -46,7 +52,7 @@ class NodeTotal:
 
 
 def by_group(answers: Sequence[Answer]) -> tuple[GroupTotal, ...]:
-    """Data groups, in order."""
+    """Return the totals of all data groups, ordered by group number."""
     led = leaders(answers)
     nodes = reached(answers)
     totals = []

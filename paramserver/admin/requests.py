@@ -1,8 +1,9 @@
-"""Requests of an operator to group 0's leader, wherever it is: show nodes, groups and moves, or change them.
+"""Sends an operator's requests to the leader of the metadata group (group 0).
 
-Owns the search for the leader, and the session under which a change is sent, so that group 0 makes it once however
-often it is sent. Invariants: protobuf stops here; a final refusal raises `RequestRejected` with cause and hint;
-anything else is tried again until the time is up. Must not know: command lines.
+The requests list or change nodes, groups, replica moves and access tokens. `Admin` finds the leader, and sends each
+change of the placement in a session, so that a retried request takes effect only once. A permanent error raises
+`RequestRejected`. All other errors are retried until the timeout. Results are returned as dataclasses, not as protobuf
+messages.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from paramserver.wire.block_runs import blocks_in, runs_of
 
 ATTEMPT_TIMEOUT_S = 5.0
 LEARN_TIMEOUT_S = 5.0
-"""How long a server may take to say which cluster it belongs to: a new connection takes several round trips."""
+"""How long a server may take to report its cluster. A new connection takes several round trips."""
 PAUSE_S = 0.1
 NODE_STATES = {
     pb.NODE_STATE_UNSPECIFIED: "active",
@@ -40,11 +41,11 @@ NODE_STATES = {
 
 
 class AdminError(Exception):
-    """Base class. Has one line of cause and one of hint.
+    """A failed request, with a one-line cause and a one-line hint.
 
     AdminError
-    ├── Refused      a final refusal: nothing was changed; `code` is the name of the gRPC status
-    └── Unreachable  group 0's leader did not answer in time; the change may have been made all the same
+    ├── RequestRejected  a permanent error; nothing was changed, and `code` is the name of the gRPC status
+    └── Unreachable      group 0's leader did not respond in time; the change may still have been made
     """
 
     def __init__(self, cause: str, hint: str = "", *, code: str = "", reason: str = "") -> None:
@@ -109,7 +110,7 @@ class MoveView:
 
 @dataclass(frozen=True, slots=True)
 class LeftoverView:
-    """A replica that is no member any more and waits to be deleted."""
+    """A replica that is no longer a member of its group, and has not been deleted yet."""
 
     group: int
     replica: int
@@ -136,7 +137,11 @@ class ClusterView:
 
 @dataclass(frozen=True, slots=True)
 class PlannedChange:
-    """What a change consists of, as group 0 planned it: steps, the arithmetic of quorums, and the ids of moves."""
+    """A change as group 0's leader planned it.
+
+    `steps` and `arithmetic` are lines for the operator, which describe the actions and the quorums of the affected
+    groups. `moves` holds the ids of the replica moves that were started.
+    """
 
     steps: tuple[str, ...]
     arithmetic: tuple[str, ...]
@@ -155,12 +160,16 @@ class RebalanceRound:
 
 
 TOKEN_ROLES = ("reader", "worker", "admin")
-"""Each may do what those before it may."""
+"""Each role includes the permissions of the roles before it."""
 
 
 @dataclass(frozen=True, slots=True)
 class TokenView:
-    """`token`: its id. `models`: a pattern; empty: all. `ends_s`: of the Unix clock; 0: never."""
+    """An access token without its secret.
+
+    `token` is its id. `models` is a pattern of model names, or empty for all models. `ends_s` is the Unix time at which
+    the token expires, or 0 if it never does.
+    """
 
     token: str
     role: str
@@ -170,7 +179,7 @@ class TokenView:
 
 @dataclass(frozen=True, slots=True)
 class TokenList:
-    """`behind`: nodes that have not confirmed the change yet."""
+    """The cluster's tokens. `behind` lists the nodes that have not confirmed the latest change."""
 
     tokens: tuple[TokenView, ...]
     behind: tuple[int, ...]
@@ -178,14 +187,17 @@ class TokenList:
 
 @dataclass(slots=True)
 class Admin:
-    """`servers`: some of the cluster; one that answers is enough. Make one change at a time."""
+    """A client for administrative requests. Make only one change at a time.
+
+    `servers` lists some of the cluster's addresses. One of them must respond.
+    """
 
     servers: Sequence[str]
     timeout_s: float = 30.0
     _cluster: ClusterIdentity | None = None
-    """Names the cluster in each call, once a server has said which it is."""
+    """The cluster's identity, which is sent with each call once a server has reported it."""
     _others: Sequence[str] = ()
-    """Addresses of all its nodes."""
+    """The addresses of all nodes of the cluster."""
     _leader: str = ""
     _session: int = 0
     _sequence: int = 0
@@ -195,14 +207,14 @@ class Admin:
     def members(self) -> ClusterView:
         view = _view(self._ask("Members", pb.MembersRequest()))
         assert self._cluster is not None
-        # While a command waits for its change, nodes and their folders may be replaced.
+        # Refresh the identity, because nodes and data directories may be replaced while a command waits.
         folders = {bytes.fromhex(one.node_uuid) for one in view.nodes if one.node_uuid and one.state != "removed"}
         self._cluster = ClusterIdentity(self._cluster.cluster, frozenset(folders))
         self._others = [one.address for one in view.nodes if one.state != "removed"]
         return view
 
     def change(self, request: pb.ReshapeRequest, *, dry_run: bool = False) -> PlannedChange:
-        """`request` says what to change; session, sequence number and `dry_run` are filled in here."""
+        """Send the change in `request`. This method fills in the session, the sequence number and `dry_run`."""
         return self._reshape(request, dry_run).planned
 
     def rebalance(self, wanted: pb.Rebalance, *, dry_run: bool = False) -> RebalanceRound:
@@ -229,7 +241,10 @@ class Admin:
         return RebalanceRound(planned, answer.settled, answer.moves_left, answer.waiting, tuple(answer.outcome))
 
     def create_token(self, role: str, models: str = "", life_s: int = 0) -> tuple[str, TokenList]:
-        """Returns the whole token, which no server can tell again. `life_s` 0: for ever."""
+        """Create a token, and return its full text and the new list of tokens.
+
+        The servers store only a hash, so the text cannot be retrieved later. If `life_s` is 0, the token never expires.
+        """
         token, secret = secrets.token_hex(4), secrets.token_urlsafe(32)
         made = pb.AccessToken(
             token=token, digest=sha256(secret.encode()).digest(), role=TOKEN_ROLES.index(role) + 1, models=models
@@ -244,7 +259,7 @@ class Admin:
         return _tokens(self._ask("Tokens", pb.TokensRequest()))
 
     def restore_tokens(self, tokens: Sequence[StoredToken], *, check_only: bool = False) -> tuple[int, ...]:
-        """Into a cluster that has no others. Returns nodes that do not know them yet."""
+        """Restore tokens into a cluster that has no other tokens. Return the nodes that have not confirmed them."""
         made = [
             pb.AccessToken(
                 token=one.token,
@@ -262,10 +277,10 @@ class Admin:
         return bool(self._ask("Restore", pb.RestoreRequest(lock_token=floor)).lock_token >= floor)
 
     def restore_rounds(self, model: int, generation: int, rounds: Sequence[StoredRound]) -> None:
-        """Of a model that was restored, and has had none here."""
+        """Restore the history of rounds of a restored model, which must not have run a round in this cluster."""
         history = pb.RestoreHistory(model=model, generation=generation)
         had: dict[int, set[int]] = {}
-        """By round: the blocks of earlier rosters."""
+        """For each round, the blocks that were updated under earlier member lists of that round."""
         for one in rounds:
             before = had.setdefault(one.round, set())
             members = [
@@ -278,7 +293,7 @@ class Admin:
         self._ask("Restore", pb.RestoreRequest(history=history))
 
     def restore_epochs(self, model: int, generation: int, epochs: Sequence[int]) -> None:
-        """Of all published versions that a restored name has, in their order."""
+        """Restore the epochs of a published model. `epochs` has one entry per version, oldest first."""
         history = pb.RestoreHistory(model=model, generation=generation, epochs=epochs)
         self._ask("Restore", pb.RestoreRequest(history=history))
 
@@ -290,7 +305,7 @@ class Admin:
             self._session = self._ask("OpenSession", request).session
 
     def _ask(self, method: str, request: Any) -> Any:
-        """Ask group 0's leader. A request that is sent again is executed once."""
+        """Send a request to group 0's leader, and retry until the timeout. A retried request takes effect only once."""
         deadline = time.monotonic() + self.timeout_s
         self._cluster = self._cluster or self._identity()
         waiting = list(dict.fromkeys([self._leader, *self.servers])) if self._leader else list(self.servers)
@@ -308,13 +323,14 @@ class Admin:
                 )
             attempt_s = min(left_s, ATTEMPT_TIMEOUT_S)
             try:
-                if self._cluster is None:  # no request goes out without the name of its cluster
+                if self._cluster is None:  # Every request must name the cluster that it is meant for.
                     described = self._call(address, "DescribeCluster", pb.DescribeClusterRequest(), attempt_s)
                     self._cluster = self._identity() or identity_of(described)
                     continue
                 answer = self._call(address, method, request, attempt_s)
             except Refusal as refusal:
-                # With a field it is about the server that was asked, otherwise about one that the request names.
+                # If `field` is set, the server that was called is in the wrong cluster. Otherwise, the error concerns a
+                # server that the request names.
                 if refusal.reason is Reason.WRONG_CLUSTER and refusal.field and len(waiting) > 1:
                     said[address] = refusal.message
                     waiting.remove(address)
@@ -332,7 +348,7 @@ class Admin:
                     if said.get(leader):
                         time.sleep(min(PAUSE_S, left_s))
                     continue
-                if refusal.reason is Reason.NOT_LEADER:  # a node that was drained may not know who leads
+                if refusal.reason is Reason.NOT_LEADER:  # A drained node may not know the leader.
                     waiting += [one for one in self._others if one not in waiting and one not in said]
                 turn += 1
                 if turn % len(waiting) == 0:
@@ -342,8 +358,10 @@ class Admin:
             return answer
 
     def _identity(self) -> ClusterIdentity | None:
-        """Of the cluster that the servers belong to; None if none answers. Raises `RequestRejected` if they belong to
-        different ones."""
+        """Return the identity of the servers' cluster, or None if no server responds.
+
+        Raises `RequestRejected` if the servers belong to different clusters.
+        """
         try:
             found = cluster_of(self.servers, timeout_s=min(self.timeout_s / 2, LEARN_TIMEOUT_S))
         except Refusal as refusal:

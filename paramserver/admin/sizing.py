@@ -13,17 +13,21 @@ from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, WORKING
 
 MIB = 1 << 20
 SLACK = 1.25
-"""For the allocator, and for snapshots that are being written."""
+"""A factor for the allocator's overhead, and for snapshots that are being written."""
 LOG_BYTES = 52 * MIB
-"""The recent log entries that one replica keeps in memory."""
+"""The size of the recent log entries that one replica keeps in memory."""
 HEADERS = 1.07
 SERVER_BYTES_PER_S = 1.6e9
-"""The gradients and weights that one server's CPU can exchange (docs/benchmarks/network.md)."""
+"""The rate at which one server's CPU can exchange gradients and weights (docs/benchmarks/network.md)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """`slots`: optimizer values per parameter. `keys`: distinct keys per table, rank and step."""
+    """A model and its workers.
+
+    `slots` is the number of optimizer values per parameter. `keys` is the number of distinct keys that one rank uses in
+    each table per step.
+    """
 
     parameters: int = 0
     slots: int = 2
@@ -33,14 +37,17 @@ class Workload:
     link_bytes_per_s: float = 25e9 / 8
 
     def pushed_bytes(self, ranks: int = 1) -> int:
-        """The size of the sum of that many ranks' gradients, if their keys differ."""
+        """Return the size of the summed gradients of `ranks` ranks, assuming that they use different keys."""
         rows = sum(min(ranks * self.keys, table.max_rows) * (8 + 4 * table.dim) for table in self.tables)
         return 4 * self.parameters + rows
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Estimate:
-    """Memory, disk and streams are those of the busiest server. `step_seconds` covers communication only."""
+    """The resources of a cluster.
+
+    Memory, disk and streams refer to the busiest server. `step_seconds` covers communication only.
+    """
 
     servers: int
     groups: int
@@ -53,7 +60,7 @@ class Estimate:
 
 
 def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
-    """For a balanced cluster. `groups` 0: as for a new cluster from the Helm chart."""
+    """Estimate a balanced cluster. If `groups` is 0, use the number of groups that the Helm chart would create."""
     groups = groups or groups_for(servers, GROWTH_SERVERS)
     replicas = min(DATA_REPLICAS, servers)
     hosted, led = math.ceil(groups * replicas / servers), math.ceil(groups / servers)
@@ -65,7 +72,8 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
         for table in workload.tables
     )
     pushed, logged = workload.pushed_bytes() / groups, workload.pushed_bytes(workload.ranks) / groups
-    # Dense blocks are summed within a window. A leader holds the rows of all ranks until the last one arrives.
+    # Dense blocks are summed as they arrive, within a limited window. Table rows take more memory, because a leader
+    # keeps the rows of all ranks until the last rank has pushed.
     pushed_dense = 4 * workload.parameters / groups
     sums = min(defaults.WINDOW_BYTES, streams * pushed_dense) + streams * (pushed - pushed_dense)
     in_streams = streams * min(pushed, 2 * BLOCK_BYTES_MAX)
@@ -94,7 +102,10 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
 
 
 def smallest(workload: Workload, memory_bytes: float, step_seconds: float = math.inf, groups: int = 0) -> Estimate:
-    """The smallest cluster within both limits and the default stream limit, or else the largest possible one."""
+    """Return the smallest cluster that meets both limits and the default stream limit.
+
+    If no cluster does, return the largest possible one.
+    """
     streams_max = defaults.STREAMS_MAX * defaults.IDENTITY_PERCENT // 100
     for servers in range(DATA_REPLICAS, NODES_MAX + 1):
         found = estimate(workload, servers, groups)

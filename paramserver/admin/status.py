@@ -1,7 +1,7 @@
-"""Asks nodes for their status, one or all of a cluster.
+"""Queries the status of one node or of all nodes of a cluster.
 
-Owns the snapshots, which are frozen values: protobuf stops here. Invariant: a node that does not answer is an
-`UnreachableNode` with a reason, never an exception. Must not know: processes.
+The results are frozen dataclasses, so callers see no protobuf messages. A node that does not respond is returned as an
+`UnreachableNode` with the cause, instead of raising an exception.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 ASK_TIMEOUT_S = 2.0
 ASK_AT_ONCE_MAX = 16
-"""Nodes asked at the same time."""
+"""The maximum number of nodes that are queried at the same time."""
 
 LEADER = "leader"
 ROLES = {
@@ -41,7 +41,7 @@ ROLES = {
 }
 
 CHANNEL_OPTIONS = (
-    ("grpc.use_local_subchannel_pool", 1),  # a channel of its own: no back-off inherited from an earlier question
+    ("grpc.use_local_subchannel_pool", 1),  # Do not inherit the reconnection back-off of an earlier query.
     ("grpc.max_receive_message_length", 64 << 20),
 )
 
@@ -64,8 +64,10 @@ class MemberSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LoadSnapshot:
-    """What a replica did for clients: in all since its process began, and lately per second. Counts blocks that were
-    received on push streams and sent to pulls, and their bytes as they are encoded on the wire."""
+    """The client traffic of one replica, as totals since its process started and as recent rates.
+
+    `pushes` and `pulls` count blocks. Bytes are counted as they are encoded on the wire.
+    """
 
     pushes: int = 0
     pushed_bytes: int = 0
@@ -81,7 +83,7 @@ class LoadSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class GroupSnapshot:
-    """One replica's view of its group. `problem`: why the replica does not run; empty if it does."""
+    """One replica's view of its group. `problem` explains why the replica is not running, or is empty."""
 
     group: int
     replica: int
@@ -98,7 +100,7 @@ class GroupSnapshot:
     blocks: tuple[BlockSnapshot, ...] = ()
     first_index: int = 0
     members: tuple[MemberSnapshot, ...] = ()
-    """Of the configuration that the replica uses."""
+    """The members in the configuration that this replica uses."""
     configuration_index: int = 0
     joint: bool = False
     next_replica: int = 0
@@ -108,13 +110,13 @@ class GroupSnapshot:
     storage_stalled: bool = False
     removed: bool = False
     distrusted: str = ""
-    """Why its state is wrong and is being rebuilt; empty if it is not."""
+    """Why the replica's state is considered wrong and is being rebuilt. It is empty for a healthy replica."""
     block_count: int = 0
     weight_bytes: int = 0
-    """Of one version of its blocks, as fp32."""
+    """The size of one version of the replica's blocks, in fp32."""
     load: LoadSnapshot = LoadSnapshot()
     serving: bool = False
-    """It leads, and has applied what earlier leaders committed."""
+    """True if the replica leads and has applied all entries that earlier leaders committed."""
     tables: tuple[TableUsage, ...] = ()
 
     @property
@@ -176,7 +178,7 @@ class NodeSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class UnreachableNode:
-    """A node that did not answer. `node`: 0 if only its address is known."""
+    """A node that did not respond. `node` is 0 if only its address is known."""
 
     address: str
     cause: str
@@ -203,15 +205,18 @@ def ask(
     timeout_s: float = ASK_TIMEOUT_S,
     cluster: ClusterIdentity | None = None,
 ) -> Answer:
-    """Ask one node. `model`: whose blocks; 0: all. `cluster` None: a server of any cluster may answer. Gives
-    `UnreachableNode` for errors of the network, and for a server that does not belong to `cluster`."""
+    """Return the status of one node.
+
+    With `blocks`, the status lists the blocks of `model`, or of all models if `model` is 0. The result is an
+    `UnreachableNode` after a network error, or if `cluster` is given and the server does not belong to it.
+    """
     with open_channel(address) as channel:
         stub: Any = paramserver_pb2_grpc.AdminStub(channel)
         request = paramserver_pb2.StatusRequest(blocks=blocks, model=model)
         metadata = cluster.metadata() if cluster else ()
         try:
             found = stub.Status(request, timeout=timeout_s, metadata=metadata)
-            if cluster is not None:  # servers of the previous release do not check this themselves
+            if cluster is not None:  # Servers of an older release do not check the cluster themselves.
                 check(cluster, ClusterIdentity(found.cluster), address)
             return _node(found)
         except grpc.RpcError as error:
@@ -228,7 +233,7 @@ def ask_all(
     timeout_s: float = ASK_TIMEOUT_S,
     cluster: ClusterIdentity | None = None,
 ) -> tuple[Answer, ...]:
-    """Ask all nodes at the same time, so that several silent ones cost one timeout. Answers are in the order given."""
+    """Query the nodes concurrently, so that their timeouts overlap. Results are in the order of `addresses`."""
     if not addresses:
         return ()
     one = partial(ask, blocks=blocks, model=model, timeout_s=timeout_s, cluster=cluster)
@@ -239,8 +244,11 @@ def ask_all(
 def cluster_of(
     servers: Iterable[str], *, timeout_s: float = ASK_TIMEOUT_S
 ) -> paramserver_pb2.ClusterDescription | None:
-    """The cluster that these servers belong to, as one of them describes it; None if none answers. A silent server is
-    not waited for once another one has named it as a member. Raises `Refusal` if they belong to different clusters."""
+    """Return one server's description of the cluster, or None if no server responds.
+
+    This stops waiting once a response lists all remaining servers as members. Raises `Refusal` if the servers belong to
+    different clusters.
+    """
     answers: dict[str, paramserver_pb2.ClusterDescription] = {}
     waiting = set(servers)
     ended: SimpleQueue[tuple[str, Any]] = SimpleQueue()
@@ -258,8 +266,10 @@ def cluster_of(
 
 
 def everybody(addresses: Sequence[str], *, timeout_s: float = ASK_TIMEOUT_S) -> list[str]:
-    """The addresses given, and those of all other nodes of their cluster. Raises `Refusal` for servers of different
-    clusters."""
+    """Return the given addresses, followed by the addresses of the cluster's other nodes.
+
+    Raises `Refusal` if the servers belong to different clusters.
+    """
     described = cluster_of(addresses, timeout_s=timeout_s)
     known = described.nodes if described is not None else ()
     return list(
@@ -270,8 +280,11 @@ def everybody(addresses: Sequence[str], *, timeout_s: float = ASK_TIMEOUT_S) -> 
 def ask_cluster(
     servers: Sequence[str], *, blocks: bool = False, model: int = 0, timeout_s: float = ASK_TIMEOUT_S
 ) -> tuple[Answer, ...]:
-    """Every node of the cluster that these servers belong to; where another cluster answers now, the node is
-    `UnreachableNode`. Raises `Refusal` for servers of different clusters."""
+    """Return the status of every node in the cluster of `servers`.
+
+    A node is reported as unreachable if a server of another cluster now has its address. Raises `Refusal` if `servers`
+    belong to different clusters.
+    """
     addresses = everybody(servers, timeout_s=timeout_s)
     described = cluster_of(servers, timeout_s=timeout_s)
     cluster = identity_of(described) if described is not None else None
@@ -281,7 +294,7 @@ def ask_cluster(
 
 
 def named(answers: Sequence[Answer], *, timeout_s: float = ASK_TIMEOUT_S) -> tuple[Answer, ...]:
-    """The same answers, with the numbers of the nodes that did not answer, if one that did knows their addresses."""
+    """Fill in the node numbers of unreachable nodes, by looking up their addresses on a node that responded."""
     nodes = reached(answers)
     if not nodes or len(nodes) == len(answers):
         return tuple(answers)
@@ -300,8 +313,11 @@ def reached(answers: Iterable[Answer]) -> tuple[NodeSnapshot, ...]:
 
 
 def leader_of(answers: Iterable[Answer], group: int) -> NodeSnapshot | None:
-    """The node that leads `group`. If several say so, the one with the highest term: the others were deposed, and have
-    not heard of it yet."""
+    """Return the node that leads `group`.
+
+    If several nodes claim to lead, return the one with the highest term. The others were deposed and do not know it
+    yet.
+    """
     leaders = []
     for node in reached(answers):
         state = node.group(group)
@@ -311,14 +327,14 @@ def leader_of(answers: Iterable[Answer], group: int) -> NodeSnapshot | None:
 
 
 def leaders(answers: Sequence[Answer]) -> dict[int, int]:
-    """Group -> node, for every group with a leader."""
+    """Map each group that has a leader to the leader's node."""
     groups = sorted({state.group for node in reached(answers) for state in node.groups})
     found = ((group, leader_of(answers, group)) for group in groups)
     return {group: node.node for group, node in found if node is not None}
 
 
 def block_states(answers: Iterable[Answer], model: int) -> dict[tuple[int, int], dict[int, BlockSnapshot]]:
-    """(group, block) -> node -> that replica's state of the block."""
+    """Return the state of each replica of the model's blocks, indexed by (group, block) and then by node."""
     states: dict[tuple[int, int], dict[int, BlockSnapshot]] = {}
     for node in reached(answers):
         for group in node.groups:
@@ -329,14 +345,14 @@ def block_states(answers: Iterable[Answer], model: int) -> dict[tuple[int, int],
 
 
 def refusal_of(error: Any) -> Refusal:
-    """The server's refusal, from the gRPC error of a call that failed."""
+    """Extract the server's `Refusal` from the gRPC error of a failed call."""
     detail = next((value for key, value in error.trailing_metadata() or () if key == ERROR_METADATA_KEY), None)
     raw = detail if isinstance(detail, bytes) else None
     return Refusal.from_detail(error.code().name, error.details() or "", raw)
 
 
 def cause_of(error: grpc.RpcError, address: str) -> str:
-    """The cause in one line for people, from an error of gRPC in a call to that server."""
+    """Describe in one readable line why a gRPC call to `address` failed."""
     code = error.code() if isinstance(error, grpc.Call) else None
     details = (error.details() or "") if isinstance(error, grpc.Call) else str(error)
     if code == grpc.StatusCode.DEADLINE_EXCEEDED:

@@ -1,7 +1,7 @@
-"""Finds groups that have stopped: fewer than a majority of their voters can vote, as far as their nodes' answers show.
+"""Finds the groups that have lost their quorum, based on the status of the nodes.
 
-Owns the arithmetic. Invariants: a group with a leader has not stopped; the members are those that the replica with the
-latest configuration names; a joint configuration needs a majority in both its halves. Must not know: how it is shown.
+A group has stopped if it has no leader and fewer than a majority of its voters can vote. The members are taken from the
+replica with the newest configuration. A joint configuration needs a majority of both its old and its new voters.
 """
 
 from __future__ import annotations
@@ -17,9 +17,11 @@ LEAVING = ("voter", "outgoing")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stopped:
-    """Nodes by the reason why their voters cannot vote: `forgetful` ones may have lost entries that they acknowledged,
-    `broken` ones have no replica that runs, `silent` ones did not answer. `outgoing`: these are the voters of a joint
-    configuration's old half."""
+    """A group without a quorum, and the nodes whose voters cannot vote.
+
+    `forgetful` nodes may have lost entries that they acknowledged. `broken` nodes have no running replica. `silent`
+    nodes did not respond. `outgoing` is true if the figures refer to the old voters of a joint configuration.
+    """
 
     group: int
     voters: int
@@ -62,7 +64,10 @@ def _stopped(answers: Sequence[Answer], group: int) -> Stopped | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unrecoverable:
-    """Among the nodes that responded, only the wrong state on node `diverged` covers some committed entries."""
+    """A group in which some committed entries survive only in the state on node `diverged`, which is known to be wrong.
+
+    The `silent` nodes did not respond, and may still have those entries.
+    """
 
     group: int
     diverged: int
@@ -70,7 +75,7 @@ class Unrecoverable:
 
 
 def unrecoverable(answers: Sequence[Answer]) -> tuple[Unrecoverable, ...]:
-    """Groups that wait for a silent node although a majority can vote (X4 sound-log-is-usable)."""
+    """Return the groups that need an unreachable node even if a majority can vote (X4 sound-log-is-usable)."""
     nodes = reached(answers)
     asked = {node.node for node in nodes}
     found: dict[int, Unrecoverable] = {}

@@ -10,7 +10,7 @@ from paramserver.admin.status import Answer
 
 
 def critical_zones(answers: Sequence[Answer]) -> dict[str, list[int]]:
-    """For each zone, the groups that have no majority without it. A cluster in a single zone has none."""
+    """Map each zone to the groups that would lose their majority with it. The result is empty for a single zone."""
     nodes = status.reached(answers)
     zones = {node.node: node.zone for node in nodes}
     leaders = status.leaders(answers)
