@@ -1,8 +1,8 @@
-"""Derives the cluster's id, and the members of each group, from the member list.
+"""Derives a new cluster's id and the members of its groups from the list of nodes.
 
-Invariants: pure functions of (members, token, groups). So nodes that were started with the same list agree without
-talking, and others get another cluster id. Preferred leaders are spread evenly over the nodes, and so are those who
-take over when a node dies. Must not know: configuration files, sockets.
+These are pure functions of the member list, the token and the number of groups. Nodes that start with the same
+arguments therefore agree without communicating, and nodes with other arguments get a different cluster id. The
+preferred leaders are spread evenly over the nodes, and so are their successors after a failure.
 """
 
 from __future__ import annotations
@@ -14,20 +14,22 @@ from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 
 CATALOGUE_GROUP: GroupId = 0
 CATALOGUE_VOTERS_MAX = 5
-"""More voters would make every decision slower, and no cluster of this size safer."""
+"""More voters would slow down every decision without making a cluster of this size safer."""
 DATA_REPLICAS = 3
 NODES_MAX = 64
-"""Nodes in one member list."""
+"""The maximum length of the member list."""
 CLUSTER_ID_BYTES = 16
 GROUPS_MAX = 256
-"""Data groups of a cluster: each has heartbeats, timers and a share of every flush of its own."""
+"""The maximum number of data groups. Each group adds heartbeats, timers and work in every flush."""
 GROWTH_SERVERS = 12
 """The `--grow-to` of clusters from `launch --hosts` and from the Helm chart."""
 
 
 def cluster_id(members: Mapping[NodeId, str], token: str, groups: int = 0) -> bytes:
-    """16 bytes, equal on nodes that were given the same member list, token and number of data groups, and on no
-    others. `groups` 0: as many as members."""
+    """Return the 16-byte id of the cluster with this member list, token and number of data groups.
+
+    If `groups` is 0, the cluster has one data group per member.
+    """
     digest = hashlib.sha256(b"paramserver/1\0")
     for node in sorted(members):
         digest.update(f"{node}={members[node]}\n".encode())
@@ -38,23 +40,29 @@ def cluster_id(members: Mapping[NodeId, str], token: str, groups: int = 0) -> by
 
 
 def groups_for(members: int, servers: int) -> int:
-    """The fewest data groups that spread evenly over `members` nodes and give each of `servers` nodes one to lead."""
+    """Return the smallest multiple of `members` that gives each of `servers` nodes a data group to lead.
+
+    For example, 5 members that should grow to 12 servers get 15 groups. The result never exceeds `GROUPS_MAX`.
+    """
     return min(-(-servers // members), GROUPS_MAX // members) * members
 
 
 def terms(members: Mapping[NodeId, str], token: str, groups: int = 0) -> str:
-    """What never changes in a cluster, unlike the addresses of its members."""
+    """Describe the settings that never change in a cluster. Addresses are omitted, because they can change."""
     secret = hashlib.sha256(b"paramserver/token\0" + token.encode()).hexdigest()[:16]
     return f"nodes {','.join(map(str, sorted(members)))}; groups {groups or len(members)}; token {secret}"
 
 
 def layout(members: Mapping[NodeId, str], groups: int = 0) -> dict[GroupId, Configuration]:
-    """Group 0 on the first nodes, and `groups` data groups (0: one a node), each on three neighbours; the preferred
-    leader first.
+    """Return the initial voters of each group, with the preferred leader first.
 
-    Data group g prefers the g-th node, starting over after the last. Each round rotates the order of its followers, so
-    that the groups of a dead node go to all of its neighbours and not to one. Replicas of the bootstrap have their
-    node's id; a replica that is added later must never get one of these.
+    The metadata group (group 0) is placed on the first nodes. Each data group is placed on three consecutive nodes, and
+    group g prefers the g-th node, wrapping around. If `groups` is 0, there is one data group per node.
+
+    The order of the followers rotates on each pass over the nodes, so that a failed node's groups get different
+    successors. With three nodes and six groups, group 1 is (1, 2, 3) and group 4 is (1, 3, 2).
+
+    An initial replica has the id of its node. Replicas that are added later must never get one of these ids.
     """
     nodes = sorted(members)
     found = {CATALOGUE_GROUP: Configuration(voters=tuple(nodes[:CATALOGUE_VOTERS_MAX]))}

@@ -1,8 +1,8 @@
-"""Commands of group 0's log: their bytes, and the values they decode to.
+"""Defines the commands in the log of the metadata group (group 0), and their encoding.
 
-A command is the bytes 0x20 0x01 (kind: catalogue; format version 1) and a serialized `CatalogueCommand`. Invariant:
-`decode` raises `BadCommand` for anything else, and never allocates more than a small multiple of what it was given.
-Protobuf stops here: the machine sees the frozen values below.
+An encoded command consists of the byte 0x20 (catalogue), the byte 0x01 (format version) and a serialized
+`CatalogueCommand`. `decode` raises `BadCommand` for any other input, and never allocates more than a small multiple of
+the input's size. The state machine sees only the frozen dataclasses below.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ from paramserver.wire.protos import spec_from_proto, spec_to_proto
 
 PREFIX = b"\x20\x01"
 COMMAND_BYTES_MAX = 2 << 20
-"""A serialized command; the largest is a model's spec."""
+"""The maximum size of an encoded command. The largest commands contain a model's spec."""
 
 
 class BadCommand(ValueError):
-    """The bytes are no command of this format."""
+    """The bytes are not a valid command in this format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,11 @@ class RegisterNode:
 
 @dataclass(frozen=True, slots=True)
 class CreateModel:
-    """`rule`: how its blocks are placed. Older logs hold commands without one, and keep what was made of them."""
+    """Create a model.
+
+    `rule` selects how its blocks are placed. Commands in older logs have no rule, and decode to the rule that was used
+    at the time.
+    """
 
     spec: ModelSpec
     rule: ShardingRule = ShardingRule.BY_BYTES
@@ -73,7 +77,7 @@ class CreateModel:
 
 @dataclass(frozen=True, slots=True)
 class LoadModel:
-    """Create a new generation of the named model, or its first, to be filled from a checkpoint."""
+    """Create the first or next generation of the named model, which will be filled from a checkpoint."""
 
     spec: ModelSpec
     loaded: CheckpointOrigin
@@ -82,7 +86,11 @@ class LoadModel:
 
 @dataclass(frozen=True, slots=True)
 class DeleteModel:
-    """`force`: even if workers hold ranks of it. `loading`: give up a load, unless the model is open by now."""
+    """Delete a model.
+
+    With `force`, the model is deleted even if workers hold its ranks. With `loading`, the command aborts a load, and
+    fails if the load has already finished.
+    """
 
     model: int
     generation: int
@@ -92,7 +100,7 @@ class DeleteModel:
 
 @dataclass(frozen=True, slots=True)
 class ShardDeleted:
-    """The leader's report: the group has dropped the model."""
+    """Record that a data group has dropped a deleted model."""
 
     model: int
     group: int
@@ -100,7 +108,7 @@ class ShardDeleted:
 
 @dataclass(frozen=True, slots=True)
 class ShardCreated:
-    """The leader's report: the group has its shard of the model."""
+    """Record that a data group has created its shard of the model."""
 
     model: int
     generation: int
@@ -115,7 +123,7 @@ class ClaimInitialization:
 
 @dataclass(frozen=True, slots=True)
 class ModelOpened:
-    """Every data group said that it holds values of `epoch` in all blocks: the decision to open."""
+    """Open the model, after every data group has confirmed that all its blocks have initial values of `epoch`."""
 
     model: int
     generation: int
@@ -138,7 +146,7 @@ class ReleaseRank:
 
 @dataclass(frozen=True, slots=True)
 class ExpireLease:
-    """Proposed by group 0's leader by its own clock; refused if the epoch moved on."""
+    """End a lease that has expired by the leader's clock. The command is rejected if the lease has a newer epoch."""
 
     model: int
     rank: int
@@ -148,7 +156,7 @@ class ExpireLease:
 
 @dataclass(frozen=True, slots=True)
 class ChangeRate:
-    """A request: the learning rate from `step` on, or from a later one if training goes past it meanwhile."""
+    """Request a new learning rate from `step` on, or from a later step if training passes `step` first."""
 
     model: int
     generation: int
@@ -158,7 +166,7 @@ class ChangeRate:
 
 @dataclass(frozen=True, slots=True)
 class RateAdvanced:
-    """The leader's report on the change under way: it is raised to `step`, or all groups hold there, or have it."""
+    """Record the progress of a learning rate change: either a later `step` or the next `stage`."""
 
     model: int
     generation: int
@@ -169,7 +177,7 @@ class RateAdvanced:
 
 @dataclass(frozen=True, slots=True)
 class PinModel:
-    """A request: keep version `step` of every block, or of a later step if training goes past it meanwhile."""
+    """Request that the data groups keep version `step` of every block, or a later version if training passes it."""
 
     model: int
     generation: int
@@ -178,7 +186,7 @@ class PinModel:
 
 @dataclass(frozen=True, slots=True)
 class PinAdvanced:
-    """The leader's report: the pin is raised to `step`, or all groups have it, or its time is over."""
+    """Record the progress of a pin: it has moved to a later `step`, all groups have it, or it has expired."""
 
     model: int
     generation: int
@@ -196,12 +204,15 @@ class ReleasePin:
 
 @dataclass(frozen=True, slots=True)
 class PublishVersion:
-    """Open the model `weights`, which is complete, and make it version `version` of `model` for all readers."""
+    """Open the fully uploaded model `weights`, and make it visible to readers as version `version` of `model`.
+
+    `publishing/versions.py` explains full versions, deltas and parts.
+    """
 
     model: int
     generation: int
     lease_epoch: int
-    """Of rank 0, which only the publisher holds."""
+    """The epoch of the publisher's lease, which is the lease of rank 0."""
     weights: int
     weights_epoch: int
     version: int
@@ -209,48 +220,53 @@ class PublishVersion:
     layout: bytes
     size: int
     keep: int
-    """Whole versions, this one among them."""
+    """The number of versions to keep readable, including this one."""
     delta: int = 0
-    """As `weights`: the difference from the newest version; 0: none."""
+    """The model that holds the difference from the previous version, or 0."""
     delta_epoch: int = 0
     delta_size: int = 0
     keep_deltas: int = 0
     keep_bytes: int = 0
-    """Of whole versions and deltas together; 0: no bound."""
+    """The limit on the total size of full versions and deltas, or 0 for no limit."""
     held: bytes = b""
-    """Versions that are being read now, as the leader knows: ids of their weights and deltas, 8 bytes
-    each."""
+    """The ids of the weights and deltas that readers are pulling, as far as the leader knows. Each id has 8 bytes."""
     later_whole: int = 0
-    """As `weights`: the whole of version `later_version`, which was published as a delta; 0: none."""
+    """The model that holds the full weights of version `later_version`, which was published as a delta, or 0."""
     later_epoch: int = 0
     later_version: int = 0
     parts: int = 0
-    """Of a whole: how many parts hold this version; 0: it has none, or some node does not know of them."""
+    """The number of parts of this version. It is 0 if there are none, or if some node does not support parts."""
     of_whole: bool = False
-    """It is a part, which keeps what readers have of the whole: set by the leader once every node knows that."""
+    """True if `model` is a part, which must keep the versions that the combined model refers to. The leader sets this
+    only when every node supports parts.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RollBack:
-    """Make a version that is kept the newest one, in a new epoch."""
+    """Make an earlier version the newest one, in a new epoch."""
 
     model: int
     generation: int
     lease_epoch: int
     version: int
     rollbacks: int = 0
-    """Of which the caller knows."""
+    """The number of earlier rollbacks that the caller knows about."""
     together: bool = False
-    """The whole and all its parts: set by the leader once every node knows that."""
+    """Roll back the combined model and all its parts. The leader sets this only when every node supports parts."""
     discard: bool = False
-    """Instead of a rollback, drop the versions of parts that are newer than the whole. `version` is ignored."""
+    """Instead of rolling back, drop the versions of parts that are newer than the combined model. `version` is ignored.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class SetRoster:
-    """Who contributes to a round. `view`: the number of the one that the proposer saw, which the roster follows. No
-    members: the round's roster ends, and is to be made again. `before`: blocks that had had the round when it
-    ended."""
+    """Set the roster of a round of elastic training: the list of members that contribute to it.
+
+    `view` is the number of the view that the proposer saw, which must still be current. Empty `members` end the round's
+    roster, so that it can be replaced. In the replacement, `before` lists the blocks that had already completed the
+    round.
+    """
 
     model: int
     generation: int
@@ -262,7 +278,7 @@ class SetRoster:
 
 @dataclass(frozen=True, slots=True)
 class RestoreHistory:
-    """What a restored model was in the cluster before. `epochs`: of each published version that it has."""
+    """Restore a model's history from a backup. `epochs` has one entry for each of its published versions."""
 
     model: int
     generation: int
@@ -272,7 +288,7 @@ class RestoreHistory:
 
 @dataclass(frozen=True, slots=True)
 class TakeCut:
-    """Pin all these models for `session`, or none. Its pins of before end."""
+    """Pin all the listed models for `session` atomically, replacing the session's earlier pins on them."""
 
     session: SessionId
     pins: tuple[PinModel, ...]
@@ -294,7 +310,7 @@ ClientCommand: TypeAlias = (
     | RollBack
     | AcquireLock
 )
-"""Deduplicated by (session, sequence)."""
+"""The commands that are sent in a session, and deduplicated by (session, sequence)."""
 Command: TypeAlias = (
     ClientCommand
     | OpenSession
@@ -313,12 +329,12 @@ Command: TypeAlias = (
     | RevokeToken
     | LockCommand
 )
-"""Without a session: idempotent by itself."""
+"""All commands. Those that are not a `ClientCommand` are idempotent, and need no session."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandEnvelope:
-    """`session` 0: from a server, not from a client."""
+    """A command and its sender. `session` is 0 if a server proposed the command on its own behalf."""
 
     command: Command
     session: SessionId = 0
@@ -354,7 +370,7 @@ _PLAIN: dict[str, type[Any]] = {
     "pass_barrier": PassBarrier,
     "revise_tables": ReviseTables,
 }
-"""By its name in `CatalogueCommand`: each command whose message has its fields. The others are written out below."""
+"""The commands that `fill` and `read` convert, by their field name in `CatalogueCommand`."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}
 
 

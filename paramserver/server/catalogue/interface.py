@@ -1,6 +1,7 @@
-"""The parts of the metadata group's leader that several features use. `CatalogueLeader` implements and documents them.
+"""Declares the methods of the catalogue's leader that several features use.
 
-A feature extends one of these protocols with whatever else it needs, and never imports the leader.
+`CatalogueLeader` implements and documents them. A feature extends one of these protocols with whatever else it needs,
+so that it never imports the leader.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ class CurrentTerm(Protocol):
 
 
 class LeaderView(Protocol):
-    """What the leader knows. `require_leadership` and `describe` raise `Refusal` on other nodes."""
+    """Read access to the leader. `require_leadership` and `describe` raise `Refusal` if this node is not the leader."""
 
     def require_leadership(self) -> CurrentTerm: ...
 

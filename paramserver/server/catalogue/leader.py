@@ -1,10 +1,16 @@
-"""What group 0's leader does for clients: propose, carry into the data groups, answer.
+"""Handles client requests on the leader of the metadata group (group 0).
 
-Owns what exists only while this node leads group 0: the reconciler, the administration and the lease clock. `leading`
-creates them; `deposed` ends them and sends every waiting client to the new leader. Invariants: nothing is answered
-before it is committed, and what data groups must know, not before all of them have applied it; leases end by command
-only. Runs on the host's event loop. Requests about models are in `models/`. Must not know: gRPC,
-weights.
+For a typical request, the leader commits a command in group 0, waits until the reconciler has forwarded the decision to
+the data groups, and then responds. Requests about models are delegated to `models/`.
+
+The reconciler, the administration and the lease clock are active only while this node leads. `leading` starts them.
+`deposed` stops them and redirects all waiting clients to the new leader.
+
+Invariants:
+- The leader responds only after the command is committed and all affected data groups have applied it.
+- A lease ends only through a committed command.
+
+This module runs on the server's event loop, and does not depend on gRPC.
 """
 
 from __future__ import annotations
@@ -62,23 +68,27 @@ log = logging.getLogger(__name__)
 
 LEASE_CHECK_MS = 200
 REMIND_MS = 5000
-"""How often nodes are told again which access tokens there are."""
+"""How often the list of access tokens is resent to the nodes."""
 TOLD_MS = 1000
 TOLD_CHECK_S = 0.01
 MOVED_CHECK_S = 1.0
-"""How late a lease may end."""
+"""How often the leader checks whether nodes have changed their addresses."""
 SEQUENCE_MAX = 2**62
 HOLD_MS = 2000
-"""How long published weights stay after a reader said that it reads them."""
+"""How long a published version is kept after a reader last reported that it is pulling it."""
 HELD_MAX = 4
-"""Versions of a model that stay beyond those that are kept, because somebody reads them."""
+"""The maximum number of extra versions of a model that are kept because readers are pulling them."""
 NEWS_WAIT_MS_MAX = 2000
-"""How long a reader may wait here for the next version before it asks again."""
+"""The longest time that a reader's long poll waits for the next version."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankClaim:
-    """`lowest_version` is m of S7 restarted-rank. `view` holds in every data group."""
+    """A granted rank.
+
+    Every data group has applied `view`. `lowest_version` is the lowest version of any block, from which the rank
+    resumes (`m` in S7 restarted-rank).
+    """
 
     lease_epoch: int
     view: RankView
@@ -88,7 +98,7 @@ class RankClaim:
 
 @dataclass(frozen=True, slots=True)
 class Reshaped:
-    """The outcome of an `AdminRequest`. `moves` go on by themselves."""
+    """The outcome of an `AdminRequest`. `moves` lists the replica moves that now run in the background."""
 
     plan: PlacementPlan
     moves: tuple[int, ...] = ()
@@ -96,7 +106,7 @@ class Reshaped:
 
 @dataclass(slots=True)
 class Leadership:
-    """What exists only while this node leads group 0, in one term."""
+    """The objects that exist only during one term in which this node leads group 0."""
 
     term: int
     reconciler: ShardReconciler
@@ -106,12 +116,7 @@ class Leadership:
 
 
 class CatalogueLeader:
-    """Listens to group 0 (`GroupListener`) and answers its clients.
-
-    `propose(payload)` commits in group 0. `elsewhere()` is the refusal that says where group 0's leader is, as far as
-    this node knows. `nodes()`: the members with their uuids, as far as known here. `confirm()` returns when a quorum
-    said, after it was called, that this node's state of group 0 is the newest.
-    """
+    """Receives the events of group 0 as its `GroupListener`, and serves clients while this node leads."""
 
     def __init__(
         self,
@@ -129,9 +134,25 @@ class CatalogueLeader:
         told: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
     ) -> None:
-        """`told()`: where nodes say they are, and who has surely moved (`placement.moved`).
-        `node_client(term)`: reaches nodes in one term; without it nodes and replicas stay as they are. Without
-        `confirm` reads here are not linearizable. `lacking(name)`: nodes that do not know an optimizer or codec."""
+        """Connect the leader to the rest of the server.
+
+        Args:
+            machine: This node's replica of the catalogue.
+            propose: Commits a command in group 0.
+            execute: Commits a command in a data group.
+            elsewhere: Returns the `Refusal` that redirects a client to the current leader.
+            nodes: Returns the cluster's members with their uuids, as far as this node knows them.
+            now_ms: A monotonic clock.
+            lease_ms: The duration of a lease.
+            node_client: Returns a client for calling other nodes in the given term. Without it, nodes and replicas
+                cannot be changed.
+            cluster: The cluster's id.
+            confirm: Returns once a quorum has confirmed that this node's state is current. Without it, reads are not
+                linearizable.
+            told: Returns the addresses that nodes report, and the nodes that have certainly moved (see
+                `placement.moved`).
+            lacking: Returns the nodes that may not support the named feature, optimizer or codec.
+        """
         self._machine = machine
         self._propose = propose
         self._execute = execute
@@ -146,18 +167,19 @@ class CatalogueLeader:
         self._leases = LeaseClock(lease_ms)
         self._leadership: Leadership | None = None
         self._held: dict[ModelId, int] = {}
-        """Published weights that are being read, and until when (ms) they stay for that. Readers renew it, so that the
-        next leader learns of them."""
+        """The published weights that readers are pulling, each with the time (ms) until which it is kept. Readers renew
+        these holds, so a new leader learns of them.
+        """
         self._cut: set[ModelId] = set()
-        """Published weights that the last cut needs. They stay before others do."""
+        """The published weights that the last backup needs. They take priority over other holds."""
         self.cutting = asyncio.Lock()
-        """Nothing is published until what a cut needs is held."""
+        """Blocks publishing while a backup records which published weights it needs."""
         self._news = asyncio.Event()
-        """Set, and replaced by a new one, when something was applied or this node stopped leading."""
+        """This event is set and replaced whenever entries are applied or this node stops leading."""
         self.changes = ModelChanges(self)
-        """What is asked of a model while it trains."""
+        """Handles learning rate changes and pins."""
         self.lifecycle = Lifecycle(self, machine)
-        """How models come and go."""
+        """Handles the creation, loading and deletion of models."""
         self.rounds = RoundCoordinator(self)
         self.lock_leases = LockLeases(self, lambda: machine.locks)
         self.barriers = Barriers(self, lambda: machine.locks)
@@ -204,7 +226,7 @@ class CatalogueLeader:
         pass
 
     def applied(self, batch: Sequence[Applied]) -> None:
-        """What was decided is carried out even if whoever asked for it gave up waiting for the decision."""
+        """Act on newly applied decisions, even if the client that requested them has stopped waiting."""
         self._tell()
         self._carry_out()
 
@@ -236,7 +258,7 @@ class CatalogueLeader:
     def noted(self, replica: ReplicaId, note: bytes) -> None:
         pass
 
-    # --- what clients ask
+    # --- client requests
 
     async def open_session(self, client: bytes, secret_digest: bytes, name: str) -> SessionId:
         self.require_leadership()
@@ -244,8 +266,10 @@ class CatalogueLeader:
         return answer.value
 
     async def confirmed(self) -> None:
-        """What is read here now, without waiting in between, holds every answer given before this call. Raises
-        `Refusal` where this node does not lead, or no quorum says that it does."""
+        """Confirm with a quorum that this node still leads, or raise `Refusal`.
+
+        A read that follows without an `await` reflects every response that was sent before this call.
+        """
         self.require_leadership()
         if self._confirm is not None:
             await self._confirm()
@@ -269,16 +293,18 @@ class CatalogueLeader:
         self._held[weights] = max(self._held.get(weights, 0), self._now_ms() + HOLD_MS)
 
     def held(self, model: ModelId) -> bytes:
-        """As `PublishVersion.held`: those of the last cut, and the oldest ones of that model."""
+        """Return the value for `PublishVersion.held`: first the versions that a backup needs, then the oldest held
+        ones.
+        """
         self._held = {one: until for one, until in self._held.items() if until > self._now_ms()}
-        # Servers of before don't look for deltas there, and all have to keep the same.
+        # Older servers ignore deltas in this list, and all replicas must keep the same versions.
         deltas = not self.lacking(CUT)
         models = (held for one in self.describe(model=model).published for held in (one.weights, one.delta * deltas))
         read = sorted((one for one in models if one in self._held), key=lambda one: one not in self._cut)
         return b"".join(one.to_bytes(8, "little") for one in read[:HELD_MAX])
 
     async def newer_published(self, name: str, than: tuple[int, int], wait_ms: int) -> None:
-        """Return once there is a version above (epoch, version) `than`, or after `wait_ms`. Raises `Refusal`."""
+        """Wait up to `wait_ms` for a version whose (epoch, version) is above `than`. Raises `Refusal`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(min(wait_ms, NEWS_WAIT_MS_MAX) / 1000):
                 while True:
@@ -289,7 +315,7 @@ class CatalogueLeader:
                     await self._news.wait()
 
     async def claim_rank(self, caller: SessionProof, model: ModelId, generation: int, rank: int) -> RankClaim:
-        """The rank, once every data group of the model has applied the view that grants it."""
+        """Claim a rank, and return once every data group of the model has applied the view that grants it."""
         leadership = self.require_leadership()
         try:
             answer = await self.commit_for(caller, ClaimRank(model, generation, rank))
@@ -299,7 +325,7 @@ class CatalogueLeader:
             raise self._rank_taken(model, rank, refused.answer) from None
         self.renewed(LeaseKey(model, rank, answer.value))
         confirmed = await leadership.reconciler.everywhere(model, lambda group: group.view >= answer.view)
-        # The model's view of now: where another rank was claimed meanwhile, the groups hold that one or will soon.
+        # Return the current view. If another rank was claimed in the meantime, the groups have that view or will soon.
         return RankClaim(
             lease_epoch=answer.value,
             view=self.describe(model=model).view,
@@ -316,8 +342,11 @@ class CatalogueLeader:
         initialization_epoch: int,
         pin: int = 0,
     ) -> RankView:
-        """Not logged. With `initialization_epoch` or `pin` it is that lease, else the rank's. One pin renews all of the
-        session, as a cut has one of each model."""
+        """Renew a lease without writing to the log, and return the model's view.
+
+        The lease is that of `pin` or `initialization_epoch` if either is given, and otherwise the rank's lease.
+        Renewing one pin renews all pins of the session, because a backup has a pin on every model.
+        """
         self.require_leadership()
         self._authenticate(caller)
         found = self.describe(model=model)
@@ -358,7 +387,7 @@ class CatalogueLeader:
                 self.renewed(LeaseKey(model.model, 0, model.pinned.number, pin=True))
 
     async def cut(self, caller: SessionProof, only: ModelId | None = None) -> CutRecord:
-        """Everything, or only that model, as it is at one moment. The pins are the caller's."""
+        """Take a cut, which pins all models (or the model `only`) at the same moment. The pins belong to the caller."""
         leadership = self.require_leadership()
         self._authenticate(caller)
         if leadership.cuts is None:
@@ -372,13 +401,13 @@ class CatalogueLeader:
         return cut
 
     async def _keep_pins(self, session: SessionId) -> None:
-        """While a cut is taken: its caller cannot renew pins that it has not been told of."""
+        """Renew the session's pins while a cut is taken. The caller cannot renew them until it gets the response."""
         while True:
             await asyncio.sleep(self.lease_ms / 4 / 1000)
             self._renew_pins(session)
 
     async def _take_cut(self, command: TakeCut) -> None:
-        """The published versions of that moment are held until the caller says by itself that it reads them."""
+        """Commit the cut, and hold its published versions for one lease, until the caller starts renewing the holds."""
         async with self.cutting:
             await self.commit(command)
             published = [one for one in self._machine.models.values() if one.published]
@@ -398,17 +427,17 @@ class CatalogueLeader:
 
     @property
     def mover(self) -> Mover:
-        """What is being moved, and how it goes. Raises `Refusal` where this node does not lead."""
+        """The object that runs replica moves. Raises `Refusal` if this node is not the leader."""
         return self._administering().mover
 
     async def reshape(self, caller: SessionProof, request: AdminRequest, *, dry_run: bool) -> Reshaped:
-        """Nodes, members of groups, leaders: as `administration` says. A dry run needs no session."""
+        """Plan and start a change of nodes, group members or leaders. A dry run only plans, and needs no session."""
         administration = self._administering()
         if not dry_run:
             before = self._authenticate(caller).answered(caller.sequence)
             hands_over = isinstance(request, TransferTo) or (isinstance(request, DrainNode) and request.leaders_only)
             if before is not None and before.ok and not hands_over:
-                # Sent again: it is under way, and a plan made now would say that it can't be.
+                # This is a retry of a recorded request. A new plan would conflict with the moves that it started.
                 return Reshaped(PlacementPlan(steps=("recorded before",)), (before.value,) if before.value else ())
 
         async def commit(reshape: Reshape) -> CommandResult:
@@ -419,7 +448,7 @@ class CatalogueLeader:
             return Reshaped(plan, () if dry_run else tuple(await administration.carry_out(plan, commit)))
 
     async def change_token(self, command: AccessToken | RevokeToken) -> tuple[NodeId, ...]:
-        """Returns the nodes that have not confirmed it within TOLD_MS."""
+        """Create or revoke a token, and return the nodes that have not confirmed the change within `TOLD_MS`."""
         self.require_leadership()
         await self._commit(CommandEnvelope(command))
         self._carry_out()
@@ -429,7 +458,7 @@ class CatalogueLeader:
         return behind
 
     async def models(self) -> list[ModelRecord]:
-        """All there are, by name; not those that have none yet."""
+        """Return all models sorted by name, except those that are still being loaded."""
         await self.confirmed()
         found = [model for model in self._machine.models.values() if not model.loading]
         return sorted(found, key=lambda model: model.spec.name)
@@ -445,23 +474,23 @@ class CatalogueLeader:
         moving = leadership.administration.mover.troubles() if leadership.administration is not None else []
         return leadership.reconciler.troubles() + moving
 
-    # --- for the features (`interface.py`)
+    # --- methods that the features call (`interface.py`)
 
     def require_leadership(self) -> Leadership:
-        """Raises the `Refusal` that says who leads."""
+        """Return the current leadership, or raise a `Refusal` that redirects to the leader."""
         if self._leadership is None:
             raise self._elsewhere()
         return self._leadership
 
     def answered(self, caller: SessionProof) -> bool:
-        """Whether the caller's sequence number was answered before. Raises `Refusal`."""
+        """Return whether a result is already stored for the caller's sequence number. Raises `Refusal`."""
         return self._authenticate(caller).answered(caller.sequence) is not None
 
     def now_ms(self) -> int:
         return self._now_ms()
 
     async def commit(self, command: Command) -> CommandResult:
-        """What this leader decides by itself."""
+        """Commit a command on the leader's own behalf, without a session."""
         return await self._commit(CommandEnvelope(command))
 
     def renewed(self, key: LeaseKey) -> None:
@@ -470,7 +499,7 @@ class CatalogueLeader:
     def lease_ends_in_ms(self, key: LeaseKey) -> int:
         return self._leases.ends_in_ms(key, self._now_ms())
 
-    # --- parts
+    # --- helpers
 
     def _administration(self, node_client: NodeClient) -> Administration:
         async def commit(command: Command) -> CommandResult:
@@ -500,7 +529,10 @@ class CatalogueLeader:
         return await self._commit(CommandEnvelope(command, caller.session, caller.sequence, caller.secret_digest))
 
     async def _commit(self, envelope: CommandEnvelope) -> CommandResult:
-        """Committed and applied here, or a `Refusal`; `NotApplied` where apply said no."""
+        """Commit and apply a command, and return its result.
+
+        Raises `NotApplied` if the state machine rejected it, and another `Refusal` if it may not have been committed.
+        """
         outcome = await self._propose(commands.encode(envelope))
         match outcome:
             case Committed(result=CommandResult() as answer):
@@ -508,7 +540,7 @@ class CatalogueLeader:
                     raise NotApplied(answer)
                 return answer
             case Refused(busy=True):
-                # Too much to commit, or leadership is being handed over: no matter which, it is short.
+                # Too many commands are pending, or leadership is being transferred. Both conditions are brief.
                 raise Refusal(
                     Reason.BUSY,
                     f"group 0 is not accepting commands: {outcome.reason or 'too many are pending'}",
@@ -545,7 +577,7 @@ class CatalogueLeader:
         name = known.name if known is not None else ""
         return f"{name} (session {session})" if name else f"session {session}"
 
-    # --- what a leader does by itself
+    # --- background tasks
 
     async def _report(self, reached: Report) -> None:
         await self._commit(CommandEnvelope(reached))
@@ -568,7 +600,7 @@ class CatalogueLeader:
             self.barriers.drop_silent()
 
     async def expire_due(self) -> None:
-        """Propose the end of every lease whose time is over now."""
+        """Propose the end of every expired lease."""
         for expire in self._leases.due(self._machine.models, self._now_ms()):
             if await self._quietly(expire):
                 if isinstance(expire, PinAdvanced):
@@ -578,13 +610,13 @@ class CatalogueLeader:
                 log.info("the lease of %s of model %d ended, epoch %d", what, expire.model, expire.lease_epoch)
 
     async def _register_nodes(self) -> None:
-        """The record of who belongs to the cluster, where what this node knows is newer."""
+        """Register the members that this node knows and that the catalogue does not list yet."""
         for node in self._nodes().values():
             if node.node not in self._machine.nodes:
                 await self._quietly(RegisterNode(node))
 
     async def _follow(self, node_client: NodeClient, told: Callable[[], tuple[Told, Container[NodeId]]]) -> None:
-        """Record where nodes are that were started at other addresses."""
+        """Record the new addresses of nodes that were restarted elsewhere."""
         while True:
             await asyncio.sleep(MOVED_CHECK_S)
             found = await find(self._machine.nodes, *told(), node_client)
@@ -600,7 +632,7 @@ class CatalogueLeader:
                 log.info("%s", found.why)
 
     async def _quietly(self, command: Command) -> bool:
-        """Commit what a later leader or a later round does again anyway."""
+        """Commit a command and return whether it succeeded. On failure, a later pass or a later leader repeats it."""
         try:
             return (await self._commit(CommandEnvelope(command))).ok
         except Refusal as refusal:

@@ -1,10 +1,17 @@
-"""Group 0's state machine: models, placement, views, ranks, sessions.
+"""The state machine of the metadata group (group 0), which stores models, placement, ranks, sessions and locks.
 
-Invariants: a command with a session takes effect at most once; ids, view numbers and epochs only rise; a model keeps
-its spec, except that `max_rows` can rise, and takes no initial values once it is open. It records what should be: a
-data group acts only on its own log, into which `reconciler.py` brings these decisions. Deterministic: nothing here
-reads a clock, and a lease ends by a command. `apply` runs on the apply thread; any thread may read `models`, `nodes`
-and `session()`, since every published value is immutable. Must not know: weights, gRPC, who leads.
+The machine records the desired state of the cluster. A data group acts only on its own log, so `reconciler.py` forwards
+these decisions to the data groups.
+
+Invariants:
+- A command with a session takes effect at most once.
+- Ids, view numbers and epochs only increase.
+- A model's spec never changes, except that `max_rows` can increase.
+- A model accepts no initial values once it is open.
+- The machine is deterministic. It reads no clock, and a lease ends only through a command.
+
+`apply` runs on the apply thread. Any thread may read `models`, `nodes` and `session()`, because their values are
+immutable.
 """
 
 from __future__ import annotations
@@ -83,18 +90,18 @@ from paramserver.wire.protos import RankView, shared_spec_proto
 T = TypeVar("T")
 
 MODELS_MAX = 1024
-"""Models in a cluster; creating more is refused."""
+"""The maximum number of models in a cluster."""
 SPECS_BYTES_MAX = 64 << 20
-"""Sum of all serialized specs."""
+"""The limit on the total size of all serialized specs."""
 NAME_CHARS_MAX = 200
 CLIENT_BYTES = 16
 DIGEST_BYTES = 32
 SESSION_BYTES = 512
-"""What a session counts for in `size_bytes`; an estimate."""
+"""The estimated size of a session, for `size_bytes`."""
 
 
 class CatalogueMachine:
-    """`StateMachine` of group 0. `data_groups` is what the member list gives, equal on every node."""
+    """The `StateMachine` of group 0. `data_groups` is derived from the member list, and is equal on every node."""
 
     def __init__(self, data_groups: tuple[GroupId, ...]) -> None:
         self._data_groups = data_groups
@@ -103,14 +110,16 @@ class CatalogueMachine:
         self._specs_bytes = 0
         self._held = dict.fromkeys(data_groups, 0)
         self.models: Mapping[ModelId, ModelRecord] = {}
-        """Replaced, never changed in place."""
+        """The existing models. This mapping is replaced on every change, and never modified in place."""
         self.leaving: Mapping[ModelId, DeletedModel] = {}
-        """As `models`."""
+        """The deleted models that some data groups have not dropped yet. This mapping is never modified in place
+        either.
+        """
         self.placement = Placement()
         self.locks = locks.Locks()
 
     def reset(self) -> None:
-        """Forget everything: a replica of group 0 was created or deleted on this node."""
+        """Clear the state, because a replica of group 0 was created or deleted on this node."""
         self._sessions = Sessions()
         self._next_model = 1
         self._specs_bytes = 0
@@ -153,8 +162,7 @@ class CatalogueMachine:
         return self._apply_once(envelope) if envelope.session else self._apply(envelope.command, 0)
 
     def snapshot(self) -> Iterator[Payload]:
-        # Values are immutable and the lists are copied here, so this state is written, however late the chunks are
-        # taken.
+        # The values are immutable and the lists are copied now, so later commands cannot affect the snapshot.
         return snapshots.write(
             next_model=self._next_model,
             next_session=self._sessions.next_session,
@@ -181,7 +189,7 @@ class CatalogueMachine:
         self._held = sharding.loads(self._data_groups, contents.models)
 
     def shards_for(self, spec: ModelSpec, rule: sharding.ShardingRule) -> tuple[ShardRecord, ...]:
-        """The shards that a model would get if it were created next."""
+        """Return the shards that a model would get if it were created next."""
         return sharding.place(rule, spec, self._next_model, self._held)
 
     def size_bytes(self) -> int:
@@ -300,7 +308,7 @@ class CatalogueMachine:
         return CommandResult(ok=True, value=opened.session)
 
     def _in_use(self, session: SessionId) -> bool:
-        """Holds a lease, or held one last: it may come back and claim it."""
+        """Return whether the session holds a rank or an initialization lease, in which case it must not be evicted."""
         return any(
             model.initialization.session == session
             or any(lease.held and lease.session == session for lease in model.leases)
@@ -318,7 +326,7 @@ class CatalogueMachine:
             message = f"model {spec.name!r} exists with another spec"
             return refusal(Reason.SPEC_MISMATCH, message, value=existing.model)
         problems = spec.validate()
-        if problems:  # checked before it was proposed; here against a proposer that did not
+        if problems:  # The leader validates the spec too. This guards against a faulty proposer.
             return refusal(Reason.INVALID, "; ".join(str(problem) for problem in problems))
         if self.being_loaded(spec.name) is not None:
             return refusal(Reason.CONFLICT, f"model {spec.name!r} is being loaded from a checkpoint")
@@ -366,7 +374,7 @@ class CatalogueMachine:
         return answer
 
     def _remove(self, model: ModelRecord) -> None:
-        """Free the name. The data groups are told until all have dropped the model."""
+        """Remove a model and free its name. It stays in `leaving` until all data groups have dropped it."""
         self.models = {number: one for number, one in self.models.items() if number != model.model}
         self.leaving = {**self.leaving, model.model: table.leaving(model)}
         self._specs_bytes -= _spec_bytes(model)
@@ -417,7 +425,7 @@ class CatalogueMachine:
             return model
         lease = model.initialization
         if model.open:
-            # Sent again under another sequence number: fine for the epoch that was opened.
+            # A retry with a new sequence number succeeds if it names the epoch that was opened.
             if command.epoch == lease.epoch:
                 return CommandResult(ok=True, value=lease.epoch)
             return refusal(Reason.ALREADY_OPEN, f"the model was opened with epoch {lease.epoch}", value=lease.epoch)
@@ -429,7 +437,7 @@ class CatalogueMachine:
             return before
         if before is not None:
             self._remove(before)
-        # The lease ends here: nobody can get a higher epoch any more, so every group can complete this one.
+        # The lease ends here. No client can get a higher epoch now, so every group can open with this epoch.
         self._put(replace(model, open=True, initialization=replace(lease, session=0)))
         return CommandResult(ok=True, value=lease.epoch)
 
@@ -444,13 +452,13 @@ class CatalogueMachine:
         lease = model.leases[command.rank]
         if lease.held and lease.session != session:
             return refusal(Reason.RANK_TAKEN, f"rank {command.rank} is held", holder=lease.session, value=lease.epoch)
-        if model.spec.mode is Mode.PUBLISHED:  # what the publisher before was sending goes (P3 one-publisher)
+        if model.spec.mode is Mode.PUBLISHED:  # Drop the previous publisher's unfinished uploads (P3 one-publisher).
             self._remove_versions(versions.staged(self.models.values(), model))
         taken = Lease(epoch=lease.epoch + 1, session=session, held=True)
         epochs = _with(model.view.lease_epochs, command.rank, taken.epoch)
         view = RankView(model.view.number + 1, model.view.first_step, epochs)
         if model.spec.mode is Mode.ROUNDS:
-            view = model.view  # it is on no roster yet
+            view = model.view  # The view changes only when the rank joins the roster of a round.
         self._put(replace(model, leases=_with(model.leases, command.rank, taken), view=view))
         return CommandResult(ok=True, value=taken.epoch, view=view.number)
 
@@ -473,7 +481,7 @@ class CatalogueMachine:
             if model.open or lease.session == 0 or lease.epoch != command.lease_epoch:
                 return refusal(Reason.STALE_LEASE, "the initialization lease moved on")
             if model.loading:
-                self._remove(model)  # its loader is gone; the previous generation, if any, was never touched
+                self._remove(model)  # The loading client is gone. Any previous generation is still intact.
                 return CommandResult(ok=True)
             self._put(replace(model, initialization=replace(lease, session=0)))
             return CommandResult(ok=True)
@@ -562,7 +570,7 @@ class CatalogueMachine:
                 changed = versions.roll_back_together(related.values(), model, command, session)
             if isinstance(changed, CommandResult):
                 return changed
-        else:  # as servers did that knew nothing of parts: the log may be theirs
+        else:  # Roll back only this model, like servers without support for parts, which may have written the entry.
             published = versions.roll_back(model, command, session)
             if isinstance(published, CommandResult):
                 return published
@@ -572,7 +580,10 @@ class CatalogueMachine:
         return CommandResult(ok=True)
 
     def _put_published(self, model: ModelRecord, opened: Set[ModelId] = frozenset()) -> None:
-        """With the versions that it has from now on. `opened`: for it, and may not be kept."""
+        """Store the model, and delete the weights and deltas that its versions no longer refer to.
+
+        `opened` lists uploads that were just opened for the model. They are deleted too if no version refers to them.
+        """
         kept = {number for one in model.published for number in one.models}
         before = {number for one in self.models[model.model].published for number in one.models} | opened
         self._put(model)
@@ -600,14 +611,17 @@ class CatalogueMachine:
             self._put(changed)
         return answer
 
-    # --- small parts
+    # --- helpers
 
     def _lease(self, model: ModelRecord, rank: int) -> Lease | None:
         return model.leases[rank] if 0 <= rank < len(model.leases) else None
 
     def _end_lease(self, model: ModelRecord, rank: int) -> None:
-        """Nobody holds the rank. Its epoch stays in the view, so that steps wait for the next one to claim it, who
-        raises both; unless ranks come and go: then they go on without it (E1 elastic-ranks)."""
+        """Mark the rank as free.
+
+        Normally its epoch stays in the view, so steps wait until another worker claims the rank. In elastic mode, a new
+        view omits the rank, and steps continue without it (E1 elastic-ranks).
+        """
         leases, view = _with(model.leases, rank, replace(model.leases[rank], held=False)), model.view
         if model.spec.mode is Mode.ELASTIC and view.lease_epochs[rank]:
             view = RankView(view.number + 1, view.first_step, _with(view.lease_epochs, rank, 0))

@@ -1,5 +1,4 @@
-"""The catalogue's values as protobuf messages, and back. Nothing else of the catalogue sees these messages but
-snapshots."""
+"""Converts the catalogue's records to and from protobuf messages, for commands, snapshots and responses."""
 
 from __future__ import annotations
 
@@ -51,7 +50,7 @@ def from_node(node: NodeRecord) -> pb.NodeDescription:
 
 
 def to_node(message: pb.NodeDescription) -> NodeRecord:
-    """Raises `ValueError` for a state that this build does not know."""
+    """Convert a node's record. Raises `ValueError` for a state that this release does not know."""
     state = NodeState(message.state) if message.state else NodeState.ACTIVE
     return NodeRecord(message.node, message.address, message.node_uuid, state, message.then_remove)
 
@@ -62,7 +61,7 @@ def from_members(group: GroupId, members: GroupMembers) -> pb.GroupMembers:
 
 
 def to_members(message: pb.GroupMembers) -> tuple[GroupId, GroupMembers]:
-    """Raises `ValueError`."""
+    """Return the group and its members. Raises `ValueError` for an invalid configuration."""
     return message.group, GroupMembers(message.index, decode_configuration(message.configuration))
 
 
@@ -142,7 +141,7 @@ def to_leftover(message: pb.LeftoverRecord) -> Leftover:
 
 
 def from_directory(placement: Placement) -> pb.Directory:
-    """What every node is told. Not whole: what it needs to reach others and to say where groups are."""
+    """Build the directory that every node receives, which lists the nodes, group members and access tokens."""
     return pb.Directory(
         version=placement.directory,
         nodes=[from_node(node) for node in placement.nodes.values()],
@@ -159,7 +158,7 @@ def from_token(token: AccessToken) -> pb.AccessToken:
 
 
 def to_token(message: pb.AccessToken) -> AccessToken:
-    """Raises `ValueError` for a role that this build does not know."""
+    """Convert a token. Raises `ValueError` for a role that this release does not know."""
     token: AccessToken = read(AccessToken, message)
     return token
 

@@ -1,10 +1,11 @@
-"""Brings the data groups to what group 0 has decided (I3 state-in-its-own-log, M2 created-everywhere, S9 view-changes).
+"""Forwards the decisions of the metadata group (group 0) to the data groups.
 
-For every (model, group) there is what group 0 decided (the shard exists, it is open, view n holds) and what the group
-has confirmed to this leader. A task sends the missing commands one at a time and repeats each until it is confirmed.
-All of them are idempotent, so a new leader starts without any knowledge. Invariants: only the leader of group 0 does
-this; at most COMMANDS_MAX commands are in flight, and URGENT_MAX more for models that somebody waits for; every wait
-ends when leadership does. Must not know: where groups live, what blocks hold.
+For each model and data group, the reconciler compares what group 0 has decided with what the group has confirmed to
+this leader. Decisions include that the shard exists, that it is open, and which view is current. A task sends the
+missing commands one at a time, and retries each until it is confirmed (I3 state-in-its-own-log, M2 created-everywhere,
+S9 view-changes). All commands are idempotent, so a new leader starts with nothing confirmed.
+
+Only the leader of group 0 runs a reconciler, and every wait ends when the leadership ends.
 """
 
 from __future__ import annotations
@@ -42,19 +43,22 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 COMMANDS_MAX = 16
-"""Commands to data groups in flight at once; the others wait."""
+"""The maximum number of commands to data groups that are in flight."""
 URGENT_MAX = 16
-"""As many more, for models that somebody waits for."""
+"""The number of additional commands in flight for models that a client is waiting for."""
 AT_ONCE_MAX = 20
-"""Models looked at before the event loop runs other work, such as heartbeats."""
+"""The number of models to process before yielding to other work on the event loop, such as heartbeats."""
 BACK_OFF_MS = (20, 50, 100, 250, 500, 1000)
-"""Between attempts; the last one repeats."""
+"""The delays between failed attempts. The last delay repeats."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardReply:
-    """A data group's answer, committed and applied there. `view`: the number it holds now; `lowest_version`: of the
-    model's blocks in that group."""
+    """The result of a command that a data group has committed and applied.
+
+    `view` is the number of the group's current view. `lowest_version` is the lowest version of the model's blocks in
+    that group.
+    """
 
     ok: bool
     reason: str = ""
@@ -62,14 +66,17 @@ class ShardReply:
     lowest_version: int = 0
     view: int = 0
     highest_version: int = 0
-    """Of the model's blocks in that group; where a hold came too late, the first step at which it could be."""
+    """The highest version of the model's blocks in that group. If a command named a step that has passed, this is the
+    earliest step that is still possible.
+    """
     ahead: Runs = ()
-    """Of a model in rounds: blocks that are not at the lowest version."""
+    """For a model that is trained in rounds, the blocks that are above the lowest version."""
 
 
 Execute: TypeAlias = Callable[[GroupId, Small], Awaitable[ShardReply]]
-"""Commits a command in a data group, wherever its leader is. Raises `Refusal` or OSError-like errors when it could not;
-the command may have taken effect all the same."""
+"""Commits a command in a data group, wherever its leader is. It raises `Refusal` or an error such as `OSError` on
+failure, in which case the command may still have taken effect.
+"""
 
 
 Report: TypeAlias = ShardCreated | ShardDeleted | RateAdvanced | PinAdvanced
@@ -77,27 +84,27 @@ Report: TypeAlias = ShardCreated | ShardDeleted | RateAdvanced | PinAdvanced
 
 @dataclass(slots=True)
 class Confirmed:
-    """What a group has confirmed to this leader in this term."""
+    """What one group has confirmed about one model to this leader, in this term."""
 
     created: bool = False
     opened: bool = False
     view: int = 0
     lowest_version: int = 0
     held: tuple[int, int] = (0, 0)
-    """(number, step) of the hold for a change of the learning rate."""
+    """The number of a learning rate change, and the step at which the group will wait for the new rate."""
     rate: int = 0
-    """The last change that it has."""
+    """The number of the last learning rate change that the group has received."""
     pinned: tuple[int, int] = (0, 0)
-    """(number, step) of the pin."""
+    """The number and step of the group's pin, which keeps one version for a checkpoint."""
     unpinned: int = 0
     max_rows: tuple[int, ...] = ()
-    """Of the last `ReviseTables`."""
+    """The row limits in the last `ReviseTables` command."""
     trouble: str = ""
     """Why the last attempt failed."""
 
 
 class ShardReconciler:
-    """For one term of group 0's leader. `report` commits in group 0 what the data groups have confirmed."""
+    """The reconciler for one term of group 0's leader. `report` commits the data groups' progress in group 0."""
 
     def __init__(
         self,
@@ -107,7 +114,7 @@ class ShardReconciler:
         leaving: Callable[[], Mapping[ModelId, DeletedModel]] = dict,
         can_revise: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`can_revise`: whether every node knows `ReviseTables`."""
+        """`can_revise` returns whether every node supports `ReviseTables`."""
         self._can_revise = can_revise
         self._leaving = leaving
         self._models = models
@@ -117,14 +124,14 @@ class ShardReconciler:
         self._tasks: dict[tuple[ModelId, GroupId], asyncio.Task[None]] = {}
         self._slots = ModelSlots(COMMANDS_MAX, URGENT_MAX)
         self._seen: tuple[Mapping[ModelId, ModelRecord], Mapping[ModelId, DeletedModel]] = ({}, {})
-        """What group 0 had decided when all of it was last looked at."""
+        """The existing and deleted models at the last call of `poke_all`."""
         self._progress = asyncio.Event()
         self._ended = False
 
-    # --- what was decided
+    # --- reacting to decisions
 
     def poke(self, model: ModelId) -> None:
-        """Something was decided about the model: tell the groups that have not confirmed it."""
+        """Start a task for each group that has not confirmed the latest decisions about the model."""
         if self._ended:
             return
         for group in self._groups(model):
@@ -135,8 +142,10 @@ class ShardReconciler:
                 )
 
     def poke_all(self) -> None:
-        """Poke the models that changed since the last call, not all: there may be a thousand, and group 0 decides
-        often."""
+        """Call `poke` for the models that changed since the last call.
+
+        Unchanged models are skipped, because there may be a thousand and this runs after every applied batch.
+        """
         changed: deque[ModelId] = deque()
         models, leaving = self._models(), self._leaving()
         (models_before, leaving_before), self._seen = self._seen, (models, leaving)
@@ -151,15 +160,14 @@ class ShardReconciler:
         self._signal()
 
     def _poke_some(self, models: deque[ModelId]) -> None:
-        """Poke a few at a time. A model that somebody waits for does not have to wait here, since `_wait` pokes it
-        too."""
+        """Call `poke` for a few models, and schedule the rest. This delays no client, because `_wait` calls `poke` too."""
         for _ in range(min(AT_ONCE_MAX, len(models))):
             self.poke(models.popleft())
         if models and not self._ended:
             asyncio.get_running_loop().call_soon(self._poke_some, models)
 
     def end(self) -> None:
-        """Leadership is lost: every waiting caller gets a `Refusal`."""
+        """Stop, because this node is no longer the leader. Every waiting caller gets a `Refusal`."""
         self._ended = True
         for task in self._tasks.values():
             task.cancel()
@@ -168,8 +176,10 @@ class ShardReconciler:
     # --- waiting
 
     async def everywhere(self, model: ModelId, done: Callable[[Confirmed], bool]) -> list[Confirmed]:
-        """What each group of the model has confirmed, once `done` is true for all. Raises `Refusal` when leadership
-        ends; the caller sets the deadline."""
+        """Wait until `done` is true for every group of the model, and return their confirmations.
+
+        Raises `Refusal` if the leadership ends or the model is deleted. The caller must set a timeout.
+        """
 
         def confirmed() -> list[Confirmed] | None:
             found = [self._of(model, group) for group in self._decided(model).groups]
@@ -178,11 +188,11 @@ class ShardReconciler:
         return await self._wait(model, confirmed)
 
     async def until(self, model: ModelId, done: Callable[[ModelRecord], T | None]) -> T:
-        """Wait until `done` returns something for the model as group 0 has it. Raises `Refusal` as `everywhere`."""
+        """Wait until `done` returns a value other than None for the model's record. Raises like `everywhere`."""
         return await self._wait(model, lambda: done(self._decided(model)))
 
     async def until_gone(self, model: ModelId) -> None:
-        """Wait until every group has dropped a deleted model. Raises `Refusal` as `everywhere`."""
+        """Wait until every group has dropped a deleted model. Raises `Refusal` if the leadership ends."""
         if model in self._leaving():
             await self._wait(model, lambda: None if model in self._leaving() else True)
 
@@ -199,7 +209,7 @@ class ShardReconciler:
                 await progress.wait()
 
     async def ask_all(self, model: ModelRecord, command: Small) -> dict[GroupId, ShardReply]:
-        """Every group's answer to one command."""
+        """Send one command to every group of the model, and return their responses."""
         with self._slots.wanted(model.model):
             replies = await asyncio.gather(*(self._run(group, command) for group in model.groups))
         for group, reply in zip(model.groups, replies, strict=True):
@@ -208,7 +218,7 @@ class ShardReconciler:
         return dict(zip(model.groups, replies, strict=True))
 
     def troubles(self) -> list[str]:
-        """One line for each group that does not take a command at the moment."""
+        """Return one line for each group whose last command for a model failed."""
         return [
             f"group {group} did not accept model {model}: {confirmed.trouble}"
             for model, groups in self._confirmed.items()
@@ -239,7 +249,7 @@ class ShardReconciler:
             self._signal()
 
     def _groups(self, model: ModelId) -> tuple[GroupId, ...]:
-        """The groups that have to know about the model."""
+        """Return the groups that must be told about the model."""
         decided, gone = self._models().get(model), self._leaving().get(model)
         if decided is not None:
             return decided.groups
@@ -252,7 +262,7 @@ class ShardReconciler:
         return found
 
     def _next(self, number: ModelId, group: GroupId, confirmed: Confirmed) -> Small | None:
-        """The first thing that was decided and is not confirmed."""
+        """Return the command for the first decision that the group has not confirmed, or None if it is up to date."""
         gone = self._leaving().get(number)
         if gone is not None and group in gone.groups:
             return DeleteShard(model=number, generation=gone.generation, settled=self._settled(number))
@@ -299,13 +309,16 @@ class ShardReconciler:
         return None
 
     def _settled(self, model: ModelId) -> ModelId:
-        """The lowest id, up to the deleted model's, that is not yet created in all its groups."""
+        """Return the bound for `DeleteShard.settled`: every model with a lower id has been created in all its groups.
+
+        The bound is at most `model + 1`.
+        """
         return min(
             (one.model for one in self._models().values() if not one.complete and one.model < model), default=model + 1
         )
 
     async def _attempt(self, group: GroupId, command: Small, confirmed: Confirmed) -> str:
-        """Empty, or why it failed."""
+        """Send one command and record its confirmation. Return why it failed, or an empty string on success."""
         try:
             reply = await self._run(group, command)
             if isinstance(command, HoldShard | PinShard) and reply.reason == RejectReason.PASSED:
@@ -342,14 +355,17 @@ class ShardReconciler:
                     await self._report(ShardDeleted(command.model, group))
         except Refusal as refusal:
             return f"{refusal.reason}: {refusal.message}"
-        except Exception as error:  # a defect must neither end this task nor make it spin
+        except Exception as error:  # A bug must not end this task or make it spin.
             log.exception("bringing group %d up to date failed", group)
             return f"{type(error).__name__}"
         return ""
 
     async def _raise(self, command: HoldShard | PinShard, first: int) -> None:
-        """The group has passed that step. Choose a later one, as far ahead again as the group has run past the old
-        one."""
+        """Move a pin or learning rate change to a later step, because a group has passed the requested one.
+
+        The new step leaves a margin as large as the overshoot. If step 100 was requested and the group is at 103, the
+        new step is 107.
+        """
         later = first + (first - command.step) + 1
         place = (command.model, command.generation, command.number, later)
         if isinstance(command, PinShard):
@@ -360,14 +376,16 @@ class ShardReconciler:
     async def _when_all(
         self, reached: RateAdvanced | PinAdvanced, group: GroupId, done: Callable[[Confirmed], bool]
     ) -> None:
-        """Report the stage if `group` was the last one missing. The caller notes the confirmation only afterwards, so a
-        failed report is repeated."""
+        """Report the new stage if `group` was the last group to confirm.
+
+        The caller records the group's confirmation only afterwards, so a failed report is retried.
+        """
         others = (one for one in self._decided(reached.model).groups if one != group)
         if all(done(self._of(reached.model, other)) for other in others):
             await self._advance(reached)
 
     async def _advance(self, reached: RateAdvanced | PinAdvanced) -> None:
-        """Commit the stage in group 0, unless it has this stage, or a later one, already."""
+        """Commit the progress in group 0, unless group 0 has already recorded it or a later stage."""
         model = self._decided(reached.model)
         now = model.pinned if isinstance(reached, PinAdvanced) else model.rate_under_way
         if now is None or now.number != reached.number or now.stage > reached.stage:

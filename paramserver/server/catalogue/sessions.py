@@ -1,9 +1,11 @@
-"""Sessions of clients with their latest answers, so that a command that is sent again has no second effect (A4
-catalogue-deduplication).
+"""Stores the latest results of each client session, so that a retried command takes effect only once.
 
-Invariants: session ids are never reused; a sequence number older than the kept answers is refused, never applied again;
-the table is bounded: at the bound the least recently used session without a lease is dropped, and is unknown from then
-on. All of it is replicated state. Must not know: what commands mean.
+The sessions are part of the catalogue's replicated state (A4 catalogue-deduplication).
+
+Invariants:
+- Session ids are never reused.
+- A sequence number that is older than the stored results is rejected, and never applied again.
+- When the table is full, the least recently used session without a lease is evicted, and is unknown from then on.
 """
 
 from __future__ import annotations
@@ -18,15 +20,18 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.state import SessionId
 
 SESSIONS_MAX = 8192
-"""Sessions kept. At the bound the least recently used one that holds no lease is forgotten."""
+"""The maximum number of sessions."""
 ANSWERS_MAX = 16
-"""Latest answers kept of a session: a client may have that many commands on their way."""
+"""The number of results stored per session, which is also how many commands a client may have in flight."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """The result of a command. A refusal (`ok` False) names its `reason` (common/errors.py). `value`: the id or epoch
-    that was assigned. `holder`: the session that holds what was asked for."""
+    """The result of a command.
+
+    If `ok` is false, `reason` is a `Reason` from `common/errors.py`. `value` is the id or epoch that the command
+    assigned. `holder` is the session that holds the requested resource.
+    """
 
     ok: bool
     reason: str = ""
@@ -38,7 +43,9 @@ class CommandResult:
 
 @dataclass(frozen=True, slots=True)
 class SessionProof:
-    """The session that sends a request. `secret_digest`: sha-256 of the secret it sent as proof."""
+    """Identifies the session and sequence number of a request. `secret_digest` is the SHA-256 of the secret in the
+    request.
+    """
 
     session: SessionId
     sequence: int
@@ -46,7 +53,7 @@ class SessionProof:
 
 
 class NotApplied(Refusal):
-    """Apply refused a command, with `answer`."""
+    """The state machine rejected a command. `answer` is its result."""
 
     def __init__(self, answer: CommandResult) -> None:
         reason = Reason(answer.reason)
@@ -61,16 +68,18 @@ def refusal(reason: str, message: str, *, holder: SessionId = 0, value: int = 0)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionRecord:
-    """`client`: 16 random bytes of its process's choosing; `secret_digest`: sha-256 of its secret."""
+    """A session. `client` is a random 16-byte id that the client chose, and `secret_digest` is the SHA-256 of its
+    secret.
+    """
 
     session: SessionId
     client: bytes
     secret_digest: bytes
     name: str
     answers: tuple[tuple[int, CommandResult], ...] = ()
-    """(sequence, answer) in the order in which they were given."""
+    """The latest (sequence number, result) pairs, in the order in which they were applied."""
     forgotten: int = 0
-    """The highest sequence number whose answer is no longer kept."""
+    """The highest sequence number whose result is no longer stored."""
 
     def owns(self, secret_digest: bytes) -> bool:
         return hmac.compare_digest(self.secret_digest, secret_digest)
@@ -86,7 +95,7 @@ class SessionRecord:
 
 
 class Sessions:
-    """The table, least recently used first. Changed by apply only; `get` may be called from any thread."""
+    """All sessions, least recently used first. Only the apply thread changes them, but any thread may call `get`."""
 
     def __init__(self, sessions_max: int = SESSIONS_MAX) -> None:
         self._sessions_max = sessions_max
@@ -110,7 +119,7 @@ class Sessions:
     def open(
         self, *, client: bytes, secret_digest: bytes, name: str, in_use: Callable[[SessionId], bool]
     ) -> SessionRecord | None:
-        """A new session, or None when the table is full of sessions that are `in_use`."""
+        """Open a session. Return None if the table is full and all its sessions are `in_use`."""
         if len(self._by_id) >= self._sessions_max:
             idle = next((session for session in self._by_id if not in_use(session)), None)
             if idle is None:
@@ -122,7 +131,7 @@ class Sessions:
         return opened
 
     def put(self, session: SessionRecord) -> None:
-        """Store, as the most recently used."""
+        """Store the session, and mark it as the most recently used."""
         self._by_id[session.session] = session
         self._by_id.move_to_end(session.session)
         self._by_client[session.client] = session.session

@@ -1,7 +1,7 @@
-"""Bounds the commands to data groups that are in flight, and chooses the next one.
+"""Limits the number of commands in flight from the catalogue's leader to the data groups.
 
-Invariant: models that a client waits for go first. After a failover a new leader has work for every model, and clients
-must not wait for all of it. Must not know: what the commands are.
+Models that a client is waiting for have priority. After a failover, the new leader has commands to send for every
+model, and clients must not have to wait for all of them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from paramserver.server.catalogue.state import ModelId
 
 
 class ModelSlots:
-    """`usual` slots for all models, and `urgent` more for wanted ones."""
+    """A semaphore with `usual` slots for any model, and `urgent` extra slots for models that a client is waiting for."""
 
     def __init__(self, usual: int, urgent: int) -> None:
         self._usual = usual
@@ -23,11 +23,11 @@ class ModelSlots:
         self._taken = 0
         self._wanted: Counter[ModelId] = Counter()
         self._waiting: dict[ModelId, deque[asyncio.Future[None]]] = {}
-        """In the order in which they came."""
+        """The tasks that wait for a slot, in order of arrival."""
 
     @contextmanager
     def wanted(self, model: ModelId) -> Iterator[None]:
-        """Within this block a client waits for that model."""
+        """Give the model priority for the duration of the `with` block."""
         self._wanted[model] += 1
         self._grant()
         try:
@@ -39,7 +39,7 @@ class ModelSlots:
 
     @asynccontextmanager
     async def take(self, model: ModelId) -> AsyncIterator[None]:
-        """Hold a slot for the block."""
+        """Hold a slot for the duration of the `async with` block."""
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(model, deque()).append(turn)
         self._grant()

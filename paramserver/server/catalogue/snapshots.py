@@ -1,7 +1,8 @@
-"""Group 0's snapshot: a sequence of `CatalogueRecord`, each behind its length (4 bytes, little-endian).
+"""Writes and reads snapshots of the catalogue.
 
-Invariants: the first record is the header with the format's version; records follow in the order in which they are read
-back; what `read` returns is what `write` was given. Must not know: files; where records are cut into chunks.
+A snapshot is a sequence of `CatalogueRecord` messages, each preceded by its length (4 bytes, little-endian). The first
+record is a header with the format version. `read` returns exactly what `write` was given, in the same order, regardless
+of how the bytes are divided into chunks. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -35,12 +36,13 @@ from paramserver.wire.protos import spec_from_proto, view_from_proto
 
 FORMAT = 4
 WITH_TOKENS = 5
-"""Of a catalogue without tokens the servers of the release before can read the snapshot."""
+"""A snapshot uses a newer format only if its contents require it, so that older servers can read it where possible."""
 WITH_LOCKS = 6
 WITH_STRIPES = 7
 READABLE = (1, 2, 3, 4, 5, 6, 7)
-"""Format 1 knows no moves, and nothing of members; 2 no changes of learning rates, no pins; 3 nothing of models that
-were loaded or deleted; 4 no tokens; 5 no locks; 6 no striped models."""
+"""Format 2 added moves and group members, 3 learning rate changes and pins, 4 loaded and deleted models, 5 tokens, 6
+locks, and 7 striped models.
+"""
 CHUNK_BYTES = 256 << 10
 RECORD_BYTES_MAX = 8 << 20
 _LENGTH = struct.Struct("<I")
@@ -68,7 +70,7 @@ def write(
     leaving: Iterable[DeletedModel] = (),
     locks: Locks = NO_LOCKS,
 ) -> Iterator[Payload]:
-    """Chunks of at most a record more than CHUNK_BYTES."""
+    """Yield the snapshot in chunks, each of which exceeds `CHUNK_BYTES` by at most one record."""
 
     def records() -> Iterator[pb.CatalogueRecord]:
         described = tuple(models)
@@ -119,7 +121,11 @@ def write(
 
 
 def read(chunks: Iterable[Payload]) -> CatalogueContents:
-    """Raises `UnknownFormat`: the files' CRCs were right, so what can't be read is not damage."""
+    """Parse a snapshot.
+
+    The checksums have already been verified, so unreadable data raises `UnknownFormat` and is not treated as
+    corruption.
+    """
     records = _records(chunks)
     first = next(records, None)
     if first is None or first.WhichOneof("kind") != "header":

@@ -1,8 +1,6 @@
-"""What group 0 agrees on, as immutable values.
+"""Defines the records that the metadata group (group 0) replicates: nodes, models, leases, pins and versions.
 
-Owns models, placement, views, rank and initialization leases. Invariants: ids and epochs only rise and are never
-reused; a published record is never changed, so another thread may read it at any time. Must not know: weights,
-protobuf, clocks.
+The records are immutable, so any thread may read them at any time. Ids and epochs only increase, and are never reused.
 """
 
 from __future__ import annotations
@@ -21,27 +19,30 @@ ModelId: TypeAlias = int
 SessionId: TypeAlias = int
 
 FIRST_VIEW = 1
-"""Has an entry for each rank, none of them taken (lease epoch 0)."""
+"""The number of a new model's view. A view records which lease epoch holds each rank, and the first has 0 for all."""
 FIRST_GENERATION = 1
 FIRST_PLACEMENT_EPOCH = 1
 
 
 class NodeState(IntEnum):
-    """What may be placed on a node."""
+    """Whether a node may hold replicas and lead groups."""
 
     ACTIVE = 1
     NO_LEADERS = 2
-    """Keeps its replicas; leads nothing where another can."""
+    """The node keeps its replicas, but leads a group only if no other node can."""
     DRAINING = 3
-    """Gets no replica, leads nothing where another can; what it holds moves away."""
+    """The node's replicas are moving away. It receives no new ones, and leads a group only if no other node can."""
     REMOVED = 4
-    """Its folder never takes part again. A node with the same number and another folder may."""
+    """The node's data directory is excluded permanently. The node's number can be reused with a new directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord:
-    """A member of the cluster. `node_uuid`: 16 bytes, of its data folder. `then_remove`: remove it once it is
-    drained."""
+    """A member of the cluster.
+
+    `node_uuid` is the 16-byte id of its data directory. With `then_remove`, the node is removed once it has been
+    drained.
+    """
 
     node: NodeId
     address: str
@@ -66,8 +67,11 @@ class ShardRecord:
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """A rank's lease. `epoch` 0: never taken. Not `held`: any session may take it; `session` is still the last
-    holder."""
+    """The lease on a rank.
+
+    `epoch` is 0 if the rank was never claimed. If `held` is false, any session may claim the rank, and `session` is its
+    last holder.
+    """
 
     epoch: int = 0
     session: SessionId = 0
@@ -76,14 +80,14 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class InitializationLease:
-    """Who may send initial values. `session` 0: nobody."""
+    """The right to send a model's initial values. `session` is 0 if no session holds it."""
 
     epoch: int = 0
     session: SessionId = 0
 
 
 class TokenRole(IntEnum):
-    """What whoever shows a token may do; each may do what those before may."""
+    """The permissions of an access token. Each role includes the permissions of the roles before it."""
 
     READER = 1
     WORKER = 2
@@ -92,8 +96,11 @@ class TokenRole(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class AccessToken:
-    """`token`: its id, which is no secret. `digest`: SHA-256 of the secret. `models`: a pattern of names; empty: all.
-    `ends_s`: of the Unix clock; 0: never."""
+    """An access token.
+
+    `token` is its public id, and `digest` is the SHA-256 of its secret. `models` is a pattern of model names, or empty
+    for all models. `ends_s` is the Unix time at which the token expires, or 0 if it never does.
+    """
 
     token: str
     digest: bytes
@@ -103,19 +110,19 @@ class AccessToken:
 
 
 class RateStage(IntEnum):
-    """How far a change of the learning rate is."""
+    """The progress of a learning rate change."""
 
     HOLDING = 1
-    """Data groups are being told to apply no update of its step. The step may still rise."""
+    """The data groups are being told to wait before applying the change's step. That step may still increase."""
     SETTLED = 2
-    """All of them hold. The step is final, and they are being told the rate."""
+    """All groups will wait at that step. The step is now final, and the groups are being sent the new rate."""
     DONE = 3
-    """All of them have the rate."""
+    """All groups have the new rate."""
 
 
 @dataclass(frozen=True, slots=True)
 class RateChange:
-    """`learning_rate`, a float32, holds from `step` on. Numbers count up from 1 for each model and generation."""
+    """A float32 `learning_rate` that applies from `step` on. `number` counts from 1 in each model and generation."""
 
     number: int
     step: int
@@ -124,18 +131,18 @@ class RateChange:
 
 
 class PinStage(IntEnum):
-    """How far a pin is."""
+    """The progress of a pin."""
 
     PLACING = 1
-    """Data groups are being told. Its step may still rise."""
+    """The pin is being sent to the data groups. Its step may still increase."""
     PLACED = 2
-    """All of them keep that version, or will when they reach it."""
+    """All groups keep the pinned version, or will keep it when they reach it."""
     ENDED = 3
 
 
 @dataclass(frozen=True, slots=True)
 class PinRecord:
-    """Version `step` of a whole model is kept for `session`. Numbers count up from 1 for each model."""
+    """A pin, which keeps version `step` of a model so that `session` can save it. `number` counts from 1 in each model."""
 
     number: int
     step: int
@@ -145,18 +152,21 @@ class PinRecord:
 
 @dataclass(frozen=True, slots=True, order=True)
 class VersionRecord:
-    """Weights that readers may pull. Ordered by (epoch, version); only a rollback or a new layout raises the epoch."""
+    """A published version of a model's weights.
+
+    Versions are ordered by (epoch, version). Only a rollback or a new tensor layout increases the epoch.
+    """
 
     epoch: int
     version: int
     digest: bytes
     layout: bytes
-    """Digest of the tensors' names, shapes and types."""
+    """A digest of the tensors' names, shapes and types."""
     weights: ModelId
-    """The model that holds the bytes, of which `size` count. 0: they are not kept as a whole."""
+    """The model whose first `size` bytes are the full weights, or 0 if the version is not stored in full."""
     size: int
     delta: ModelId = 0
-    """The model that holds how they differ from the version before; 0: none does."""
+    """The model that holds the difference from the previous version, or 0."""
     delta_size: int = 0
 
     @property
@@ -170,7 +180,7 @@ class VersionRecord:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """Of a round's roster. `size_bytes`: of its contribution, as it is sent."""
+    """A worker that contributes to a round of elastic training. `size_bytes` is the encoded size of its contribution."""
 
     rank: int
     lease_epoch: int
@@ -180,8 +190,11 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class RoundRecord:
-    """A round's roster, in order of ranks, and who held a place and was not ready. `view`: its number. `before`: blocks
-    that had had the round under an earlier roster."""
+    """The roster of a round: the `members` that contribute to it, ordered by rank.
+
+    `view` is the number of the view that the roster created. `late` lists the ranks that held a lease but were not
+    ready. `before` lists the blocks that had completed the round under an earlier roster.
+    """
 
     round: int
     view: int
@@ -201,8 +214,11 @@ class DeletedModel:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelRecord:
-    """`created`: groups that have confirmed their shard; the model is complete when all have. `open`: decided here; the
-    data groups follow."""
+    """A model.
+
+    `created` lists the groups that have confirmed their shard, and the model is complete when all groups have. `open`
+    means that all initial values have arrived. It is set here first, and then in the data groups.
+    """
 
     model: ModelId
     generation: int
@@ -215,27 +231,27 @@ class ModelRecord:
     open: bool = False
     initialization: InitializationLease = InitializationLease()
     rates: tuple[RateChange, ...] = ()
-    """The latest changes, in the order of their requests. Only the last one may be under way."""
+    """The latest learning rate changes, in the order of their requests. Only the last one can be in progress."""
 
     pin: PinRecord | None = None
     """The latest pin."""
     loaded: CheckpointOrigin | None = None
-    """None: its values are initial ones."""
+    """The checkpoint that the model was loaded from, or None if a client initialized it."""
     published: tuple[VersionRecord, ...] = ()
-    """Of a model of mode PUBLISHED: the versions that are kept, in ascending order. The last one is the head."""
+    """The versions that a PUBLISHED model keeps, oldest first."""
     rollbacks: int = 0
-    """How often `published` went back, or that of another part of the same whole."""
+    """The number of rollbacks. If a model is published in parts, each part also counts the rollbacks of the others."""
     rounds: tuple[RoundRecord, ...] = ()
-    """The latest. One whose roster was made again stands there once for each."""
+    """The latest rounds. A round whose roster was replaced has one entry per roster."""
 
     @property
     def loading(self) -> bool:
-        """It is being filled from a checkpoint, and has no name until it is open."""
+        """True while the model is being filled from a checkpoint. It cannot be found by name until it is open."""
         return self.loaded is not None and not self.open
 
     @property
     def holds_version(self) -> bool:
-        """It is a published version, or is to be one: nobody pushes to it, so its groups need no view."""
+        """True if the model stores the bytes of a published version. No worker pushes to it, so it needs no view."""
         return self.loaded is not None and self.spec.mode is Mode.PUBLISHED
 
     @property

@@ -1,13 +1,18 @@
-"""Cuts of everything, at group 0's leader: all models as they were at one moment, while they are trained (R4
-pinned-step).
+"""Takes a cut: a consistent view of all models at one moment, while training continues (R4 pinned-step).
 
-All data groups stand still for a few round trips: their leaders finish the sums that they have, and take no further
-contributions. Meanwhile group 0 pins every trained model at the highest version that one of its blocks has, in one
-command, and the groups note the pins of models that have workers. Then each group says whether it stood still all the
-time; if one did not, because its leader changed or the time was up, there was no such moment, and the cut has to be
-taken again. The other pins are placed while training goes on: there may be a thousand, and nobody steps those models.
-Invariants: what a client saw before it began a step that is in the cut is in the cut, too; nobody waits longer than the
-groups' own bound, whoever dies. Must not know: how nodes are reached, what is done with the pins.
+A cut consists of one pin per trained model. A pin makes the data groups keep one version of the model until it is
+saved. The leader of the metadata group (group 0) takes a cut in four steps, which last a few round trips:
+
+1. It pauses the data groups. Their leaders finish the current sums and accept no further gradients.
+2. It commits one command that pins each model at the highest version of any of its blocks.
+3. It waits until the data groups have the pins of all models that could advance.
+4. It resumes the groups, and each group reports whether it stayed paused throughout.
+
+If a group resumed early because its leader changed or its pause timed out, the cut fails and the client retries. The
+pins of idle models are placed after the pause, because there may be a thousand of them.
+
+If a step is in the cut, so is everything that a client saw before starting that step. The groups limit the pause
+themselves, so a failure of group 0's leader cannot prolong it.
 """
 
 from __future__ import annotations
@@ -30,13 +35,13 @@ from paramserver.server.catalogue.state import AccessToken, ModelId, ModelRecord
 T = TypeVar("T")
 
 STILL_S = 4.0
-"""How long a cut may take. Then training goes on without it."""
+"""The time limit for the pause. After it, the cut fails and training resumes."""
 RETRY_AFTER_MS = 200
 
 
 @dataclass(frozen=True, slots=True)
 class CutRecord:
-    """Group 0's state at that moment. `pinned`: the trained models that have values; their pins hold the versions."""
+    """Group 0's state at the moment of a cut. `pinned` lists the trained models that have values."""
 
     models: Mapping[ModelId, ModelRecord]
     pinned: frozenset[ModelId]
@@ -44,7 +49,7 @@ class CutRecord:
 
 
 class Cuts:
-    """For one term of group 0's leader. `commit`: in group 0."""
+    """Takes cuts during one term of group 0's leader. `commit` commits a command in group 0."""
 
     def __init__(
         self,
@@ -61,8 +66,11 @@ class Cuts:
         self._number = 0
 
     async def take(self, session: SessionId, only: ModelId | None = None) -> CutRecord:
-        """The pins are that session's, and replace those of an earlier cut of its. `only`: cut this model alone. Raises
-        `Refusal`; asked again, it takes another one."""
+        """Take a cut of all models, or of the model `only`.
+
+        The pins belong to `session`, and replace the pins of its previous cut. Raises `Refusal`. A retry takes a new
+        cut.
+        """
         async with self._turn:
             self._number += 1
             groups = _groups(self._models(only))
@@ -70,7 +78,7 @@ class Cuts:
             others = sum(one.pinned is not None and one.model != only for one in self._machine.models.values())
             if only is not None and others >= PINS_MAX:
                 raise Refusal(Reason.CONFLICT, f"{PINS_MAX} models are being saved, the cluster's limit")
-            # Before anything stands still: a group without a leader would only hold the others up.
+            # Find all leaders before pausing, so that a group without a leader does not stall the others.
             leaders = await _all(self._node_client.look(group) for group in groups)
             try:
                 async with asyncio.timeout(STILL_S):
@@ -83,11 +91,12 @@ class Cuts:
             except TimeoutError:
                 raise _again(f"the groups could not all be paused within {STILL_S:g} s") from None
             finally:
-                resuming = asyncio.ensure_future(self._resume(leaders))  # it goes on if the caller gives up
+                resuming = asyncio.ensure_future(self._resume(leaders))  # This runs even if the caller is cancelled.
                 await asyncio.wait([resuming])
             if failed := resuming.result():
                 raise _again(str(failed[0]))
-            for one in pinned:  # one at a time, because each command of the reconciler wakes all who wait
+            # Wait for one model at a time, because each command of the reconciler wakes every waiter.
+            for one in pinned:
                 await self._placed(one)
             return cut
 
@@ -95,15 +104,18 @@ class Cuts:
         return {model: one for model, one in self._machine.models.items() if only in (None, model)}
 
     async def _resume(self, leaders: Iterable[ObservedGroup]) -> list[BaseException]:
-        """Of groups that did not stand still all the time: why."""
+        """Resume the groups, and return the errors of those that did not stay paused throughout."""
         calls = (self._node_client.resume(one, self._number) for one in leaders)
         return [one for one in await asyncio.gather(*calls, return_exceptions=True) if isinstance(one, BaseException)]
 
     async def _pin(
         self, session: SessionId, paused: Iterable[Mapping[ModelId, int]], only: ModelId | None
     ) -> CutRecord:
-        """A block at the highest version has it from all ranks, so every rank had begun that step: the other blocks get
-        there by themselves."""
+        """Pin each model at the highest version of any of its blocks.
+
+        If one block is at version 8 and the rest are at 7, then every rank has already started pushing step 7. The
+        other blocks will therefore reach version 8 too.
+        """
         steps: dict[ModelId, int] = {}
         for versions in paused:
             for model, version in versions.items():
@@ -116,8 +128,11 @@ class Cuts:
         return CutRecord(models, frozenset(one.model for one in trained), tokens)
 
     async def _placed(self, model: ModelRecord) -> None:
-        """Wait until every group keeps the version that the model is pinned at. A group that has gone past it has the
-        pin moved to a later one, which is of another moment."""
+        """Wait until every group has the model's pin.
+
+        If a group has already passed the pinned version, the pin moves to a later version. That version does not belong
+        to the cut, so this raises `Refusal`.
+        """
         pin, name = model.pin, model.spec.name
 
         def look(now: ModelRecord) -> bool | None:
@@ -140,13 +155,16 @@ def _trained(models: Mapping[ModelId, ModelRecord]) -> list[ModelRecord]:
 
 
 def _may_advance(model: ModelRecord) -> bool:
-    """Whether its pin must be placed during the pause. The pin of an asynchronous model names no version, so a late
-    one would go unnoticed (Y4 one-moment)."""
+    """Return whether the model's pin must be placed during the pause.
+
+    This is always true for an asynchronous model. Its pin names no version, so a pin that was placed too late could not
+    be detected (Y4 one-moment).
+    """
     return model.spec.mode.asynchronous or any(lease.held for lease in model.leases)
 
 
 def _groups(models: Mapping[ModelId, ModelRecord]) -> tuple[GroupId, ...]:
-    """All that hold blocks of trained models."""
+    """Return the groups that hold blocks of trained models."""
     return tuple(sorted({group for model in _trained(models) for group in model.groups}))
 
 
@@ -160,7 +178,7 @@ def _check_free(models: Mapping[ModelId, ModelRecord], session: SessionId) -> No
 
 
 async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
-    """Every result, once all calls have ended. Raises the first refusal."""
+    """Wait for all calls to finish, and then return their results or raise the first error."""
     results = await asyncio.gather(*calls, return_exceptions=True)
     for one in results:
         if isinstance(one, BaseException):

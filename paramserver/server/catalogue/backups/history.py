@@ -1,7 +1,8 @@
-"""What a restored model was before, in the cluster that the backup is of (E7 listed-rounds, P2 never-backwards).
+"""Restores a model's history from a backup (E7 listed-rounds, P2 never-backwards).
 
-Owns the effect of the command on a model. Invariants: it only adds to a model without rounds of its own; views and
-epochs go on above those of before, never back. Pure functions. Must not know: where a backup is.
+The history consists of the rounds of elastic training and the epochs of published versions. Rounds can be restored only
+to a model that has run none in this cluster. View numbers and epochs never decrease, and later ones continue above the
+restored values. The catalogue's state machine calls these pure functions.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from paramserver.server.catalogue.state import ModelRecord
 
 
 def restore(model: ModelRecord, command: RestoreHistory) -> tuple[ModelRecord, CommandResult]:
-    """May come twice."""
+    """Apply the command, and return the new model and the result. Repeating the command has no further effect."""
     rounds, name = command.rounds, model.spec.name
     if rounds and rounds != model.rounds:
         if model.spec.mode is not Mode.ROUNDS or model.rounds:

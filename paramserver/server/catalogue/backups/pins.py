@@ -1,9 +1,13 @@
-"""Pins of whole models, as group 0 decides them (R4 pinned-step).
+"""Applies the commands that place and release pins (R4 pinned-step).
 
-Owns the effect of each command on a model. Invariants: one pin a model, so it costs at most the model's weights and
-optimizer state once more; at most `PINS_MAX` in the cluster, or one cut's; its step only rises, and only until all
-groups have it; the session that asked for it ends it, or group 0's leader when its time is over. Pure functions. Must
-not know: clocks, who proposes them.
+A pin makes the data groups keep one version of a model while it is saved. The catalogue's state machine calls these
+pure functions.
+
+Invariants:
+- Each model has at most one pin, so pinning costs at most one extra copy of its weights and optimizer state.
+- The cluster has at most `PINS_MAX` pins, except during a backup, whose cut pins all models at once.
+- A pin's step can only increase, and is final once all groups have the pin.
+- A pin ends when its session releases it, or when the catalogue's leader finds that it has expired.
 """
 
 from __future__ import annotations
@@ -18,13 +22,13 @@ from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import ModelId, ModelRecord, PinRecord, PinStage, SessionId
 
 PINS_MAX = 4
-"""Models pinned in a cluster at a time, one by one. A cut pins all of them."""
+"""The maximum number of models that can be pinned individually at the same time."""
 
 
 def place(
     model: ModelRecord, command: PinModel, session: SessionId, models: Iterable[ModelRecord]
 ) -> tuple[ModelRecord, CommandResult]:
-    """`CommandResult.value` is the pin's number."""
+    """Pin a model. `CommandResult.value` is the number of the new pin."""
     if not model.open:
         return model, refusal(Reason.CONFLICT, f"model {model.spec.name!r} is not open: it has no values yet")
     if command.step >= STEP_MAX:
@@ -40,7 +44,7 @@ def place(
 
 
 def cut(models: Mapping[ModelId, ModelRecord], command: TakeCut) -> list[ModelRecord] | CommandResult:
-    """All models of the cut, pinned."""
+    """Return all models of the command with their new pins, or an error if any of them cannot be pinned."""
     changed = []
     for wish in command.pins:
         model = models.get(wish.model)
@@ -74,7 +78,7 @@ def advance(model: ModelRecord, command: PinAdvanced) -> tuple[ModelRecord, Comm
 def release(model: ModelRecord, command: ReleasePin, session: SessionId) -> tuple[ModelRecord, CommandResult]:
     now = model.pinned
     if now is None or now.number != command.number:
-        return model, CommandResult(ok=True)  # it is over
+        return model, CommandResult(ok=True)  # The pin has already ended.
     if now.session != session:
         return model, refusal(Reason.STALE_LEASE, f"pin {now.number} belongs to another session", holder=now.session)
     return replace(model, pin=replace(now, stage=PinStage.ENDED)), CommandResult(ok=True)

@@ -1,1 +1,4 @@
-"""Named locks and barriers."""
+"""Named locks and barriers.
+
+`records` is the replicated state. `leases` and `barriers` run on the catalogue's leader, and use `interface`.
+"""

@@ -1,8 +1,12 @@
-"""The parties that wait at barriers, as the metadata group's leader sees them (L4 live-parties).
+"""Tracks the parties that wait at barriers, on the catalogue's leader (L4 live-parties).
 
-Arrivals are not logged: parties poll, so a new leader learns of them. A party is one call, with a random id. Each new
-party starts a new *roll call*, and the barrier passes when enough parties have echoed its number. A process that died
-before its replacement arrived cannot echo that number, so a rank never counts twice. Must not know: gRPC, locks.
+A party is one call of `barrier`, identified by a random id. Arrivals are not logged. Parties poll instead, so a new
+leader learns of them.
+
+Each new party starts a *roll call* with a new number, and the barrier passes when enough parties have echoed that
+number. This keeps a restarted rank from counting twice. Suppose that a barrier needs two parties, and process A arrives
+and dies. When its replacement arrives, two parties are listed. However, A never echoes the new number, so the barrier
+keeps waiting.
 """
 
 from __future__ import annotations
@@ -17,14 +21,14 @@ from paramserver.server.catalogue.locks.interface import WAIT_MS_MAX, LockLeader
 from paramserver.server.catalogue.locks.records import Locks, PassBarrier
 
 WAITING_MAX = 2048
-"""Parties at all barriers together."""
+"""The maximum number of waiting parties, over all barriers."""
 SILENCE_MS = WAIT_MS_MAX + 1000
 """A party that has not polled for this long is dropped."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """One poll of a party. `roll`: the number in the last response that the party received, or 0."""
+    """One poll of a party. `roll` is the roll call number in the last response that the party received, or 0."""
 
     name: str
     step: int
@@ -47,7 +51,7 @@ class BarrierParties:
         return [arrival for arrival, _ in self.polls.values()]
 
     def reached(self) -> int | None:
-        """The highest step that enough live parties have reached. A party at a later step has passed earlier ones."""
+        """Return the highest step that enough live parties have reached. A party also counts for all earlier steps."""
         steps = sorted((one.step for one in self.arrivals if one.roll == self.roll), reverse=True)
         return steps[self.parties - 1] if len(steps) >= self.parties else None
 
@@ -65,7 +69,7 @@ class Barriers:
         self.waiting.wake(everybody=True)
 
     async def arrive(self, arrival: Arrival, wait_ms: int) -> BarrierParties | None:
-        """Returns None once the barrier has passed, or else who is waiting. Raises `Refusal`."""
+        """Handle one poll. Return None if the barrier has passed, or else the waiting parties. Raises `Refusal`."""
         term, name = self._leader.require_leadership().term, arrival.name
         if not self._passed(arrival):
             meeting = self._join(arrival, term)
@@ -90,7 +94,7 @@ class Barriers:
         return None
 
     def drop_silent(self) -> None:
-        """The leader calls this periodically."""
+        """Drop the parties that have stopped polling. The leader calls this periodically."""
         since_ms = self._leader.now_ms() - SILENCE_MS
         for meeting in list(self.meetings.values()):
             for arrival, polled_ms in list(meeting.polls.values()):
@@ -116,7 +120,7 @@ class Barriers:
         meeting.polls[arrival.party] = arrival, self._leader.now_ms()
         if new:
             self._rolls += 1
-            meeting.roll = (term << 40 | self._rolls) % 2**64  # another leader's numbers differ
+            meeting.roll = (term << 40 | self._rolls) % 2**64  # The term makes it unique across leaders.
             self.waiting.wake()
         return meeting
 

@@ -1,4 +1,7 @@
-"""What locks and barriers need of the metadata group's leader. `CatalogueLeader` implements and documents it."""
+"""Defines what locks and barriers share: long polling, and the methods that they call on the catalogue's leader.
+
+`CatalogueLeader` implements and documents `LockLeader`. `Waiters` wakes only the polls whose condition is true.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,6 @@ from typing import Protocol
 from paramserver.server.catalogue.locks.records import LockCommand
 from paramserver.server.catalogue.sessions import CommandResult
 
-# Long polls at the metadata group's leader. Only the calls whose condition has come true are woken.
 
 WAIT_MS_MAX = 2000
 

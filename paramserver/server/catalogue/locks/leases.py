@@ -1,8 +1,10 @@
-"""The leases of lock holders and waiters, as the metadata group's leader counts them (L2 holder-knows-first).
+"""Times the leases of lock holders and waiters, on the catalogue's leader (L2 holder-knows-first).
 
-A lease counts from its last renewal here, or from when this leader first saw the claim. Renewals are not logged. Unlike
-a rank, a holder acts on a renewal without any further check. A renewal therefore needs a quorum, and is rejected once
-the end of the claim may have been proposed. Must not know: gRPC, barriers.
+A claim is a client's place in a lock's queue. Its lease runs from the last renewal on this leader, or from when this
+leader first saw the claim. Renewals are not logged.
+
+A holder relies on a successful renewal without any further check. A renewal therefore needs a quorum, and is rejected
+once the leader may have proposed the end of the claim.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ class LockLeases:
         self._leader = leader
         self._state = state
         self._renewed_ms: dict[int, int] = {}
-        """By token."""
+        """The time of each claim's last renewal, by fencing token."""
         self._ending: set[int] = set()
         self.waiting = Waiters()
 
@@ -32,8 +34,10 @@ class LockLeases:
         self.waiting.wake(everybody=True)
 
     async def renew(self, name: str, token: int, secret_digest: bytes, wait_ms: int) -> tuple[QueueEntry, ...]:
-        """Renew the lease, and wait up to `wait_ms` for the lock. Returns the queue up to and including the claim, or
-        nothing if the claim has ended. Raises `Refusal`."""
+        """Renew the lease, and wait up to `wait_ms` for the lock.
+
+        Returns the queue up to and including this claim, or an empty tuple if the claim has ended. Raises `Refusal`.
+        """
         await self._leader.confirmed()
         self._leader.require_leadership()
         if self._own(name, token, secret_digest) is None or token in self._ending:
@@ -49,7 +53,7 @@ class LockLeases:
         return queue if queue and queue[-1].token == token else ()
 
     async def release(self, name: str, token: int, secret_digest: bytes) -> None:
-        """Raises `Refusal`."""
+        """End the claim if it still exists. Raises `Refusal`."""
         await self._leader.confirmed()
         if self._own(name, token, secret_digest) is not None:
             await self._leader.commit(EndClaim(name, token))
@@ -59,7 +63,7 @@ class LockLeases:
         return max(0, self._renewed_ms.get(claim.token, now_ms) + claim.lease_ms - now_ms)
 
     async def expire_due(self) -> None:
-        """Propose the end of every claim whose lease is over. The leader calls this periodically."""
+        """Propose the end of every claim whose lease has expired. The leader calls this periodically."""
         claims, now_ms = list(self._state().claims()), self._leader.now_ms()
         self._renewed_ms = {one.token: self._renewed_ms.get(one.token, now_ms) for one in claims}
         self._ending.intersection_update(self._renewed_ms)
@@ -70,7 +74,7 @@ class LockLeases:
             try:
                 await self._leader.commit(EndClaim(claim.name, claim.token))
             except Refusal:
-                return  # the next call or the next leader repeats it
+                return  # The next call or the next leader retries.
             log.info("lock %r: the lease of %s expired, token %d", claim.name, claim.client, claim.token)
 
     def _own(self, name: str, token: int, secret_digest: bytes) -> QueueEntry | None:

@@ -1,8 +1,8 @@
-"""The replicated state of locks and barriers, and the commands that change it.
+"""Defines the replicated state of locks and barriers, and the commands that change it.
 
-A lock is a queue of claims, and the first claim holds it (L1 one-holder). A claim gets its fencing token when it joins
-the queue, so the holders' tokens rise (L3 rising-tokens). Of a barrier only the highest passed step is stored. Pure
-functions of immutable values. Must not know: clocks, protobuf, who is waiting at a barrier.
+A lock is a queue of claims, and the first claim holds the lock (L1 one-holder). A claim gets its fencing token when it
+joins the queue, so each holder has a higher token than the previous one (L3 rising-tokens). For a barrier, only the
+highest step that was passed is stored. All values are immutable, and the functions are pure.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.sessions import CommandResult, SessionRecord, refusal
 
 CLAIMS_MAX = 2048
-"""Holders and waiters of all locks together."""
+"""The maximum number of holders and waiters, over all locks."""
 BARRIERS_MAX = 4096
-"""Barriers whose passed step is kept. At the limit, the least recently passed one is dropped."""
+"""The maximum number of stored barriers. At the limit, the least recently passed barrier is dropped."""
 RECORD_BYTES = 512
 """An estimate of the size of one claim or barrier."""
 
 
 @dataclass(frozen=True, slots=True)
 class QueueEntry:
-    """A place in a lock's queue. It carries its client's name and secret, so it does not depend on the session."""
+    """A claim in a lock's queue. It stores the client's name and secret digest, so that it can outlive the session."""
 
     name: str
     token: int
@@ -36,7 +36,7 @@ class QueueEntry:
 
 @dataclass(frozen=True, slots=True)
 class AcquireLock:
-    """Join the queue. With `if_free`, only an empty one."""
+    """Join the lock's queue. With `if_free`, join only if the queue is empty."""
 
     name: str
     lease_ms: int
@@ -45,7 +45,7 @@ class AcquireLock:
 
 @dataclass(frozen=True, slots=True)
 class EndClaim:
-    """The claim was released, or its lease expired."""
+    """Remove a claim that was released or whose lease expired."""
 
     name: str
     token: int
@@ -53,7 +53,7 @@ class EndClaim:
 
 @dataclass(frozen=True, slots=True)
 class RaiseLockToken:
-    """All later tokens are above `floor`."""
+    """Make all later fencing tokens higher than `floor`."""
 
     floor: int
 
@@ -66,12 +66,16 @@ class PassBarrier:
 
 
 LockCommand: TypeAlias = EndClaim | RaiseLockToken | PassBarrier
-"""Idempotent, so they need no session."""
+"""These commands are idempotent, so they need no session."""
 
 
 @dataclass(frozen=True, slots=True)
 class Locks:
-    """`last_token` is 0 until the cluster first uses a lock or barrier. `barriers`: least recently passed first."""
+    """All locks and barriers.
+
+    `last_token` is 0 until the cluster first uses a lock or barrier. `barriers` starts with the least recently passed
+    one.
+    """
 
     last_token: int = 0
     queues: Mapping[str, tuple[QueueEntry, ...]] = field(default_factory=dict)
@@ -91,7 +95,7 @@ class Locks:
 
 
 def acquire(locks: Locks, command: AcquireLock, session: SessionRecord) -> tuple[Locks, CommandResult]:
-    """The answer's value is the token, or 0 if the lock is not free and the client does not wait."""
+    """Add a claim. The result's value is its fencing token, or 0 if `if_free` is set and the lock is held."""
     queue = locks.queues.get(command.name, ())
     if queue and command.if_free:
         return locks, CommandResult(ok=True)

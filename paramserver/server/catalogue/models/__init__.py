@@ -1,1 +1,6 @@
-"""Creating, loading, sharding and deleting models, and changing their learning rate."""
+"""Creates, loads, shards and deletes models, and changes their learning rates.
+
+- `lifecycle` and `changes` handle requests on the catalogue's leader.
+- `footprint`, `table_shifts` and `mismatch` help the leader to check and prepare a spec.
+- `table`, `sharding` and `rates` are pure functions that the state machine calls.
+"""

@@ -1,8 +1,10 @@
-"""What clients ask of a model while it trains, at group 0's leader: another learning rate, or a pin of one version.
+"""Handles learning rate changes and pins on the catalogue's leader.
 
-Owns how far a change must have come before its request is answered. Invariants: a request is checked before it is
-proposed, so that apply refuses nothing that could have been refused here; a request that is sent again under the same
-sequence number is not checked a second time. Must not know: how commands travel, clocks.
+A pin makes the data groups keep one version of a model while it is saved. Both kinds of request take effect at one step
+in all blocks, and return once all data groups have the change.
+
+A request is validated before it is proposed, so that the state machine rarely has to reject it. A retry with the same
+sequence number is not checked against the training progress again.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ class ChangesHost(ClientRequests, Protocol):
 
 
 class ModelChanges:
-    """All methods raise `Refusal`."""
+    """The request handlers. All methods may raise `Refusal`."""
 
     def __init__(self, leader: ChangesHost) -> None:
         self._leader = leader
@@ -36,8 +38,11 @@ class ModelChanges:
     async def set_learning_rate(
         self, caller: SessionProof, model: ModelId, generation: int, learning_rate: float, from_step: int | None
     ) -> int:
-        """Change the rate in all blocks at one step. Returns that step once every data group of the model has the
-        change; it is later than `from_step` if training has passed that meanwhile."""
+        """Change the learning rate of all blocks at the same step, and return that step.
+
+        The call returns once every data group has the change. The step is later than `from_step` if training passed
+        `from_step` in the meantime.
+        """
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(rate_problems("learning_rate", learning_rate))
         found = self._leader.describe(model=model)
@@ -65,8 +70,11 @@ class ModelChanges:
         return (await reconciler.until(model, made)).step
 
     async def pin(self, caller: SessionProof, model: ModelId, generation: int, step: int | None) -> PinRecord:
-        """Have every data group keep one version of all blocks. Returns the pin once all groups have it. Its step is
-        later than `step` if training has passed that meanwhile; without `step` it is the first possible one."""
+        """Make the data groups keep one version of all blocks, and return the pin once all groups have it.
+
+        The pinned step is later than `step` if training passed `step` in the meantime. If `step` is None, the earliest
+        possible step is used.
+        """
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
         if generation != found.generation:
@@ -90,7 +98,7 @@ class ModelChanges:
         return await reconciler.until(model, placed)
 
     async def _pin_at_one_moment(self, caller: SessionProof, model: ModelRecord, step: int | None) -> PinRecord:
-        """The blocks of an asynchronous model share no version, so its groups pause for the pin (Y4 one-moment)."""
+        """Pin an asynchronous model by pausing its groups, because its blocks have no common version (Y4 one-moment)."""
         if step is not None:
             raise no_common_step(model, "step", "the model is then saved as it is now")
         found = (await self._leader.cut(caller, model.model)).models.get(model.model)
@@ -105,11 +113,11 @@ class ModelChanges:
     async def _first_step(
         self, reconciler: ShardReconciler, model: ModelRecord, from_step: int | None, *, field: str, soon: int
     ) -> int:
-        """The first step to try. `soon`: without `from_step`, so many steps after the earliest possible one."""
+        """Return the step to try first: `from_step` if it is given, or else the earliest possible step plus `soon`."""
         question = HoldShard(model=model.model, generation=model.generation, number=0, step=0, check_only=True)
         replies = await reconciler.ask_all(model, question)
         for group, reply in replies.items():
-            # Too many changes of the rate lie ahead: no matter to a pin.
+            # `TOO_MANY` means that too many learning rate changes are scheduled, which does not affect a pin.
             if not reply.ok and (field == "from_step" or reply.reason != RejectReason.TOO_MANY):
                 raise Refusal(
                     Reason.CONFLICT,

@@ -1,7 +1,8 @@
-"""The memory that models need in each group, and the check that a new model fits on every node.
+"""Computes the memory that models need in each group, and checks that a new model fits on every node.
 
-The figures follow from the specs, so a table counts as full and a model counts before its values arrive. The check is
-made before a model is proposed, from what the nodes report, so it is no part of the replicated state.
+The figures are derived from the specs. A table therefore counts as full, and a model counts before its values arrive.
+The check uses the memory that the nodes report, and runs before the model is proposed. It is not part of the replicated
+state machine.
 """
 
 from __future__ import annotations
@@ -18,21 +19,21 @@ from paramserver.numerics.types import FLOAT
 from paramserver.server.catalogue.state import ModelId, ModelRecord, ShardRecord
 
 PROCESS_BYTES = 150 * 10**6
-"""The memory of a server without models."""
+"""The memory that a server uses without any models."""
 WORKING_COPIES = 3
-"""The weights, the previous weights and a step's sum."""
+"""The copies of each parameter: the current weights, the previous weights and the sum of a step's gradients."""
 
 
 @dataclass(frozen=True, slots=True)
 class Footprint:
-    """The bytes of one replica of a model, by group."""
+    """The bytes that a model needs in one replica of each group."""
 
     dense: Counter[GroupId]
     tables: Counter[GroupId]
 
 
 def dense_copies(spec: ModelSpec) -> int:
-    """Float32 values per trained parameter, including the optimizer state."""
+    """Return the number of float32 values per trained parameter, including the optimizer state."""
     if spec.mode is Mode.PUBLISHED:
         return 1
     return WORKING_COPIES + max(len(optimizer.slots) for optimizer in (spec.optimizer, *spec.param_groups))
@@ -47,18 +48,18 @@ def footprint(spec: ModelSpec, shards: tuple[ShardRecord, ...]) -> Footprint:
 
 
 class Footprints:
-    """Caches the footprint of each model, because a cluster may have a thousand."""
+    """Caches the footprint of each model, because a cluster may have a thousand models."""
 
     def __init__(self) -> None:
         self._known: dict[ModelId, tuple[ModelSpec, Footprint]] = {}
 
     def total(self, models: Iterable[ModelRecord], *, replaced: ModelId = 0) -> Counter[GroupId]:
-        """The bytes of one replica of each group. The tables of model `replaced` are left out."""
+        """Return the bytes that one replica of each group needs, excluding the tables of model `replaced`."""
         known, self._known = self._known, {}
         total: Counter[GroupId] = Counter()
         for model in models:
             if model.spec.mode is Mode.PUBLISHED and not model.holds_version:
-                continue  # Its versions are models of their own.
+                continue  # Each published version is a separate model, and is counted there.
             entry = known.get(model.model)
             if entry is None or entry[0] is not model.spec:
                 entry = model.spec, footprint(model.spec, model.shards)
@@ -75,7 +76,7 @@ def check_memory(
     hosted: Mapping[NodeId, Iterable[GroupId]],
     capacities: Mapping[NodeId, int],
 ) -> None:
-    """Raises `Refusal` if a node cannot hold the model in addition to `others`. A capacity of 0 is unknown."""
+    """Raise `Refusal` if a node cannot hold the model in addition to `others`. A capacity of 0 means unknown."""
     for node, capacity in sorted(capacities.items()):
         dense, tables, taken = (
             sum(sizes.get(group, 0) for group in hosted.get(node, ())) for sizes in (new.dense, new.tables, others)

@@ -1,9 +1,9 @@
-"""Creating, loading, initializing, opening and deleting models, for clients at group 0's leader.
+"""Handles requests to create, load, initialize, open, publish and delete models, on the catalogue's leader.
 
-Owns what must hold before each of these is answered. Invariants: a model is created when all its groups have it (M2
-created-everywhere), open when all have opened it, deleted when all have dropped it. Opening cannot be undone, so it is
-committed only after every group has said that its values are complete. Must not know: gRPC, what apply makes of a
-command."""
+Creating, opening and deleting return only after all data groups of the model have applied the change (M2
+created-everywhere). A model is opened when it has all its initial values. Opening cannot be undone, so the leader
+commits it only after every group has confirmed that its values are complete.
+"""
 
 from __future__ import annotations
 
@@ -46,18 +46,20 @@ from paramserver.server.features import DISCARD, PARTS, REVISED_TABLES, SHIFTED_
 from paramserver.server.shard.commands import CheckpointOrigin, OpenShard, ReviseTables
 
 LOADING_RETRY_MS = 200
-"""When to ask again for a model whose name is being loaded."""
+"""The retry delay for a client that tries to create a model whose name is being loaded from a checkpoint."""
 
-
-# Rejects a model that would not fit in the memory of a node, before the metadata group's leader proposes it.
 
 UNCHECKED_BYTES = 64 * 10**6
-"""Every server can hold this much, so the nodes are not asked."""
+"""Every server can hold this many bytes, so the nodes are not queried while all models together are smaller."""
 SURVEY_MS = 30_000
-"""How long a survey admits dense models. Each published version is a model, and a dead node delays every survey."""
+"""How long a survey of the nodes' memory is reused for models without tables. Reuse matters because each published
+version is a new model, and a dead node delays every survey.
+"""
 
 
 class MemoryAdmission:
+    """Rejects a model that would not fit in the memory of a node, before the leader proposes it."""
+
     def __init__(
         self, machine: CatalogueMachine, survey: Callable[[], Awaitable[Survey]], now_ms: Callable[[], int]
     ) -> None:
@@ -66,10 +68,14 @@ class MemoryAdmission:
         self._now_ms = now_ms
         self._footprints = Footprints()
         self._last: tuple[int, int, Survey] | None = None
-        """The version of the directory, the time, and the last survey."""
+        """The last survey, preceded by the version of the node directory and the time at which it was made."""
 
     async def check(self, spec: ModelSpec, shards: tuple[ShardRecord, ...], *, grows: bool = False) -> None:
-        """Raises `Refusal`. A model of the same name stays in memory until the new one is open, unless it `grows`."""
+        """Raise `Refusal` if the model would not fit in the memory of some node.
+
+        An existing model of the same name counts too, because it stays in memory until the new one is open. With
+        `grows`, the existing model is enlarged instead, and does not count separately.
+        """
         new, machine = footprint(spec, shards), self._machine
 
         def others() -> dict[int, int]:
@@ -88,7 +94,7 @@ class MemoryAdmission:
             if self._last is not None:
                 directory, at_ms, survey = self._last
                 if directory == machine.placement.directory and self._now_ms() - at_ms < SURVEY_MS:
-                    with contextlib.suppress(Refusal):  # A node may have been restarted with more memory.
+                    with contextlib.suppress(Refusal):  # On failure, survey again. A node may have more memory by now.
                         check(survey)
                         return
         directory, survey = machine.placement.directory, await self._survey()
@@ -98,7 +104,11 @@ class MemoryAdmission:
 
 @dataclass(frozen=True, slots=True)
 class InitializationClaim:
-    """Not `granted`: the model is `open`, or `holder` has the lease for that long."""
+    """The result of claiming the right to send initial values.
+
+    If the claim is not `granted`, either the model is already `open`, or `holder` has the lease for another
+    `lease_ends_ms`.
+    """
 
     granted: bool
     epoch: int = 0
@@ -108,7 +118,7 @@ class InitializationClaim:
 
 
 class LifecycleHost(ClientRequests, Protocol):
-    """What `Lifecycle` needs from the leader."""
+    """The methods that `Lifecycle` calls on the leader."""
 
     cutting: asyncio.Lock
 
@@ -126,7 +136,7 @@ class LifecycleHost(ClientRequests, Protocol):
 
 
 class Lifecycle:
-    """All methods raise `Refusal`."""
+    """The request handlers. All methods may raise `Refusal`."""
 
     def __init__(self, leader: LifecycleHost, machine: CatalogueMachine) -> None:
         self._leader = leader
@@ -136,8 +146,11 @@ class Lifecycle:
     async def create_model(
         self, caller: SessionProof, spec: ModelSpec, *, stripes: bool = False, shifts: bool = False
     ) -> ModelRecord:
-        """The model, complete in all its groups (M2 created-everywhere). `stripes`: the client can use a striped
-        model. `shifts`: it can use shifted tables."""
+        """Create the model or find the existing one, and return it once all its groups have it (M2 created-everywhere).
+
+        `stripes` and `shifts` tell whether the client supports striped models (`sharding.py`) and shifted tables
+        (`table_shifts.py`).
+        """
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(spec.validate())
         spec = replace(spec, name=self._machine.known_as(spec.name))
@@ -182,8 +195,10 @@ class Lifecycle:
         stripes: bool = False,
         shifts: bool = False,
     ) -> ModelRecord:
-        """A new generation of the model of that name, or its first, complete in all its groups: its initialization
-        lease is the caller's, and it takes the name when it is opened."""
+        """Create the first or next generation of the named model, and return it once all its groups have it.
+
+        The caller gets the initialization lease. The new generation takes over the name when it is opened.
+        """
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(spec.validate())
         if problems := load_problems(loaded):
@@ -192,7 +207,8 @@ class Lifecycle:
         self._check_all_nodes_know(spec)
         saved_shifts = [table.shift for table in spec.tables]
         spec = await self._grow_existing(caller, spec)
-        # An asynchronous checkpoint has clocks for each part, so its rows must return to the same parts.
+        # An asynchronous checkpoint stores push counters for each part of the tables, so its rows must return to the
+        # same parts.
         keeps_shifts = spec.tables and spec.mode.asynchronous
         spec = with_shifts(spec, saved_shifts) if keeps_shifts else self._spread(spec, shifts=shifts)
         await self._check_memory(spec, stripes=stripes)
@@ -206,7 +222,7 @@ class Lifecycle:
         lease = LeaseKey(answer.value, 0, 1, initialization=True)
         self._leader.renewed(lease)
         model = await self._complete(reconciler, answer.value)
-        self._leader.renewed(lease)  # a slow data group must not use up the time until the caller's first renewal
+        self._leader.renewed(lease)  # A slow data group must not use up the lease before the caller can renew it.
         return model
 
     async def delete_model(
@@ -219,11 +235,14 @@ class Lifecycle:
         loading: bool = False,
         unpublished: bool = False,
     ) -> None:
-        """Returns when every data group has dropped it. `loading`: delete it only while this caller still loads it.
-        `unpublished`: only if it has neither a published version nor a publisher."""
+        """Delete a model, and return when every data group has dropped it.
+
+        With `loading`, delete it only if this caller is still loading it. With `unpublished`, delete it only if it has
+        neither a published version nor a publisher.
+        """
         reconciler = self._leader.require_leadership().reconciler
-        # Nothing waits between this look and the proposal. A version needs a lease that was granted here before, and
-        # a claim that is still ahead in the log makes the command itself fail.
+        # There is no `await` between this check and the proposal. Publishing needs a lease, and this check sees every
+        # lease that was granted. A claim that is in the log but not applied yet makes the delete command fail.
         found = self._machine.models.get(model) if unpublished else None
         if found is not None and (found.published or found.leases[0].held):
             raise Refusal(Reason.CONFLICT, f"{found.spec.name!r} has a version or a publisher")
@@ -242,8 +261,10 @@ class Lifecycle:
         await reconciler.until_gone(model)
 
     async def _grow_existing(self, caller: SessionProof, spec: ModelSpec) -> ModelSpec:
-        """If an open model of that name differs only in its row limits, raise those that are lower than in `spec`, and
-        return that model's spec. Otherwise return `spec`."""
+        """Raise the row limits of an existing model, if it is open and differs from `spec` only in those limits.
+
+        Returns that model's updated spec, or `spec` if there is no such model. Limits are never lowered.
+        """
         found = self._machine.named(spec.name) if spec.tables else None
         if found is None or not found.open or with_limits_of(found.spec, spec) != found.spec:
             return spec
@@ -269,8 +290,11 @@ class Lifecycle:
         return with_shifts(spec, [0] * len(spec.tables))
 
     def _rule(self, spec: ModelSpec, *, stripes: bool) -> ShardingRule:
-        """Stripes help only where gradients arrive during a backward pass. Results do not depend on them, so a cluster
-        with older nodes creates contiguous shards instead of rejecting the model."""
+        """Choose between striped and contiguous shards.
+
+        Stripes help only if gradients arrive during a backward pass. They do not affect results, so a cluster with
+        older nodes uses contiguous shards instead of rejecting the model.
+        """
         in_steps = spec.mode not in (Mode.ROUNDS, Mode.PUBLISHED)
         return (
             ShardingRule.STRIPES
@@ -279,8 +303,10 @@ class Lifecycle:
         )
 
     def _check_all_nodes_know(self, spec: ModelSpec) -> None:
-        """While servers are upgraded one by one, an older one could not read the command that creates this model: its
-        state would no longer be that of the others."""
+        """Raise `Refusal` if some node may lack a feature that the model needs.
+
+        During a rolling upgrade, an older server could not decode the command, and its state would diverge.
+        """
         for name in needed(spec):
             if lacking := ", ".join(f"node {node}" for node in self._leader.lacking(name)):
                 raise Refusal(
@@ -304,7 +330,7 @@ class Lifecycle:
             raise mismatch(there.spec, command.spec) from None
 
     async def _complete(self, reconciler: ShardReconciler, model: ModelId) -> ModelRecord:
-        """M2 created-everywhere."""
+        """Wait until all groups have the model, and return it (M2 created-everywhere)."""
         found = self._machine.models.get(model)
         if found is None or not found.complete:
             version = found is not None and found.holds_version
@@ -343,7 +369,7 @@ class Lifecycle:
         return InitializationClaim(granted=True, epoch=answer.value)
 
     async def open_model(self, caller: SessionProof, model: ModelId, generation: int, epoch: int) -> ModelRecord:
-        """Opens a model whose blocks all hold values of `epoch`, and returns when every data group has opened."""
+        """Open a model whose blocks all have initial values of `epoch`, and return when every data group has opened it."""
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
         if not found.open:
@@ -354,8 +380,10 @@ class Lifecycle:
         return self._leader.describe(model=model)
 
     async def publish(self, caller: SessionProof, command: PublishVersion) -> ModelRecord:
-        """Make complete weights, or a complete delta, the newest version of a published model, and return that model.
-        The data groups are ready to give them to readers before anybody is told of them (P1 whole-versions)."""
+        """Make the uploaded weights or delta the newest version of a published model, and return that model.
+
+        The data groups can serve the version before any reader learns of it (P1 whole-versions).
+        """
         reconciler = self._leader.require_leadership().reconciler
         if not self._leader.answered(caller):
             sent = (
@@ -368,7 +396,7 @@ class Lifecycle:
                 self._check_initialization_lease(found, caller, epoch)
             await asyncio.gather(*(self._refuse_incomplete(reconciler, *one, opens=True) for one in models))
         async with self._leader.cutting:
-            pass  # from here to the proposal nobody else runs
+            pass  # Wait for a backup's cut to finish. No other task runs between here and the proposal.
         name, knows_parts = self._leader.describe(model=command.model).spec.name, not self._leader.lacking(PARTS)
         told = replace(
             command,
@@ -393,8 +421,11 @@ class Lifecycle:
 
     @staticmethod
     def _check_initialization_lease(model: ModelRecord, caller: SessionProof, epoch: int) -> None:
-        """Raise `Refusal` where apply would, but say which of the two reasons it is. The message that apply gives is
-        replicated state and cannot be improved."""
+        """Raise `Refusal` if the caller does not hold the initialization lease in `epoch`.
+
+        The state machine checks this too, but its message does not distinguish the two causes. That message is
+        replicated state, so it cannot be changed.
+        """
         lease = model.initialization
         if epoch != lease.epoch:
             message = f"epoch {epoch} of the initialization lease is not the current one, {lease.epoch}"
@@ -407,8 +438,11 @@ class Lifecycle:
     async def _refuse_incomplete(
         self, reconciler: ShardReconciler, model: ModelRecord, epoch: int, *, opens: bool = False
     ) -> None:
-        """Ask every group before group 0 decides: once it has, there is no way back. `opens`: they open it at once,
-        which does no harm where nobody reads it before that decision."""
+        """Raise `Refusal` unless every group has complete values of `epoch`.
+
+        With `opens`, the groups also open their shards now. That is safe for a published version, which no client reads
+        before the catalogue commits it.
+        """
         question = OpenShard(model=model.model, generation=model.generation, epoch=epoch, check_only=not opens)
         replies = await reconciler.ask_all(model, question)
         missing = [f"group {group}: {reply.message}" for group, reply in replies.items() if not reply.ok]

@@ -1,4 +1,4 @@
-"""How two specs of one name differ, in words. Must not know: why they are compared."""
+"""Builds the error for a request whose spec differs from the spec of the existing model."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paramserver.numerics.tables.spec import TableSpec
 
 
 def mismatch(existing: ModelSpec, asked: ModelSpec, hint: str = "") -> Refusal:
-    """Both specs, as far as they differ."""
+    """Return a `Refusal` that lists the differences between the two specs."""
     differences = [
         (field, _shown(here), _shown(there))
         for field in (
@@ -74,7 +74,7 @@ def _tensor(tensor: TensorSpec) -> str:
 
 
 def _counted(existing: tuple[TensorSpec, ...], asked: tuple[TensorSpec, ...]) -> tuple[str, str]:
-    """Of two that begin alike; the longer one with the first tensor that the other has not."""
+    """Describe two lists of tensors, where one is a prefix of the other, by their lengths and the first extra tensor."""
     most = min(len(existing), len(asked))
     here, there = (
         f"{len(one)} tensors" + (f", with {_tensor(one[most])}" if len(one) > most else "") for one in (existing, asked)

@@ -1,8 +1,8 @@
-"""Changes of a model's learning rate, as group 0 decides them (S11 rate-by-step).
+"""Applies the commands that change a model's learning rate (S11 rate-by-step).
 
-Owns the effect of each command on a model. Invariants: at most one change of a model is under way; its step only rises,
-and only while data groups are told to hold; from SETTLED on it is final. Pure functions. Must not know: sessions, who
-proposes them.
+A change passes through the stages of `RateStage`, and each model has at most one change in progress. The change's step
+can increase during the HOLDING stage, and is final from SETTLED on. The catalogue's state machine calls these pure
+functions.
 """
 
 from __future__ import annotations
@@ -16,14 +16,15 @@ from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import ModelRecord, RateChange, RateStage
 
 RATES_KEPT = 1024
-"""Changes remembered for each model: for the clients that asked for them, for checkpoints and for people. More than may
-lie ahead in a data group."""
+"""The number of changes kept per model, for waiting clients, checkpoints and operators. It exceeds the number of future
+changes that a data group accepts.
+"""
 
 
 def change(model: ModelRecord, command: ChangeRate) -> tuple[ModelRecord, CommandResult]:
-    """`CommandResult.value` is the change's number."""
+    """Start a change of the learning rate. `CommandResult.value` is the number of the change."""
     problems = rate_problems("learning_rate", command.learning_rate)
-    if problems or command.step >= STEP_MAX:  # checked before it was proposed; here against a proposer that did not
+    if problems or command.step >= STEP_MAX:  # The leader checks this too. This guards against a faulty proposer.
         text = "; ".join(map(str, problems)) or f"step {command.step} is beyond any"
         return model, refusal(Reason.INVALID, text)
     under_way = model.rate_under_way

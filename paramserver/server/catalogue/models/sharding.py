@@ -1,8 +1,9 @@
-"""Cuts a model's blocks into shards, and assigns them to groups.
+"""Divides a model's blocks into shards, and assigns each shard to a data group.
 
-Invariants: shards cover every block once, in the order of their first blocks, and a group gets at most one. The
-result depends on group 0's log alone, and uses integers only, so every replica of group 0 computes the same. A command
-names its rule, so a log that is read again gives the same shards. Must not know: nodes, where leaders are.
+The shards cover every block exactly once and are ordered by their first block. Each group gets at most one shard.
+
+The result depends only on the catalogue's log and uses only integers, so every replica computes the same shards. Each
+command names its rule, so replaying an old log gives the original shards.
 """
 
 from __future__ import annotations
@@ -17,20 +18,22 @@ from paramserver.server.catalogue.state import ModelId, ModelRecord, ShardRecord
 
 
 class ShardingRule(IntEnum):
-    """How shards are assigned, as the command that creates a model says."""
+    """How blocks are assigned to groups. The command that creates a model names the rule."""
 
     EVEN = 0
-    """Ranges of nearly equal length, regardless of what the groups hold already."""
+    """Use contiguous ranges of nearly equal length, regardless of what the groups already hold."""
     BY_BYTES = 1
-    """So that the groups hold equal bytes, as far as whole blocks allow, other models included."""
+    """Use contiguous ranges that even out the groups' total bytes, including those of other models."""
     STRIPES = 2
     """Consecutive blocks go to the groups in turn, so that a backward pass keeps every server's link busy. A model with
     at most one block per group is placed as by BY_BYTES."""
 
 
 def place(rule: ShardingRule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[ShardRecord, ...]:
-    """The shards of a new model over the groups in `held`, which hold so many bytes of weights. A model with tables
-    has a shard in every group, and the position of a shard is the number of its part of the tables."""
+    """Return the shards of a new model. `held` maps each data group to the bytes of weights that it already holds.
+
+    A model with tables has a shard in every group. The i-th shard stores part i of the tables.
+    """
     shards = _of_blocks(rule, spec, model, held) if spec.tensors else ()
     if not spec.tables:
         return shards
@@ -52,7 +55,7 @@ def _of_blocks(
 
 
 def loads(groups: Iterable[GroupId], models: Iterable[ModelRecord]) -> dict[GroupId, int]:
-    """Bytes of weights in each group. A step pushes, logs and pulls as many."""
+    """Return the bytes of weights in each group, which is also the amount that a step pushes, logs and pulls."""
     held = dict.fromkeys(groups, 0)
     for model in models:
         add(held, model)
@@ -60,19 +63,19 @@ def loads(groups: Iterable[GroupId], models: Iterable[ModelRecord]) -> dict[Grou
 
 
 def add(held: dict[GroupId, int], model: ModelRecord, *, sign: int = 1) -> None:
-    """Add the model's bytes to `held`. `sign` -1: take them off."""
+    """Add the model's bytes to `held`, or subtract them if `sign` is -1."""
     layout = Layout(model.spec)
     for shard in model.shards:
         held[shard.group] = held.get(shard.group, 0) + sign * shard_bytes(layout, shard)
 
 
 def shard_bytes(layout: Layout, shard: ShardRecord) -> int:
-    """Of its weights, as fp32."""
+    """Return the size of the shard's weights in fp32."""
     return 4 * layout.elements_in(shard.numbers)
 
 
 def _even(spec: ModelSpec, model: ModelId, groups: tuple[GroupId, ...]) -> tuple[ShardRecord, ...]:
-    """Rotated by the model's id, so that many small models don't all lie in the first group."""
+    """Split the blocks evenly. The first group depends on the model's id, so that small models use different groups."""
     blocks = Layout(spec).blocks
     used = min(len(groups), blocks)
     bounds = [blocks * i // used for i in range(used + 1)]
@@ -82,7 +85,7 @@ def _even(spec: ModelSpec, model: ModelId, groups: tuple[GroupId, ...]) -> tuple
 
 
 def _stripes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[ShardRecord, ...]:
-    """The first stripes may have one block more, so they go to the groups with the fewest bytes."""
+    """Deal the blocks out in turn. The first stripes may have an extra block, so they go to the emptiest groups."""
     blocks, groups = Layout(spec).blocks, tuple(held)
     stride = len(groups)
     ordered = sorted((groups[(i + model - 1) % stride] for i in range(stride)), key=held.__getitem__)
@@ -94,7 +97,7 @@ def _stripes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tu
 def _by_bytes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[ShardRecord, ...]:
     layout, groups = Layout(spec), tuple(held)
     size = layout.block_bytes(0)
-    # Equally loaded groups take turns in going first.
+    # Rotate by the model's id, so that ties between equally loaded groups are broken differently each time.
     ordered = [groups[(i + model - 1) % len(groups)] for i in range(len(groups))]
     counts = _fill([held[group] for group in ordered], layout.blocks, size)
     after = {group: held[group] + count * size for group, count in zip(ordered, counts, strict=True)}
@@ -109,20 +112,23 @@ def _by_bytes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> t
 
 
 def _fill(held: list[int], blocks: int, size: int) -> list[int]:
-    """How many blocks of `size` bytes each gets, so that the fullest is as low as can be: water poured over stairs."""
+    """Return how many blocks of `size` bytes each group gets, so that the fullest group holds as little as possible.
+
+    For example, with `held` = [0, 20, 50] and four blocks of 10 bytes, the result is [3, 1, 0].
+    """
 
     def below(level: int) -> list[int]:
         return [max(0, level - one) // size for one in held]
 
     low, high = min(held), max(held) + blocks * size
-    while low < high:  # the highest level that all blocks reach
+    while low < high:  # Search for the highest level to which the blocks can fill the groups.
         middle = (low + high + 1) // 2
         if sum(below(middle)) <= blocks:
             low = middle
         else:
             high = middle - 1
     counts = below(low)
-    for _ in range(blocks - sum(counts)):  # fewer blocks than groups are left
+    for _ in range(blocks - sum(counts)):  # Fewer blocks than groups remain.
         lowest = min(range(len(held)), key=lambda i: held[i] + counts[i] * size)
         counts[lowest] += 1
     return counts

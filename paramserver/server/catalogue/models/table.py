@@ -1,11 +1,14 @@
-"""Creates, loads and deletes models in group 0's table (M1 ids-never-reused, M2 created-everywhere).
+"""Applies the commands that create, load and delete models (M1 ids-never-reused, M2 created-everywhere).
 
-Owns the effect of each command on the table. A checkpoint is loaded into a model with an id of its own, which has no
-name until all its values have arrived. The command that opens it also deletes the previous generation, so the name
-always stands for one complete model. Invariants: ids only rise and are never reused; a name belongs to at most one
-model, besides at most one that is being loaded for it; while a model is being loaded, no other is created under its
-name; each generation is higher than all since the name was last deleted. Pure functions. Must not know: sessions'
-answers, who proposes them.
+A checkpoint is loaded into a new model with its own id, which cannot be found by name until all its values have
+arrived. The command that opens it also deletes the previous generation, so a name always refers to one complete model.
+The catalogue's state machine calls these pure functions.
+
+Invariants:
+- Ids only increase, and are never reused.
+- Each name has at most one visible model, and at most one model that is being loaded.
+- While a model is being loaded, no other model is created under its name.
+- Each load increases the generation. Deleting the name resets it.
 """
 
 from __future__ import annotations
@@ -44,13 +47,16 @@ def named(models: Iterable[ModelRecord], name: str) -> ModelRecord | None:
 
 
 def being_loaded(models: Iterable[ModelRecord], name: str) -> ModelRecord | None:
-    """The model that is being loaded, and takes that name when it is opened."""
+    """Return the model that is being loaded and will take over `name` when it is opened."""
     return next((model for model in models if model.spec.name == name and model.loading), None)
 
 
 def known_as(models: Iterable[ModelRecord], name: str) -> str:
-    """How a request's model is called here. Not for use in apply: there names are compared letter by letter, as servers
-    of all versions do, so a cluster may hold names that were not composed."""
+    """Return the stored name that equals `name` after Unicode normalization, or else the normalized name.
+
+    The state machine must not call this. Like older servers, it compares names exactly, so a cluster may hold names
+    that are not normalized.
+    """
     if name.isascii():
         return name
     names = {model.spec.name for model in models}
@@ -90,9 +96,9 @@ def load(
     session: SessionId,
     held: Mapping[GroupId, int],
 ) -> ModelRecord | CommandResult:
-    """The model to fill. The session holds its initialization lease from the start."""
+    """Return the new model to load a checkpoint into, with its initialization lease granted to `session`."""
     problems = load_problems(command.loaded)
-    if problems:  # checked before it was proposed; here against a proposer that did not
+    if problems:  # The leader checks this too. This guards against a faulty proposer.
         return refusal(Reason.INVALID, problems)
     spec = command.spec
     other = being_loaded(models.values(), spec.name)
@@ -108,7 +114,7 @@ def load(
 
 
 def load_problems(loaded: CheckpointOrigin) -> str:
-    """Why it cannot be loaded; empty if it can."""
+    """Return why the checkpoint cannot be loaded, or an empty string if it can."""
     steps = [loaded.step, *(step for step, _ in loaded.rates)]
     if any(not 0 <= step < STEP_MAX for step in steps):
         return f"step {max(steps)} is beyond any"
@@ -120,7 +126,7 @@ def load_problems(loaded: CheckpointOrigin) -> str:
 
 
 def replaced(models: Mapping[ModelId, ModelRecord], opened: ModelRecord) -> ModelRecord | CommandResult | None:
-    """The generation whose name `opened` takes over; None if there is none."""
+    """Return the previous generation, whose name `opened` takes over, or None if there is none."""
     if not opened.loading:
         return None
     before = named(models.values(), opened.spec.name)

@@ -1,7 +1,8 @@
-"""Spreads the small tables of a model over the data groups.
+"""Spreads a model's small embedding tables over the data groups.
 
-A table with one bucket lies in the first part unless it is shifted, so one group would store and serve all such tables.
-Shifts are chosen before the model is proposed, and are stored in its spec.
+Each table's buckets are divided into parts, one per group. A table with a single bucket falls into the first part, so
+one group would store and serve all small tables. A table's *shift* rotates its buckets to other parts. The shifts are
+chosen before the model is proposed, and are stored in its spec.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.spec import BUCKET_ROWS_MIN
 
 GAIN_MIN = 1.1
-"""Older clients cannot open a model with shifts, so they are used only if the busiest group gains this factor."""
+"""Older clients cannot open a model with shifts, so shifts are used only if they reduce the busiest group's load by
+this factor.
+"""
 
 
 def with_shifts(spec: ModelSpec, shifts: Iterable[int]) -> ModelSpec:
@@ -24,7 +27,7 @@ def with_shifts(spec: ModelSpec, shifts: Iterable[int]) -> ModelSpec:
 
 
 def even_shifts(spec: ModelSpec, parts: int) -> list[int]:
-    """A shift for each table. A table's load is the size of the rows that a step with a large batch touches."""
+    """Choose a shift for each table. A table's load is estimated as the size of the rows that a large batch touches."""
     loads = [
         np.array([len(replace(table, shift=0).part(part, parts)) for part in range(parts)])
         * (min(table.max_rows, BUCKET_ROWS_MIN) * table.dim / table.buckets)

@@ -1,1 +1,8 @@
-"""The nodes of the cluster, and the replicas that move between them."""
+"""Manages the cluster's nodes and the placement of replicas on them.
+
+`records` is the replicated state. The other modules run on the catalogue's leader:
+- `administration` handles an operator's request, starting with a survey of the cluster (`observations`).
+- `planning`, `draining` and `rebalancing` turn the request into a plan, and `balance` chooses the nodes.
+- `replica_moves` carries out the recorded moves.
+- `moved` detects nodes whose address has changed.
+"""

@@ -1,9 +1,8 @@
-"""Changes of the cluster's nodes and replicas that an operator asks for, at group 0's leader.
+"""Handles an operator's requests to change nodes and replicas, on the leader of the metadata group (group 0).
 
-Owns the way from a request to its commands: look, plan, record, hand leadership over. Invariants: every request is
-planned on a survey made for it, and a dry run ends there; a plan is recorded as one command under the caller's
-(session, sequence), so repeating the request begins nothing twice; a recorded move goes on by itself
-(`replica_moves.py`), whether or not the caller waits. Must not know: gRPC, command lines.
+Each request starts with a fresh survey of the cluster, from which a plan is made. A dry run stops there. Otherwise, the
+plan is recorded as one command in the caller's session, so a retry starts nothing twice. Leadership transfers come
+last. Recorded moves continue in the background (`replica_moves.py`), whether or not the caller waits.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from paramserver.server.catalogue.state import NodeRecord
 log = logging.getLogger(__name__)
 
 DELETE_TIMEOUT_S = 2.0
-"""A dead node must not use up the time that the caller waits for its response."""
+"""The timeout for deleting a replica, so that a dead node does not use up the caller's deadline."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +47,7 @@ class RemoveNode:
 
 @dataclass(frozen=True, slots=True)
 class ReplaceNode:
-    """`address` empty: `by` belongs to the cluster already."""
+    """Replace `node` with the node `by`. `address` is empty if `by` already belongs to the cluster."""
 
     node: NodeId
     by: NodeId
@@ -86,7 +85,7 @@ AdminRequest: TypeAlias = (
 
 
 class Administration:
-    """For one term of group 0's leader. `cluster`: this one's id."""
+    """Plans and starts changes during one term of group 0's leader. `cluster` is the cluster's id."""
 
     def __init__(self, machine: CatalogueMachine, node_client: NodeClient, mover: Mover, cluster: bytes) -> None:
         self._machine = machine
@@ -97,14 +96,14 @@ class Administration:
         self._rebalancing = asyncio.Lock()
 
     def turn(self, request: AdminRequest) -> contextlib.AbstractAsyncContextManager[None]:
-        """Hold this from `plan` to `carry_out`, so that concurrent rebalances take turns and share the work."""
+        """Return the lock to hold from `plan` through `carry_out`, so that concurrent rebalances take turns."""
         return self._rebalancing if isinstance(request, Rebalance) else contextlib.nullcontext()
 
     async def survey(self) -> Survey:
         return await self._node_client.survey(self._machine.nodes.values(), self._machine.groups)
 
     async def plan(self, request: AdminRequest, *, dry_run: bool = False) -> PlacementPlan:
-        """The steps that the request takes now. Raises `Refusal` where it cannot be done."""
+        """Survey the cluster and plan the request. Raises `Refusal` if the request is not possible."""
         newcomer = await self._newcomer(request)
         before = self._machine.placement
         survey = await self.survey()
@@ -137,10 +136,9 @@ class Administration:
                 return planning.transfer(placement, survey, group, to_node)
 
     async def carry_out(self, plan: PlacementPlan, commit: Callable[[Reshape], Awaitable[CommandResult]]) -> list[int]:
-        """Record the plan and hand leaderships over. Returns the numbers of the moves begun; they go on by
-        themselves."""
+        """Record the plan and transfer leaderships. Return the numbers of the moves that now run in the background."""
         moves: list[int] = []
-        # These come first: a request that is repeated after its `reshape` was recorded is not planned again.
+        # Do these first, because a retry is not planned again once `reshape` has been recorded.
         await asyncio.gather(*map(self._delete, plan.strays))
         for regroup in plan.regroups:
             await self._regroup(regroup)
@@ -157,7 +155,7 @@ class Administration:
                 log.info("group %d: %s; the next round tries again", transfer.group, refusal.message)
         return moves
 
-    # --- parts
+    # --- helpers
 
     async def _transfer(self, transfer: LeaderTransfer) -> None:
         observed = await self._node_client.look(transfer.group)
@@ -165,11 +163,11 @@ class Administration:
             await self._node_client.transfer(observed, transfer.to)
 
     async def _regroup(self, regroup: Regroup) -> None:
-        """Raises a retryable `Refusal` if it was not done, so that the caller's request is planned again."""
+        """Reorder or remove a group's voters. A failure raises a retryable `Refusal`, so that the request is replanned."""
         observed, voters = regroup.observed, regroup.voters
         try:
             if observed.leader not in voters:
-                # Only the metadata group shrinks, so the leader that would leave is this one.
+                # Only the metadata group shrinks, so the leader that would be removed is this node.
                 await self._node_client.transfer(observed, max(voters, key=lambda one: observed.match.get(one, 0)))
                 raise Refusal(Reason.NOT_READY, "its leadership was transferred first")
             await self._node_client.change(observed, voters=voters, learners=observed.configuration.learners)
@@ -190,7 +188,7 @@ class Administration:
             log.info("replica %d of group %d stays on node %d: %r", stray.replica, stray.group, stray.node, error)
 
     async def _newcomer(self, request: AdminRequest) -> UnregisteredNode | None:
-        """The server that answers at the address in the request; None for a request without one."""
+        """Identify the server at the request's address. Return None if the request has no address."""
         match request:
             case AddNode(node, address):
                 pass

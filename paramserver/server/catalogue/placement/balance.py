@@ -1,10 +1,18 @@
-"""Chooses the nodes of each group's voters, and its preferred leader. All functions are pure.
+"""Chooses the nodes for each group's voters, and each group's preferred leader. This module does no I/O.
 
-A rebalance proceeds in rounds, and a round changes each group at most once. Every round lowers the first of these
-quantities that it affects: surplus voters, voters on leaving nodes, missing voters, voters that share a zone, bytes
-above a node's memory, and the imbalance of bytes and then of leaders. Rounds therefore end, and an interrupted
-rebalance needs no stored plan. The changes of one round are safe in any order, because a round never counts on memory
-that it frees itself.
+A rebalance proceeds in rounds, and each round changes a group at most once. The goals, in order of priority, are to
+reduce:
+
+1. surplus voters,
+2. voters on nodes that are being drained,
+3. missing voters,
+4. voters that share a zone,
+5. bytes in excess of a node's memory,
+6. the imbalance of bytes, and then the imbalance of leaders.
+
+Each round improves one goal without harming an earlier one. A rebalance therefore terminates, and can be resumed
+without a stored plan. The changes of one round are safe in any order, because a round never relies on memory that it
+frees itself.
 """
 
 from __future__ import annotations
@@ -30,7 +38,11 @@ Layout: TypeAlias = Mapping[GroupId, Voters]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeCapacity:
-    """A node. `room`: the bytes of state that it can hold. `leaving`: it must end up empty. `leads`: it may lead."""
+    """A node as the balancer sees it.
+
+    `room` is the number of bytes of state that it can hold. `leaving` means that it must end up empty. `leads` means
+    that it may lead groups.
+    """
 
     zone: str = ""
     room: int = UNLIMITED
@@ -42,7 +54,10 @@ class NodeCapacity:
 def rounds(
     hosts: Mapping[NodeId, NodeCapacity], layout: Layout, sizes: Mapping[GroupId, int], *, drain_only: bool = False
 ) -> list[Layout]:
-    """The groups that each round changes, with their new voters. `sizes`: the bytes of one replica of each group."""
+    """Plan all rounds, and return the changed groups of each round with their new voters.
+
+    `sizes` gives the bytes of one replica of each group.
+    """
     found: list[Layout] = []
     while changes := Balance(hosts, layout, sizes).next_round(drain_only=drain_only):
         found.append(changes)
@@ -51,7 +66,7 @@ def rounds(
 
 
 class Balance:
-    """The loads of the nodes while one round is planned."""
+    """Plans one round, and tracks how its moves change the load of each node."""
 
     def __init__(self, hosts: Mapping[NodeId, NodeCapacity], layout: Layout, sizes: Mapping[GroupId, int]) -> None:
         self._hosts = hosts
@@ -62,7 +77,7 @@ class Balance:
         self.targets = [node for node, host in sorted(hosts.items()) if host.up and not host.leaving]
         """The nodes that can receive replicas."""
         self.used: Counter[NodeId] = Counter()
-        """The bytes on each node, including those that leave in this round."""
+        """The bytes on each node, including replicas that move away in this round."""
         self._kept: Counter[NodeId] = Counter()
         self._load: Counter[NodeId] = Counter()
         for group, voters in layout.items():
@@ -72,12 +87,15 @@ class Balance:
     # --- zones
 
     def crowding(self, voters: Iterable[NodeId]) -> int:
-        """How many voters must change their zone before the group survives the loss of any one zone."""
+        """Return how many voters must move to another zone for the group to survive the loss of any one zone.
+
+        For example, voters in the zones (a, a, b) give 1, and voters in (a, a, b, b, c) give 0.
+        """
         zones = [self._zones[node] for node in voters]
         return sum(max(0, zones.count(zone) - _per_zone(len(zones))) for zone in set(zones))
 
     def can_spread(self, voters: int) -> bool:
-        """Whether the targets can hold that many voters without crowding."""
+        """Return whether the targets can hold that many voters so that the group survives the loss of any one zone."""
         zones = Counter(self._zones[node] for node in self.targets)
         return sum(min(nodes, _per_zone(voters)) for nodes in zones.values()) >= voters
 
@@ -94,7 +112,7 @@ class Balance:
         return not self._sizes[group] or self.used[node] + self._sizes[group] <= self._hosts[node].room
 
     def best_move(self, group: GroupId, sources: Sequence[NodeId]) -> tuple[int, NodeId, NodeId] | None:
-        """The crowding afterwards, the source and the target of the best move that fits in memory, if there is one."""
+        """Return (resulting crowding, source, target) for the best move that fits in memory, or None if none fits."""
         voters = self._layout[group]
         options = (
             (self.crowding(_moved(voters, source, target)), self._load[target] - self._load[source], source, target)
@@ -106,8 +124,11 @@ class Balance:
         return None if best is None else (best[0], best[2], best[3])
 
     def shrunk(self, voters: Voters, *, leaving_first: bool = False) -> Voters:
-        """The three voters to keep. They leave the others in one change, because four voters in three zones would not
-        survive the loss of a zone."""
+        """Choose the three voters to keep.
+
+        The others are removed in a single change, because four voters in three zones would not survive the loss of
+        every zone.
+        """
 
         def faults(kept: Voters) -> tuple[int, ...]:
             leaving = sum(self._hosts[node].leaving for node in kept)
@@ -117,7 +138,7 @@ class Balance:
         return min(combinations(voters, DATA_REPLICAS), key=faults)
 
     def size(self, group: GroupId, *, drain_only: bool) -> int:
-        """The number of voters that the group should have."""
+        """Return the number of voters that the group should have."""
         present = len(self._layout[group])
         staying = sum(not host.leaving for host in self._hosts.values())
         if group != CATALOGUE_GROUP or len(self.targets) < DATA_REPLICAS:
@@ -126,7 +147,9 @@ class Balance:
         if drain_only:
             too_many = present > DATA_REPLICAS and (present > staying or (zoned and not self.can_spread(present)))
             return DATA_REPLICAS if too_many else present
-        # Voters are added one at a time, so each size on the way must survive the loss of a zone.
+        # Voters are added one at a time, so each intermediate size must survive the loss of a zone. With exactly three
+        # zones, the group therefore stays at three voters. Five voters (2+2+1) would be safe, but four (2+1+1) would
+        # lose their quorum of three with the first zone.
         on_the_way = range(min(max(present, DATA_REPLICAS) + 1, CATALOGUE_VOTERS_MAX), CATALOGUE_VOTERS_MAX + 1)
         five = all(map(self.can_spread, on_the_way)) if zoned else len(self.targets) >= CATALOGUE_VOTERS_MAX
         return CATALOGUE_VOTERS_MAX if five else DATA_REPLICAS
@@ -146,7 +169,7 @@ class Balance:
     def _drain(self, group: GroupId) -> tuple[NodeId, NodeId] | None:
         voters = self._layout[group]
         leaving = [node for node in voters if self._hosts[node].leaving]
-        # Dead voters go first, because the group is one failure closer to losing its quorum.
+        # Move dead voters first, because they leave the group one failure closer to losing its quorum.
         for sources in ([node for node in leaving if not self._hosts[node].up], leaving):
             best = self.best_move(group, sources) if sources else None
             if best is not None and (best[0] <= self.crowding(voters) or not self.can_spread(len(voters))):
@@ -154,7 +177,7 @@ class Balance:
         return None
 
     def _repair(self, group: GroupId, size: int) -> tuple[NodeId, NodeId] | None:
-        """A move that separates voters, adds a missing one, or relieves a node whose memory is too small."""
+        """Find a move that separates voters by zone, adds a missing voter, or relieves a node with too little memory."""
         voters = self._layout[group]
         crowding = self.crowding(voters)
         if crowding and (best := self.best_move(group, voters)) and best[0] < crowding:
@@ -185,7 +208,7 @@ class Balance:
     # --- all groups
 
     def next_round(self, *, drain_only: bool) -> Layout:
-        """The groups to change next, with their new voters. Leaders are chosen when no replica is left to move."""
+        """Return the groups to change next, with their new voters. Leaders are balanced once no replica has to move."""
         changes = {}
         for group in sorted(self._layout, key=lambda group: (-self._weights[group], group)):
             if (voters := self._change(group, drain_only=drain_only)) != self._layout[group]:
@@ -193,7 +216,10 @@ class Balance:
         return changes if changes or drain_only else self._relayed() or self._reordered()
 
     def _relayed(self) -> Layout:
-        """Pairs of moves through a third node, for a busy node whose replicas the zones keep from an idle one."""
+        """Find pairs of moves that shift load from a busy node to an idle one through a third node.
+
+        This helps when the zone rule forbids every direct move between the two.
+        """
         changes: dict[GroupId, Voters] = {}
         held = {node: [group for group, on in self._layout.items() if group and node in on] for node in self.targets}
 
@@ -244,14 +270,18 @@ class Balance:
     def _better_leaders(
         self, leaders: Mapping[GroupId, NodeId], eligible: Mapping[GroupId, Sequence[NodeId]]
     ) -> dict[GroupId, NodeId]:
-        """Transfers that lower the sum of the squared loads. A busy node often shares no group with an idle one, so
-        this searches for a chain in which each node passes one group on to the next."""
+        """Find leadership transfers that lower the sum of the squared loads.
+
+        A busy node often shares no group with an idle one, so this searches for a chain in which each node passes one
+        group to the next.
+        """
         led: dict[NodeId, list[GroupId]] = {node: [] for node in self._hosts}
         for group, node in leaders.items():
             led[node].append(group)
         load = {node: sum(self._weights[group] for group in groups) for node, groups in led.items()}
         for start in sorted(load, key=lambda node: (-load[node], node)):
-            # Each entry: a node, the weight that it receives, the cost at the nodes before it, and the transfers.
+            # Each entry holds a node, the weight that it receives, the cost at the earlier nodes of the chain, and the
+            # transfers so far.
             queue: deque[tuple[NodeId, int, int, dict[GroupId, NodeId]]] = deque([(start, 0, 0, {})])
             seen = {start}
             while queue:
@@ -271,7 +301,7 @@ class Balance:
 
 
 def _per_zone(voters: int) -> int:
-    """The most voters that one zone may hold."""
+    """Return the maximum number of a group's voters that one zone may hold."""
     return max(1, (voters - 1) // 2)
 
 

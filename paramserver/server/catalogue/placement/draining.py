@@ -16,7 +16,7 @@ from paramserver.server.catalogue.state import NodeState
 
 
 def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
-    """A place for every replica of the node. Raises `Refusal` if there are too few nodes or too little memory."""
+    """Plan a move for every replica of the node. Raises `Refusal` if there are too few nodes or too little memory."""
     node = planning.known_node(placement, number)
     planning.nothing_arrives(placement, number)
     hosts, layout = planning.hosts_of(placement, survey, (number,)), planning.layout_of(placement, survey)

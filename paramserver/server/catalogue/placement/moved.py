@@ -1,7 +1,7 @@
-"""Finds nodes that were started at other addresses than group 0 has on record.
+"""Detects nodes that were restarted at a different address than the catalogue has recorded.
 
-Invariants: a new address is recorded only after the node answered there with its number and data folder; a recorded
-address stays as long as the node answers there, whatever the node itself says. Must not know: gRPC.
+A new address is recorded only after the node has responded there with its number and the uuid of its data directory.
+The recorded address is kept while the node still responds there, even if the node reports another one.
 """
 
 from __future__ import annotations
@@ -18,14 +18,17 @@ from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 Told: TypeAlias = "Mapping[NodeId, tuple[bytes, str]]"
-"""Node -> its data folder, and the address that it gives for itself."""
+"""For each node, the uuid of its data directory and the address that it reports for itself."""
 
 
 async def find(
     nodes: Mapping[NodeId, NodeRecord], told: Told, sure: Container[NodeId], node_client: NodeClient
 ) -> Reshape | None:
-    """The change to record, if any. `sure`: nodes that have certainly moved. Their recorded addresses must not be
-    asked: if this cluster is a copy, the original may run there."""
+    """Return the command that records the new addresses, or None if no node has moved.
+
+    `sure` lists the nodes that have certainly moved. Their old addresses are not checked, because this cluster may be a
+    copy whose original still runs there.
+    """
     elsewhere = [
         (node, told[node.node][1])
         for node in nodes.values()
@@ -41,7 +44,7 @@ async def find(
     found = [node for node in await asyncio.gather(*(followed(*one) for one in moved)) if node is not None]
     if not found:
         return None
-    # Two nodes may have swapped addresses, and no address may be recorded twice. So all give up theirs first.
+    # Two nodes may have swapped addresses, and addresses must be unique. Each node therefore gets a placeholder first.
     leaving = [replace(node, address=f"moving-{node.node}:1") for node in found]
     return Reshape(f"moved: {', '.join(f'{node.node}={node.address}' for node in found)}"[:200], (*leaving, *found))
 

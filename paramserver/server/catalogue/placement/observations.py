@@ -1,7 +1,8 @@
-"""What nodes and groups looked like a moment ago. Plans are made from it, and each step of a move begins with it.
+"""Defines the observed state of nodes and groups, and the interface for querying and changing them.
 
-Invariant: an observation may be out of date. So a change names the configuration that was observed, and the group
-refuses it if another one is in force by then. Must not know: how nodes are asked.
+Every plan and every step of a replica move starts from a fresh observation, which may still be out of date. Each
+membership change therefore names the configuration that was observed, and the group rejects the change if its
+configuration differs.
 """
 
 from __future__ import annotations
@@ -19,9 +20,12 @@ from paramserver.server.catalogue.state import ModelId, NodeRecord
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedGroup:
-    """A group as its leader reports it; without a leader (`leader` 0), as the replica with the newest configuration
-    does. `index`: of the configuration's log entry, committed once `commit_index` has reached it. `serving`: the leader
-    has applied its no-op."""
+    """A group as its leader reports it.
+
+    If the group has no leader, `leader` is 0 and the values come from the replica with the newest configuration.
+    `index` is the log index of the configuration. `serving` means that the leader has applied the no-op entry of its
+    term.
+    """
 
     group: GroupId
     configuration: Configuration
@@ -35,7 +39,7 @@ class ObservedGroup:
 
     @property
     def settled(self) -> bool:
-        """Not joint, and committed."""
+        """True if the configuration is committed and is not a joint configuration."""
         return not self.configuration.outgoing and self.commit_index >= self.index
 
     @property
@@ -51,20 +55,20 @@ class ObservedGroup:
         return self.node_of(self.leader)
 
     def node_of(self, replica: ReplicaId) -> NodeId:
-        """Where a member lives; 0 when nobody knows."""
+        """Return the node of a member, or 0 if it is unknown."""
         return node_of(self.configuration, replica) or (replica if replica < FIRST_REPLICA else 0)
 
     def uuid_of(self, replica: ReplicaId) -> bytes:
-        """Of its folder; empty for members of the bootstrap."""
+        """Return the uuid of a member's data directory. It is empty for the group's initial members."""
         return next((home.uuid for home in self.configuration.homes if home.replica == replica), b"")
 
     def at(self, node: NodeId) -> tuple[ReplicaId, ...]:
-        """Members that live on that node."""
+        """Return the members on `node`."""
         return tuple(sorted(member for member in self.members if self.node_of(member) == node))
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
-        """Of all members, each once."""
+        """The distinct nodes of all members."""
         return tuple(sorted({self.node_of(member) for member in self.members}))
 
     def voter_nodes(self) -> tuple[NodeId, ...]:
@@ -73,27 +77,30 @@ class ObservedGroup:
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The cluster as its nodes just reported it. `up`: nodes that answered. `silent`: groups without a replica that
-    answered. `directories`: which version of the directory each node knows."""
+    """The state of the cluster as its nodes just reported it.
+
+    `up` lists the nodes that responded. `silent` lists the groups of which no replica responded. `directories` gives
+    each node's version of the directory, which is the list of nodes, group members and tokens.
+    """
 
     up: frozenset[NodeId]
     groups: Mapping[GroupId, ObservedGroup]
     silent: tuple[GroupId, ...] = ()
     directories: Mapping[NodeId, int] = field(default_factory=dict)
     memory: Mapping[NodeId, int] = field(default_factory=dict)
-    """The bytes of memory that each node may use; 0 if it does not know."""
+    """The bytes of memory that each node may use, or 0 if unknown."""
     zones: Mapping[NodeId, str] = field(default_factory=dict)
     replicas: Mapping[tuple[GroupId, NodeId], ReplicaId] = field(default_factory=dict)
     """The replicas that the nodes store, including former members."""
     older: frozenset[NodeId] = frozenset()
-    """Nodes whose version cannot rebalance."""
+    """The nodes that run a release without support for rebalancing."""
     reserved: Mapping[GroupId, int] = field(default_factory=dict)
     """The bytes of memory that one replica of each group needs, according to the models' specs."""
 
 
 @dataclass(frozen=True, slots=True)
 class UnregisteredNode:
-    """A server that answers at an address and may not belong to the cluster yet. `waiting`: it waits to be admitted."""
+    """A server that may not belong to the cluster yet. `waiting` means that it is waiting to be admitted."""
 
     node: NodeId
     node_uuid: bytes
@@ -104,24 +111,27 @@ class UnregisteredNode:
 
 
 class NodeClient(Protocol):
-    """How group 0's leader reaches nodes, within one of its terms. Every method but `survey` raises `Refusal` when the
-    work was not done, or when that is unknown; all of them can be repeated."""
+    """The calls that the catalogue's leader makes to other nodes during one term.
+
+    Every method except `survey` raises `Refusal` if the call failed or its outcome is unknown. All calls are safe to
+    retry.
+    """
 
     async def survey(self, nodes: Iterable[NodeRecord], groups: Iterable[GroupId]) -> Survey: ...
 
     async def look(self, group: GroupId) -> ObservedGroup:
-        """As its leader reports it now."""
+        """Return the group's current state, as its leader reports it."""
 
     async def identify(self, address: str) -> UnregisteredNode: ...
 
     async def tell(self, node: NodeRecord, placement: Placement) -> None:
-        """The directory; returns when the node holds it durably."""
+        """Send the directory to the node, and return once the node has stored it durably."""
 
     async def create(self, home: Home, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
-        """Have the replica made; returns when it is durable. One that is there already is fine."""
+        """Create the replica unless it exists, and return once it is durable."""
 
     async def delete(self, home: Home, group: GroupId, replica: ReplicaId) -> None:
-        """Have the replica deleted for ever; one that is not there (any more) is fine."""
+        """Delete the replica permanently. This succeeds if the replica does not exist."""
 
     async def change(
         self,
@@ -131,15 +141,20 @@ class NodeClient(Protocol):
         learners: tuple[ReplicaId, ...],
         new: Home | None = None,
     ) -> None:
-        """Change the members at the observed leader, if the observed configuration is still in force there. Returns
-        when the final configuration is committed. NOT_READY: not now, for example because a learner lags behind."""
+        """Change the group's members, provided that the observed configuration is still current.
+
+        Returns when the final configuration is committed. A NOT_READY error is temporary, and occurs for example while
+        a learner is catching up.
+        """
 
     async def transfer(self, observed: ObservedGroup, to: ReplicaId) -> None:
-        """Returns when `to` leads."""
+        """Transfer the group's leadership, and return when `to` leads."""
 
     async def pause(self, observed: ObservedGroup, cut: int) -> Mapping[ModelId, int]:
-        """Have the group's leader take no more contributions. Returns the highest version of each model's blocks there,
-        once nothing changes them any more."""
+        """Make the group's leader stop accepting gradients, for a backup.
+
+        Returns the highest version of each model's blocks in the group, once pending updates have been applied.
+        """
 
     async def resume(self, observed: ObservedGroup, cut: int) -> None:
-        """Raises `Refusal` also if the group did not stand still since that pause."""
+        """End the pause. Raises `Refusal` if the group did not stay paused the entire time."""

@@ -1,9 +1,10 @@
-"""Turns an operator's request into a plan (steps, moves, transfers, the arithmetic of quorums), or says why it can't.
+"""Turns an operator's request into a plan, or rejects it with an explanation.
 
-Pure functions of group 0's record and of a survey made just now. Invariants: no plan takes a group's quorum away, or
-asks a group for a change that its live voters can't commit; a refusal says how many voters there are, how many are
-needed, and what to do. Apply, and each group's own leader, check again what must hold for good. Must not know: how
-plans are carried out.
+The functions are pure. Their inputs are the placement that the catalogue has recorded and a fresh survey of the nodes.
+
+A plan never costs a group its quorum, and never contains a change that the group's live voters cannot commit. A
+rejection states how many voters the group has, how many it needs, and what to do. The survey may be out of date, so the
+state machine and each group's leader repeat the checks that safety depends on.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from paramserver.server.catalogue.placement.records import Leftover, Placement, 
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 LINES_SHOWN = 2
-"""Groups whose arithmetic a refusal shows; those that would lose their quorum come first."""
+"""The number of groups whose quorum an error message describes. Groups that would lose their quorum come first."""
 MORE_MEMORY = "add nodes or memory, or delete models; paramserver plan estimates what a model needs"
 
 
@@ -35,7 +36,7 @@ class LeaderTransfer:
 
 @dataclass(frozen=True, slots=True)
 class Regroup:
-    """Reorders a group's voters or removes some. It copies no data, so it is made at once and not recorded."""
+    """Reorders a group's voters or removes some. This copies no data, so it is done immediately and not recorded."""
 
     observed: ObservedGroup
     voters: tuple[ReplicaId, ...]
@@ -43,7 +44,7 @@ class Regroup:
 
 @dataclass(frozen=True, slots=True)
 class RebalanceProgress:
-    """Of a rebalance; see `ReshapeResponse`."""
+    """The progress of a rebalance. `ReshapeResponse` explains the fields."""
 
     settled: bool = False
     moves_left: int = 0
@@ -53,8 +54,11 @@ class RebalanceProgress:
 
 @dataclass(frozen=True, slots=True)
 class PlacementPlan:
-    """`reshape` None: nothing is recorded. `steps` and `arithmetic` are for people. `strays`: former members to
-    delete."""
+    """The actions that fulfill a request.
+
+    `reshape` is the command to record, or None. `steps` and `arithmetic` are lines for the operator, which describe the
+    actions and the groups' quorums. `strays` lists former members whose replicas must be deleted.
+    """
 
     reshape: Reshape | None = None
     transfers: tuple[LeaderTransfer, ...] = ()
@@ -65,7 +69,7 @@ class PlacementPlan:
     progress: RebalanceProgress | None = None
 
 
-# --- arithmetic
+# --- quorums
 
 
 def quorum(voters: int) -> int:
@@ -81,7 +85,7 @@ def nodes_of(numbers: Sequence[int]) -> str:
 
 
 def standing(observed: ObservedGroup, up: Collection[NodeId]) -> str:
-    """The state of a group's quorum: "group 2 has 3 voters on nodes 1, 2, 3 and needs 2 of them; up: 1, 2"."""
+    """Describe a group's quorum, for example "group 2 has 3 voters on nodes 1, 2, 3 and needs 2; up: 1, 2"."""
     nodes = observed.voter_nodes()
     count = len(nodes)
     voters = f"{count} voter{'s' if count != 1 else ''} on {nodes_of(nodes)}"
@@ -89,7 +93,7 @@ def standing(observed: ObservedGroup, up: Collection[NodeId]) -> str:
 
 
 def change_possible(observed: ObservedGroup, up: Collection[NodeId]) -> str:
-    """The arithmetic line for a change of that group's members. Raises where its live voters can't commit one."""
+    """Describe the group's quorum, or raise `Refusal` if its live voters cannot commit a membership change."""
     nodes = observed.voter_nodes()
     alive = [node for node in nodes if node in up]
     if len(alive) < quorum(len(nodes)):
@@ -148,7 +152,7 @@ def remove(placement: Placement, survey: Survey, number: NodeId) -> PlacementPla
 
 
 def replace_node(placement: Placement, survey: Survey, old: NodeId, new: NodeRecord) -> PlacementPlan:
-    """`new`: another node, or the same number with another folder."""
+    """Plan to replace node `old`. `new` is either another node, or the same node with a new data directory."""
     leaving = known_node(placement, old)
     nodes: list[NodeRecord] = []
     if new.node == old:
@@ -196,7 +200,7 @@ def replace_node(placement: Placement, survey: Survey, old: NodeId, new: NodeRec
 
 
 def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
-    """Others lead what the node leads; its replicas stay."""
+    """Plan to transfer all leaderships away from a node, which keeps its replicas."""
     node = known_node(placement, number)
     leads = Counter(observed.leader_node for observed in survey.groups.values())
     transfers, steps, arithmetic = [], [], []
@@ -325,7 +329,7 @@ def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: Node
 
 
 def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] = ()) -> dict[NodeId, NodeCapacity]:
-    """The nodes as the balancer sees them, if the nodes in `leaving` are drained too."""
+    """Return the nodes as the balancer sees them, treating the nodes in `leaving` as draining."""
     return {
         number: NodeCapacity(
             zone=survey.zones.get(number, ""),
@@ -339,7 +343,7 @@ def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] =
 
 
 def layout_of(placement: Placement, survey: Survey, cancelled: Collection[GroupId] = ()) -> Layout:
-    """The voters once the recorded moves are complete, except those of the groups in `cancelled`."""
+    """Return each group's voters after the recorded moves, ignoring the moves of the groups in `cancelled`."""
     layout = {group: observed.voter_nodes() for group, observed in all_groups(survey)}
     for one in placement.moves.values():
         voters = layout[one.group]
@@ -352,7 +356,7 @@ def layout_of(placement: Placement, survey: Survey, cancelled: Collection[GroupI
 
 
 def hosted(placement: Placement, survey: Survey) -> dict[NodeId, set[GroupId]]:
-    """The groups of which each node has a replica, or is about to get one."""
+    """Map each node to the groups whose replicas it holds or is about to receive."""
     found: dict[NodeId, set[GroupId]] = {}
     places = [(node, group) for group, observed in survey.groups.items() for node in observed.nodes]
     for node, group in places + [(one.to_node, one.group) for one in placement.moves.values() if not one.cancelled]:
@@ -361,7 +365,7 @@ def hosted(placement: Placement, survey: Survey) -> dict[NodeId, set[GroupId]]:
 
 
 def no_room(survey: Survey, used: Mapping[NodeId, int], group: GroupId, nodes: Iterable[NodeId]) -> Refusal:
-    """For a replica that none of the nodes can take. `used`: the bytes of their other replicas."""
+    """Return the error for a replica that fits on none of `nodes`. `used` gives the bytes that each already holds."""
     size = survey.reserved.get(group, 0)
     needed = {node: PROCESS_BYTES + used.get(node, 0) + size for node in nodes}
     full = [node for node, total in needed.items() if 0 < survey.memory.get(node, 0) < total]
@@ -385,7 +389,7 @@ def regroup(observed: ObservedGroup, nodes: Voters) -> Regroup:
     return Regroup(observed, tuple(voter_at[node] for node in nodes))
 
 
-# --- parts
+# --- helpers
 
 
 def known_node(placement: Placement, number: NodeId) -> NodeRecord:
@@ -401,7 +405,7 @@ def known_node(placement: Placement, number: NodeId) -> NodeRecord:
 
 
 def all_groups(survey: Survey) -> list[tuple[GroupId, ObservedGroup]]:
-    """Every group there is. Raises where one can't be judged."""
+    """Return all groups in order. Raises `Refusal` if some group has no replica that responded."""
     if survey.silent:
         raise Refusal(
             Reason.QUORUM,
@@ -413,7 +417,7 @@ def all_groups(survey: Survey) -> list[tuple[GroupId, ObservedGroup]]:
 
 
 def one_at_a_time(placement: Placement, group: GroupId) -> None:
-    """Apply refuses it as well; a dry run should say so too."""
+    """Raise `Refusal` if the group already has a move. The state machine checks this too, but not in a dry run."""
     moving = placement.move_of(group)
     if moving is not None:
         raise Refusal(
@@ -426,14 +430,14 @@ def one_at_a_time(placement: Placement, group: GroupId) -> None:
 
 
 def nothing_arrives(placement: Placement, number: NodeId) -> None:
-    """A node that is to be emptied: what is on its way there would stay."""
+    """Raise `Refusal` if a replica is moving to a node that should be emptied, because it would remain there."""
     for move in placement.moves.values():
         if move.to_node == number and not move.cancelled:
             one_at_a_time(placement, move.group)
 
 
 def _without(observed: ObservedGroup, number: NodeId, up: Collection[NodeId]) -> tuple[bool, str]:
-    """(whether the quorum goes, the arithmetic) if the node's replica were simply gone."""
+    """Return whether the group would lose its quorum without the node, and a line that explains why."""
     left = [node for node in observed.voter_nodes() if node != number]
     alive = [node for node in left if node in up]
     if not left:
@@ -479,12 +483,12 @@ def _leader(observed: ObservedGroup) -> str:
 
 
 def _unchanged(survey: Survey) -> tuple[str, ...]:
-    """Nothing about quorums changes: say how they stand."""
+    """Describe the quorums of all groups, for a plan that does not change them."""
     return tuple(standing(observed, survey.up) for _, observed in sorted(survey.groups.items()))
 
 
 def _replaced_already(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
-    """Asked again: what still has to move does so already."""
+    """Return the plan for a repeated request to replace a data directory. Any necessary moves are already recorded."""
     moving = [one.group for one in placement.moves.values() if one.from_node == one.to_node == number]
     if moving:
         return PlacementPlan(steps=tuple(f"group {group}: its replica is already being replaced" for group in moving))

@@ -1,7 +1,7 @@
-"""Plans the next round of a rebalance, or of a drain of several nodes, or rejects it.
+"""Plans the next round of a rebalance, or of a drain of several nodes.
 
-The caller repeats its request until the plan is `settled`. Each request simulates all remaining rounds first, so a
-rebalance that cannot finish changes nothing. All functions are pure.
+The caller repeats its request until the plan is `settled`. Each request first simulates all remaining rounds, so a
+rebalance that cannot finish is rejected before it changes anything. All functions are pure.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ from paramserver.server.catalogue.state import NodeState
 
 @dataclass(frozen=True, slots=True)
 class Rebalance:
-    """`drain`: the nodes to empty. `drain_only`: move nothing but the replicas of draining nodes."""
+    """A request to rebalance.
+
+    `drain` lists the nodes to empty. With `drain_only`, only the replicas of draining nodes are moved.
+    """
 
     drain: tuple[NodeId, ...] = ()
     drain_only: bool = False
@@ -39,7 +42,7 @@ class Rebalance:
 
 
 def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: bool = False) -> PlacementPlan:
-    """The next round. For a dry run, `steps` describes all rounds. Raises `Refusal`."""
+    """Plan the next round, or raise `Refusal`. In a dry run, the plan's `steps` describe all rounds."""
     draining = [planning.known_node(placement, number) for number in dict.fromkeys(request.drain)]
     marked = tuple(
         replace(node, state=NodeState.DRAINING)
@@ -100,7 +103,7 @@ def _rounds(
     sizes: tuple[tuple[GroupId, int], ...],
     drain_only: bool,
 ) -> list[Layout]:
-    """Cached, because the caller polls during a round, and the largest cluster takes half a second to plan."""
+    """Plan all rounds. This is cached because the caller polls, and the largest cluster takes half a second to plan."""
     return rounds(dict(hosts), dict(layout), dict(sizes), drain_only=drain_only)
 
 
@@ -129,7 +132,7 @@ def _check_nodes(
 
 
 def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout, request: Rebalance) -> list[str]:
-    """Raises `Refusal` if the last round leaves something undone. Returns warnings."""
+    """Check the layout after the last round, and return warnings. Raises `Refusal` if the layout misses a goal."""
     balance = Balance(hosts, final, survey.reserved)
     targets = balance.targets
     for group, voters in sorted(final.items()):
@@ -169,7 +172,7 @@ def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: L
 
 
 def _waiting(placement: Placement, survey: Survey) -> str:
-    """Why the next round cannot start yet; empty if it can."""
+    """Return why the next round cannot start yet, or an empty string if it can."""
     if placement.moves:
         begun_by = ", ".join(sorted({move.why for move in placement.moves.values()}))
         return f"moves are in progress ({begun_by})"

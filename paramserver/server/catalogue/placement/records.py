@@ -1,11 +1,17 @@
-"""The cluster's nodes, and the replicas that move between them, as group 0 records them: values, and the effect of each
-command.
+"""Defines the replicated records of nodes and replica moves, and applies the commands that change them.
 
-Owns the part of group 0's state that says where replicas should be. Who is a member, only the group's own log decides;
-the members noted here are the last ones heard of, so that nodes without a replica know whom to ask. Invariants: a
-replica id is given out once, and is above every id that the group's log has used; a folder that was removed or replaced
-never becomes a member again; one move a group at a time; a stage only rises; `directory` rises with every change of
-nodes, members or tokens. Deterministic, values immutable. Must not know: how a move is carried out."""
+These records describe where replicas should be. A group's actual members are decided only by its own log. The members
+recorded here are the last known ones, which let nodes without a replica find the group. Nodes, members and access
+tokens together form the *directory*, which the leader sends to every node.
+
+Invariants:
+- A replica id is assigned only once, and is higher than every id in the group's log.
+- A data directory that was removed or replaced never rejoins the cluster.
+- Each group has at most one move at a time, and a move's stage only advances.
+- The version number `directory` increases with every change of nodes, members or tokens.
+
+All values are immutable, and the functions are deterministic.
+"""
 
 from __future__ import annotations
 
@@ -21,32 +27,38 @@ from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, NodeState
 
 FIRST_REPLICA: ReplicaId = 1 << 16
-"""Replicas of the bootstrap carry their node's number; ids given out later begin above all of these."""
+"""The first id for replicas that are added later. Initial replicas use their node's number, which is lower."""
 NODES_MAX = 1024
 MOVES_MAX = 1024
 LEFTOVERS_MAX = 4096
-"""Replicas that wait to be deleted; at the bound the oldest is forgotten: its group has told it that it is removed."""
+"""The maximum number of replicas that await deletion. At the limit, the oldest record is dropped. Its group has already
+notified that replica of its removal.
+"""
 WHY_CHARACTERS_MAX = 200
 ADDRESS_CHARACTERS_MAX = 255
 UUID_BYTES = 16
 
 
 class Stage(IntEnum):
-    """How far a move is. The group's own configuration decides the next step; this is for people, and saves looking
-    twice."""
+    """The progress of a move.
+
+    The stage is shown to operators and saves a query. The next step is decided by the group's own configuration.
+    """
 
     CREATE = 1
-    """The new replica is ordered at its node."""
+    """The new replica is being created on its node."""
     LEARN = 2
-    """It is a learner, and catches up."""
+    """The new replica is a learner, and is catching up."""
     SWAP = 3
-    """It has caught up: it becomes a voter and the old one leaves, in one joint change."""
+    """The new replica has caught up, and replaces the old voter in one joint configuration change."""
 
 
 @dataclass(frozen=True, slots=True)
 class WantedMove:
-    """`to_node` shall get a replica of `group`, and the replica `old` shall leave (0: none leaves). `replica_min`: the
-    lowest id that the group's log has not used."""
+    """A request to create a replica of `group` on `to_node`, and to remove the replica `old` unless that is 0.
+
+    `replica_min` is the lowest replica id that the group's log has not used.
+    """
 
     group: GroupId
     to_node: NodeId
@@ -58,7 +70,7 @@ class WantedMove:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Move:
-    """A `WantedMove` with the id of its new replica, and that replica's node."""
+    """A recorded move. It adds the new replica's id and the details of its node to a `WantedMove`."""
 
     move: int
     group: GroupId
@@ -76,7 +88,7 @@ class Move:
 
 @dataclass(frozen=True, slots=True)
 class Leftover:
-    """A replica that is no longer a member, and has to be deleted at its node."""
+    """A replica that is no longer a member, and must be deleted from its node."""
 
     group: GroupId
     replica: ReplicaId
@@ -86,7 +98,7 @@ class Leftover:
 
 @dataclass(frozen=True, slots=True)
 class GroupMembers:
-    """A group's last known committed configuration. `index`: of its entry in the group's log."""
+    """A group's last known committed configuration, with its index in the group's log."""
 
     index: int
     configuration: Configuration
@@ -94,8 +106,10 @@ class GroupMembers:
 
 @dataclass(frozen=True, slots=True)
 class Reshape:
-    """What an operator asked for, in one command: `nodes` with their new records, moves to begin, and groups whose move
-    is cancelled."""
+    """An operator's change, as one atomic command.
+
+    `nodes` holds new node records, `moves` the moves to start, and `cancel` the groups whose moves are cancelled.
+    """
 
     why: str
     nodes: tuple[NodeRecord, ...] = ()
@@ -111,8 +125,11 @@ class MoveAdvanced:
 
 @dataclass(frozen=True, slots=True)
 class MoveEnded:
-    """`done`: the new replica votes and the old one has left; otherwise the new one has left. `members`: as the group's
-    log has them now."""
+    """Record the end of a move.
+
+    If `done` is true, the new replica has replaced the old one. Otherwise, the move was abandoned and the new replica
+    is not a member. `members` is the group's current configuration.
+    """
 
     move: int
     group: GroupId
@@ -128,44 +145,44 @@ class LeftoverDeleted:
 
 @dataclass(frozen=True, slots=True)
 class NodeRemoved:
-    """A node that should be removed after draining holds nothing any more."""
+    """Remove a node that was marked with `then_remove` and no longer holds any replica."""
 
     node: NodeId
     node_uuid: bytes
 
 
 PlacementCommand: TypeAlias = MoveAdvanced | MoveEnded | LeftoverDeleted | NodeRemoved
-"""Proposed by group 0's leader itself, and idempotent. `Reshape` is a client's."""
+"""Idempotent commands that the leader proposes on its own behalf. `Reshape` comes from a client instead."""
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """All nodes, moves and known members. Replaced as a whole, never changed."""
+    """All nodes, moves and known group members. A change creates a new `Placement`."""
 
     nodes: Mapping[NodeId, NodeRecord] = field(default_factory=dict)
     moves: Mapping[int, Move] = field(default_factory=dict)
     leftovers: tuple[Leftover, ...] = ()
     groups: Mapping[GroupId, GroupMembers] = field(default_factory=dict)
-    """Groups whose members have changed since the bootstrap."""
+    """The groups whose members have changed since the cluster was created."""
     next_replica: Mapping[GroupId, ReplicaId] = field(default_factory=dict)
     next_move: int = 1
     directory: int = 1
     tokens: Mapping[str, AccessToken] = field(default_factory=dict)
-    """Here, because every node is told of them as it is of the nodes."""
+    """The access tokens. They are stored here because they are sent to every node with the directory."""
 
     def move_of(self, group: GroupId) -> Move | None:
         return next((move for move in self.moves.values() if move.group == group), None)
 
 
 def register(placement: Placement, node: NodeRecord) -> Placement:
-    """Add a node of the bootstrap, as group 0's leader knows it. A node that is recorded already stays as it is."""
+    """Add one of the cluster's initial nodes, unless it is already recorded."""
     if node.node in placement.nodes or len(placement.nodes) >= NODES_MAX:
         return placement
     return _changed(placement, nodes={**placement.nodes, node.node: node})
 
 
 def reshape(placement: Placement, command: Reshape, groups: Iterable[GroupId]) -> tuple[Placement, CommandResult]:
-    """Carry out all of the command, or nothing. `CommandResult.value` is the lowest number of the moves begun."""
+    """Apply the command atomically. `CommandResult.value` is the number of the first move that it starts."""
     problem = _problem(placement, command, frozenset(groups))
     if problem is not None:
         return placement, problem
@@ -310,7 +327,7 @@ def _moves_at(placement: Placement, node: NodeId) -> str:
 
 
 def _folder_stands(nodes: Mapping[NodeId, NodeRecord], node: NodeId, uuid: bytes) -> bool:
-    """Whether that data folder still belongs to the cluster."""
+    """Return whether the data directory with this uuid still belongs to the cluster."""
     known = nodes.get(node)
     return known is not None and known.node_uuid == uuid and known.state is not NodeState.REMOVED
 

@@ -1,11 +1,17 @@
-"""Moves replicas from node to node, as group 0 has decided (I3 state-in-its-own-log).
+"""Carries out the replica moves that the metadata group (group 0) has recorded (I3 state-in-its-own-log).
 
-For every move it looks at the group's own configuration and takes the next step: have the new replica created at its
-node; make it a learner; once it has caught up, make it a voter and remove the old one, in one joint change; have the
-old one deleted. The next step follows from what is there, whatever crashed before, so a new leader of group 0 continues
-where the last one stopped. Invariants: only the leader of group 0 does this; a replica is deleted only after a
-configuration without it was committed; every change names the configuration it was made from, so a leader that is out
-of date changes nothing. Must not know: how nodes are reached, what groups hold.
+Only the leader of group 0 runs this code. A move has four steps:
+
+1. Create the new replica on its node.
+2. Add it to the group as a learner.
+3. Once it has caught up, promote it and remove the old voter in one joint configuration change.
+4. Delete the old replica.
+
+The next step is always derived from the group's current configuration, so a new leader continues where the previous one
+stopped. A replica is deleted only after a configuration without it has been committed. Every change names the
+configuration that it is based on, so a stale leader cannot change anything.
+
+`Mover` also sends the directory, which lists the nodes, group members and access tokens, to every node.
 """
 
 from __future__ import annotations
@@ -35,18 +41,17 @@ from paramserver.server.catalogue.state import NodeState
 log = logging.getLogger(__name__)
 
 MOVES_AT_ONCE = 4
-"""Moves that are worked on at a time; the others wait."""
+"""The maximum number of moves that run concurrently."""
 POLL_MS = 50
-"""Between two looks at a group that is changing."""
+"""The polling interval for a group whose configuration is changing."""
 BACK_OFF_MS = (50, 100, 250, 500, 1000)
-"""Between attempts that fail; the last one repeats."""
+"""The delays between failed attempts. The last delay repeats."""
 REMOVAL_NOTICE_ATTEMPTS = 5
-"""How often a removed node is told so before we give up; it may be gone for good."""
+"""The number of attempts to notify a removed node, which may be gone permanently."""
 
 
 class Mover:
-    """For one term of group 0's leader. `commit` has a command applied in group 0 and raises `Refusal` when it could
-    not."""
+    """Runs the moves during one term of group 0's leader. `commit` commits a command in group 0 or raises `Refusal`."""
 
     def __init__(
         self,
@@ -64,13 +69,13 @@ class Mover:
         self._told: dict[NodeId, int] = {}
         self._troubles: dict[object, str] = {}
         self._handed: set[tuple[GroupId, int]] = set()
-        """(group, term) in which an old leader was asked to hand over."""
+        """The (group, term) pairs in which a departing leader was already asked to transfer its leadership."""
         self._ended = False
 
-    # --- what was decided
+    # --- methods for the leader
 
     def poke(self) -> None:
-        """Something was decided: carry it out."""
+        """Start a task for each piece of recorded work that has none yet."""
         if self._ended:
             return
         placement = self._placement()
@@ -85,20 +90,23 @@ class Mover:
                 self._start(("remove", node.node), lambda node=node.node: self._remove(node))  # type: ignore[misc]
 
     def remind(self) -> None:
-        """Tell every node of the directory again: who hears nothing for long honours no more access tokens, since they
-        may be revoked."""
+        """Resend the directory to every node.
+
+        A node that receives no directory for a long time stops accepting access tokens, because they may have been
+        revoked.
+        """
         for node in self._placement().nodes.values():
             if node.state is not NodeState.REMOVED:
                 self._start(("directory", node.node), lambda node=node.node: self._tell(node))  # type: ignore[misc]
 
     def end(self) -> None:
-        """Leadership is lost."""
+        """Cancel all tasks, because this node is no longer the leader."""
         self._ended = True
         for task in self._tasks.values():
             task.cancel()
 
     def behind(self) -> tuple[NodeId, ...]:
-        """Nodes that have not confirmed the newest directory to this leader."""
+        """Return the nodes that have not confirmed the newest directory to this leader."""
         placement = self._placement()
         return tuple(
             node.node
@@ -110,7 +118,7 @@ class Mover:
         return self._troubles.get(("move", what.move) if isinstance(what, Move) else what, "")
 
     def troubles(self) -> list[str]:
-        """One line for each thing that fails at the moment."""
+        """Return one line for each move that is currently failing."""
         placement = self._placement()
         lines = []
         for move in placement.moves.values():
@@ -125,7 +133,7 @@ class Mover:
             self._tasks[key] = asyncio.create_task(self._run(key, work), name=f"placement {key}")
 
     async def _run(self, key: object, work: Callable[[], Coroutine[Any, Any, bool]]) -> None:
-        """Repeat `work` until it returns True, for done. False means: look again soon."""
+        """Call `work` repeatedly until it returns True, and back off after errors."""
         failures = 0
         try:
             while True:
@@ -139,7 +147,7 @@ class Mover:
                     continue
                 except Refusal as refusal:
                     trouble = refusal.message
-                except Exception as error:  # a defect must neither end this task nor make it spin
+                except Exception as error:  # A bug must not end this task or make it spin.
                     log.exception("%s failed", _named(key))
                     trouble = type(error).__name__
                 if trouble != self._troubles.get(key):
@@ -164,7 +172,7 @@ class Mover:
                     await asyncio.sleep(POLL_MS / 1000)
 
     async def _next(self, move: Move) -> bool:
-        """Take one step; False when there is only waiting to do."""
+        """Take the next step of a move. Return False if the move has to wait."""
         observed = await self._node_client.look(move.group)
         configuration = observed.configuration
         if not observed.settled:
@@ -186,7 +194,7 @@ class Mover:
             await self._advance(move, Stage.LEARN)
             return await self._swap(move, observed)
         elif move.replica < observed.next_replica:
-            # It was a member before and was removed, or its id was skipped: this replica can never become a member.
+            # The replica was removed again, or its id was skipped, so it can never become a member.
             await self._end(move, observed, done=False)
         else:
             await self._create(move, observed)
@@ -200,8 +208,9 @@ class Mover:
         await self._node_client.change(observed, voters=configuration.voters, learners=learners, new=home)
 
     async def _swap(self, move: Move, observed: ObservedGroup) -> bool:
-        """Replace the old voter by the new one in one joint change. The leader refuses while the new one lags
-        behind."""
+        """Replace the old voter with the new one in one joint change. The group rejects this until the new one has
+        caught up.
+        """
         configuration = observed.configuration
         if move.old and observed.leader == move.old and (successor := self._successor(move, observed)):
             if await self._handed_over(observed, successor):
@@ -222,7 +231,10 @@ class Mover:
         return True
 
     def _successor(self, move: Move, observed: ObservedGroup) -> ReplicaId:
-        """The best voter to lead in place of the leaving one; 0 if there is none: then the core lets it step down."""
+        """Return the best voter to take over from the departing leader, or 0 if there is none.
+
+        Without a successor, the consensus core makes the leader step down after its removal.
+        """
         nodes = self._placement().nodes
         others = [voter for voter in observed.configuration.voters if voter not in (move.old, move.replica)]
 
@@ -234,7 +246,10 @@ class Mover:
         return best if best and observed.match.get(best, 0) > 0 else 0
 
     async def _handed_over(self, observed: ObservedGroup, to: ReplicaId) -> bool:
-        """Ask once a term. If it fails, the old leader removes itself, which the core supports too."""
+        """Try to transfer the leadership, at most once per term, and return whether that succeeded.
+
+        After a failure, the old leader removes itself, which the consensus core also supports.
+        """
         if (observed.group, observed.term) in self._handed:
             return False
         self._handed.add((observed.group, observed.term))
@@ -261,7 +276,7 @@ class Mover:
         )
         self.poke()
 
-    # --- what follows
+    # --- cleanup and notification
 
     async def _delete(self, leftover: Leftover) -> bool:
         if leftover in self._placement().leftovers:

@@ -1,1 +1,1 @@
-"""Published versions of a model."""
+"""The replicated state of published weights. `versions` applies the commands that publish and roll back."""

@@ -1,10 +1,18 @@
-"""Published versions of a model: which weights readers get (P1 whole-versions, P2 never-backwards, P3 one-publisher).
+"""Applies the commands that publish and roll back weights (P1 whole-versions, P2 never-backwards, P3 one-publisher).
 
-A published model has no weights of its own. Each version is a model beside it, `NAME@VERSION`, which is filled as a
-checkpoint is loaded; the command that opens it makes it the newest version. Pure functions, called in apply: they
-return what the model keeps afterwards, or the refusal. Invariants: versions ascend by (epoch, version); only a rollback
-or a new layout raises the epoch; only who holds rank 0 changes anything; the newest version can always be had, whole or
-by deltas from a whole one. Must not know: what the bytes mean.
+A published model has no weights of its own, only a list of versions. The bytes of each version are stored in a separate
+model, `NAME@VERSION`, which is uploaded like a checkpoint. The command that opens that model also makes it the newest
+version. A version is stored in full, as a delta from the previous version, or both.
+
+Several processes can publish one model in *parts*. Each part is a published model of its own. The *combined model*
+(`whole` in the code) lists the parts, and its versions are the ones that readers see.
+
+Invariants:
+- Versions are ordered by (epoch, version). Only a rollback or a new tensor layout increases the epoch.
+- Only the publisher, which holds the lease of rank 0, can change the versions.
+- The newest version is always readable, either in full or through deltas from a full version.
+
+The catalogue's state machine calls these pure functions. They return the new state, or a `CommandResult` with an error.
 """
 
 from __future__ import annotations
@@ -29,8 +37,12 @@ def publish(
     session: SessionId,
     relatives: Mapping[str, ModelRecord],
 ) -> tuple[VersionRecord, ...] | CommandResult:
-    """The caller opens `weights`, or without it `delta`, and refuses if that is not possible; then it opens the others,
-    which is possible. `relatives`: the whole and its parts by name, if the command says that there are any."""
+    """Return the model's versions after the command, or an error.
+
+    The caller must then open `weights` (or `delta`, if there are no weights), and reject the command if that fails.
+    Opening the other uploads cannot fail. `relatives` holds the combined model and its parts by name, if the command
+    involves parts.
+    """
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced
     name, version = model.spec.name, command.version
@@ -81,12 +93,21 @@ def publish(
 def _kept(
     published: tuple[VersionRecord, ...], command: PublishVersion, whole: Container[int] = ()
 ) -> tuple[VersionRecord, ...]:
-    """Of these versions what is to stay (P4 bounded-versions): the newest ones, with the whole version and the deltas
-    that each rests on; what is being read; and deltas as far as they lead to the newest without a gap. All but the
-    newest only where there is room. The version from which a delta leads on stays without weights.
+    """Return the versions to keep (P4 bounded-versions).
 
-    `whole`: versions that the whole has, if this is a part of it. The newest of them stays, however many this part is
-    ahead."""
+    These are kept in order of priority, while they fit into `command.keep_bytes`:
+
+    1. The newest version, even if it does not fit.
+    2. The `command.keep` newest versions.
+    3. The versions that readers are pulling.
+    4. Up to `command.keep_deltas` consecutive deltas that lead to the newest version.
+
+    Keeping a version includes the full version and the deltas that it is based on. The predecessor of a kept delta
+    stays in the list, even without weights.
+
+    If this model is a part, `whole` contains the versions of the combined model. They are treated like versions that
+    are being pulled, and the newest of them is always kept.
+    """
     newest = len(published) - 1
     whole_now = next((at for at in range(newest, -1, -1) if published[at].version in whole), newest)
     room = command.keep_bytes or sum(one.kept_bytes for one in published)
@@ -116,7 +137,7 @@ def _kept(
     for place in range(newest, -1, -1):
         if not read.isdisjoint(published[place].models) or published[place].version in whole:
             keeps(place)
-        # Its reader knows the version by this delta, also when its whole has come since.
+        # A reader that is pulling this delta still needs it, even if the full version has been uploaded since.
         one = published[place]
         if one.delta and one.delta in read and place not in deltas and one.delta_size <= room:
             room -= one.delta_size
@@ -140,7 +161,7 @@ def _kept(
 
 
 def roll_back(model: ModelRecord, command: RollBack, session: SessionId) -> tuple[VersionRecord, ...] | CommandResult:
-    """Later versions go. Asked again for the newest one it changes nothing."""
+    """Drop all versions after `command.version`. If it is already the newest version, nothing changes."""
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced
     there = available(model.published)
@@ -157,9 +178,12 @@ def roll_back(model: ModelRecord, command: RollBack, session: SessionId) -> tupl
 def roll_back_together(
     relatives: Iterable[ModelRecord], model: ModelRecord, command: RollBack, session: SessionId
 ) -> tuple[ModelRecord, ...] | CommandResult:
-    """As `roll_back`, of a whole and all its parts, of which `model` is one (P1 whole-versions). Returns those that
-    change. Publishers of the others lose their leases, so that none goes on from what is gone: each learns of the
-    rollback when it takes its lease again, and asks for the same one, which then changes nothing."""
+    """Roll back the combined model and all its parts, and return the changed models (P1 whole-versions).
+
+    `model` is the one that the caller publishes. The other publishers lose their leases, so that none continues from a
+    dropped version. Each learns of the rollback when it reclaims its lease, and requests the same rollback, which then
+    has no effect.
+    """
     rolled = roll_back(model, command, session)
     if isinstance(rolled, CommandResult):
         return rolled
@@ -172,7 +196,7 @@ def roll_back_together(
         published = one.published
         if published and published[-1].version > command.version:
             there = available(published)
-            # A part that nobody publishes is of another number of parts.
+            # A part without a publisher may lack the version, because it is left from a run with more parts.
             if command.version not in there and (one.leases[0].held or whole_name(one.spec.name) == one.spec.name):
                 return refusal(Reason.GONE, f"version {command.version} of {one.spec.name!r} is not kept")
             published = _up_to(published, command.version)
@@ -184,10 +208,11 @@ def roll_back_together(
 def discard_parts(
     relatives: Mapping[str, ModelRecord], model: ModelRecord, command: RollBack, session: SessionId
 ) -> tuple[ModelRecord, ...] | CommandResult:
-    """Drop the versions of all parts that are newer than the whole, and return the parts (P1 whole-versions).
+    """Drop the versions of parts that are newer than the combined model, and return the parts (P1 whole-versions).
 
-    Readers are not affected. The leases of all parts except `model` end, so that a request of a dead process that is
-    still in flight cannot add a part afterwards."""
+    Readers are not affected. The leases of all parts except `model` end, so that a delayed request from a dead process
+    cannot add a part afterwards.
+    """
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced
     name = whole_name(model.spec.name)
@@ -213,7 +238,7 @@ def _up_to(published: tuple[VersionRecord, ...], version: int) -> tuple[VersionR
 
 
 def relatives(models: Iterable[ModelRecord], model: ModelRecord) -> dict[str, ModelRecord]:
-    """By name: a whole and its parts, of which `model` is one."""
+    """Return the combined model and the parts that `model` belongs with, by name. The result includes `model`."""
     whole = whole_name(model.spec.name)
     return {
         one.spec.name: one
@@ -223,12 +248,12 @@ def relatives(models: Iterable[ModelRecord], model: ModelRecord) -> dict[str, Mo
 
 
 def available(published: tuple[VersionRecord, ...]) -> dict[int, int]:
-    """Versions that anybody can get, and their places."""
+    """Map each version that a new reader can get to its index in `published`."""
     return {one.version: at for at, one in enumerate(published) if rests_on(published, at) is not None}
 
 
 def _fenced(model: ModelRecord, lease_epoch: int, session: SessionId) -> CommandResult | None:
-    """The refusal for who is not the publisher, or not any more."""
+    """Return an error unless `session` is the model's current publisher."""
     name = model.spec.name
     if model.spec.mode is not Mode.PUBLISHED:
         return refusal(Reason.INVALID, f"model {name!r} is trained here: its versions are its steps")
@@ -240,12 +265,12 @@ def _fenced(model: ModelRecord, lease_epoch: int, session: SessionId) -> Command
 
 
 def staged(models: Iterable[ModelRecord], model: ModelRecord) -> list[ModelId]:
-    """Weights that are being sent for a version of `model`."""
+    """Return the ids of the unfinished uploads for versions of `model`."""
     return [one.model for one in models if one.loading and _is_version_of(one, model)]
 
 
 def whole_of(models: Iterable[ModelRecord], weights: ModelRecord) -> ModelRecord | None:
-    """The published model of which `weights` is a version that readers may pull."""
+    """Return the published model that lists `weights` as one of its versions or deltas, if there is one."""
     if weights.spec.mode is not Mode.PUBLISHED:
         return None
     return next((one for one in models if any(weights.model in kept.models for kept in one.published)), None)

@@ -1,1 +1,1 @@
-"""The leases by which workers hold ranks, initialization and pins."""
+"""The leases on ranks, on the initialization of models and on pins. `leases` decides when they expire."""

@@ -1,9 +1,11 @@
-"""Decides when leases of ranks, of initialization and of pins are over (I4 leases-end-by-command).
+"""Decides when the leases on ranks, model initialization and pins expire (I4 leases-end-by-command).
 
-Owns the lease clock of group 0's leader. A lease counts from the latest of three moments: its last renewal here, when
-it was first seen here, and when this leadership began. So after a change of leader every lease is a whole one again.
-Invariants: this code only says what to propose, apply decides; without leadership nothing is ever due (bug:
-leader_without_quorum_goes_on). Renewals are not logged. Must not know: how commands are proposed; wall-clock time.
+The catalogue's leader keeps this clock. A lease runs from the latest of three times: its last renewal on this leader,
+the time when this leader first saw it, and the start of this leader's term. Renewals are not logged, so every lease
+gets its full duration again after a change of leader.
+
+This module only returns commands to propose, and a lease ends when its command is applied. No lease expires on a node
+that is not the leader (bug: leader_without_quorum_goes_on).
 """
 
 from __future__ import annotations
@@ -15,31 +17,32 @@ from paramserver.server.catalogue.commands import ExpireLease, PinAdvanced
 from paramserver.server.catalogue.state import ModelId, ModelRecord, PinStage
 
 PIN_LIFE_MS = 30 * 60_000
-"""A pin ends after this time even if it is renewed, since it costs memory on every replica. When one ends, the
-time of the others begins anew: who saves a whole cluster releases one after the other."""
+"""The maximum lifetime of a pin, even if it is renewed, because the pinned version takes memory on every replica. When
+one pin ends, this time restarts for the others, because a backup releases its pins one after another.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseKey:
-    """A lease under one epoch; a new claim has a new epoch, and so another key."""
+    """Identifies a lease in one epoch. A new claim has a new epoch, and therefore a new key."""
 
     model: ModelId
     rank: int
     epoch: int
     initialization: bool = False
     pin: bool = False
-    """Of the model's pin; `epoch` is its number."""
+    """True for the lease of the model's pin. `epoch` is then the pin's number."""
 
 
 class LeaseClock:
-    """All times in monotonic milliseconds of the host."""
+    """Tracks when each lease was last renewed. All times are in milliseconds of the monotonic clock."""
 
     def __init__(self, lease_ms: int) -> None:
         self.lease_ms = lease_ms
         self._leading = False
         self._counted_from: dict[LeaseKey, int] = {}
         self._seen_from: dict[LeaseKey, int] = {}
-        """Of pins: since when they are known here."""
+        """The time from which each pin's maximum lifetime is counted."""
 
     def leading(self, models: Mapping[ModelId, ModelRecord], now_ms: int) -> None:
         self._leading = True
@@ -55,7 +58,7 @@ class LeaseClock:
             self._counted_from[key] = now_ms
 
     def due(self, models: Mapping[ModelId, ModelRecord], now_ms: int) -> list[ExpireLease | PinAdvanced]:
-        """Commands for the leases that are over. Leases not seen before begin to count now."""
+        """Return the commands that end the expired leases, and start timing any new leases."""
         if not self._leading:
             return []
         held = list(_held(models))
@@ -70,7 +73,9 @@ class LeaseClock:
         return now_ms - self._counted_from[key] >= self.lease_ms or lived_ms >= PIN_LIFE_MS
 
     def ends_in_ms(self, key: LeaseKey, now_ms: int) -> int:
-        """Until the lease ends if it is not renewed; a whole lease where it is not counted yet."""
+        """Return the time until the lease expires without a renewal. A lease that is not timed yet has its full
+        duration.
+        """
         return max(0, self._counted_from.get(key, now_ms) + self.lease_ms - now_ms)
 
 

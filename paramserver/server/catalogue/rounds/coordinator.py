@@ -1,8 +1,11 @@
-"""Rounds, at group 0's leader: hears who is ready, and has rosters made (E2 roster-first, E4 lost-members).
+"""Coordinates the rounds of elastic training on the catalogue's leader (E2 roster-first, E4 lost-members).
 
-Owns the task that proposes them. Invariants: a member that asks is answered when its round has a roster, on it or not,
-and otherwise told whom the round waits for; before a roster is made again the data groups are asked whether the round
-has ended. Must not know: how commands travel, what is contributed.
+Members (workers) report that they are ready for a round, and a background task proposes its roster, which is the list
+of members that contribute. A member's call returns as soon as the round has a roster, whether or not the member is on
+it. If the call times out first, it returns the members that the round is waiting for.
+
+If a member is lost during a round, the task replaces the roster. It first asks the data groups whether the round has
+already finished.
 """
 
 from __future__ import annotations
@@ -29,15 +32,18 @@ from paramserver.wire.block_runs import blocks_in, runs_of
 log = logging.getLogger(__name__)
 
 WAIT_MS_MAX = 2_000
-"""A call of a member that waits is answered after this, and made again."""
+"""The longest time that a member's call waits. The member then calls again."""
 RETRY_S = 0.05
 ROUNDS_LISTED = 100
 
 
 @dataclass(frozen=True, slots=True)
 class ReadyResult:
-    """`model` as group 0 has it; `standing` of the round that has no roster yet. `begin_with`: the version
-    with which the member, if it was late, goes in step with the others; 0: any newer one."""
+    """The response to a member that is ready.
+
+    `standing` is the progress of the next roster. If the member was late, `begin_with` is the version from which it
+    should rejoin, or 0 for any newer version.
+    """
 
     model: ModelRecord
     standing: RosterProgress
@@ -45,7 +51,7 @@ class ReadyResult:
 
 
 class RoundsHost(LeaderView, Protocol):
-    """What `RoundCoordinator` needs from the leader."""
+    """The methods that `RoundCoordinator` calls on the leader."""
 
     def now_ms(self) -> int: ...
 
@@ -57,7 +63,7 @@ class RoundsHost(LeaderView, Protocol):
 
 
 class RoundCoordinator:
-    """All methods raise `Refusal`."""
+    """Handles the members' requests and proposes rosters. The request handlers may raise `Refusal`."""
 
     def __init__(self, leader: RoundsHost) -> None:
         self._leader = leader
@@ -66,14 +72,14 @@ class RoundCoordinator:
         self._task: asyncio.Task[None] | None = None
 
     def deposed(self) -> None:
-        """What members said counts for nothing in another term."""
+        """Stop the task, and forget the members' reports, which are valid only in one term."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
         self._readiness = RoundReadiness()
 
     def poke(self) -> None:
-        """Group 0 has decided something: a lease may have ended."""
+        """Wake the task after a command was applied, because a lease may have ended."""
         self._changed.set()
 
     async def ready(
@@ -115,12 +121,12 @@ class RoundCoordinator:
             raise invalid("round", expected, round_, reason=Reason.FAR_AHEAD)
 
     def listed(self, model: ModelId, after_view: int) -> tuple[list[RoundRecord], bool]:
-        """Rounds of later views, in order, and whether there are more."""
+        """Return one page of the rounds after view `after_view`, and whether more follow."""
         self._leader.require_leadership()
         later = [one for one in self._leader.describe(model=model).rounds if one.view > after_view]
         return later[:ROUNDS_LISTED], len(later) > ROUNDS_LISTED
 
-    # --- the task
+    # --- the background task
 
     async def _make_rosters(self) -> None:
         while True:
@@ -132,7 +138,7 @@ class RoundCoordinator:
                     await self._changed.wait()
 
     async def _look_at(self, number: ModelId) -> int | None:
-        """Propose what is due for the model. Returns after how long to look again, if nothing happens before."""
+        """Propose the model's roster if one is due. Return the milliseconds until the next check, or None for no timer."""
         try:
             model = self._leader.describe(model=number)
             roster = self._readiness.due(model, self._leader.now_ms())
@@ -150,14 +156,17 @@ class RoundCoordinator:
             if refusal.reason is Reason.NOT_FOUND:
                 self._readiness.forget(number)
                 return None
-        except Exception:  # a defect, or a data group out of reach, must not end this task: rounds would stand still
+        except Exception:  # A bug or an unreachable data group must not end this task, or rounds would stall.
             log.exception("the roster of model %d was not made", number)
         await asyncio.sleep(RETRY_S)
         return 0
 
     async def _make_again(self, model: ModelRecord, roster: SetRoster) -> None:
-        """The groups are told that the roster has ended before another one is made, so that it is known which blocks
-        had the round with whom (E7 listed-rounds)."""
+        """Replace the roster of the current round.
+
+        The data groups first learn that the old roster has ended. Their responses then show exactly which blocks were
+        updated under it (E7 listed-rounds).
+        """
         if not stands_still(model):
             await self._leader.commit(replace(roster, members=()))
             model = self._leader.describe(model=model.model)
@@ -173,7 +182,7 @@ class RoundCoordinator:
         await self._leader.commit(replace(roster, view=model.view.number, before=runs_of(before)))
 
     async def _has_ended(self, model: ModelRecord, roster: SetRoster) -> bool:
-        """Whether every block has had the round: then nobody is missing, some only have not said so."""
+        """Return whether every block has completed the round. If so, the silent members have already contributed."""
         reconciler = self._leader.require_leadership().reconciler
         question = HoldShard(model=model.model, generation=model.generation, number=0, step=0, check_only=True)
         replies = await reconciler.ask_all(model, question)

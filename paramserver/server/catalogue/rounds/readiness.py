@@ -1,10 +1,16 @@
-"""When a round gets its roster, and who is on it (E2 roster-first, E4 lost-members).
+"""Decides when a round of elastic training gets its roster, and who is on it (E2 roster-first, E4 lost-members).
 
-Owns what members of models in rounds have told this leader of group 0: that they are ready, with which weight, and when
-they were last heard of. None of it is logged: members say it again until they are answered. Invariants: it only says
-what to propose, apply decides; a member is ready for the round after the last one that it has seen the end of, so when
-a roster is made every block has come to that round (E3 ready-has-seen). Must not know: how commands are proposed, data
-groups.
+A roster lists the members (workers) that contribute to a round. This module tracks which members have told the
+catalogue's leader that they are ready, with which weight, and when. These reports are not logged, because members
+repeat them until the round has a roster. The module only returns commands to propose, and the state machine validates
+them.
+
+A roster is due when at least `min_workers` members are ready, and either no other member is expected or the grace
+period has passed. For example, with four members, `min_workers=2` and a grace period of 5 s, the roster is made when
+the fourth member is ready, or 5 s after the second one was.
+
+A member reports ready only after it has seen the previous round finish. Every block has therefore reached a round by
+the time that round gets its roster (E3 ready-has-seen).
 """
 
 from __future__ import annotations
@@ -17,14 +23,14 @@ from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
 from paramserver.server.catalogue.state import Member, ModelId, ModelRecord
 
 SILENT_MS_MIN = 500
-"""A member on a roster that is not heard of for the grace, and at least so long, is lost."""
+"""A member on a roster counts as lost after being silent for the grace period, or for this time if that is longer."""
 STANDS_BY_MS = 1000
-"""One that was late, and waits for the next weights, is heard of at least so often."""
+"""A late member that is waiting for the next weights reports at least this often."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadyNotice:
-    """A member's word that it is ready."""
+    """A member's report that it is ready for a round."""
 
     round: int
     member: Member
@@ -33,8 +39,10 @@ class ReadyNotice:
 
 @dataclass(frozen=True, slots=True)
 class RoundStart:
-    """A round that this leader saw first with a roster at `at_ms`, and the one before `after_ms` earlier; 0: it did not
-    see that one."""
+    """The time `at_ms` at which this leader first saw a round's roster.
+
+    `after_ms` is the time between the previous roster and this one, or 0 if this leader did not see the previous one.
+    """
 
     round: int
     at_ms: int
@@ -43,39 +51,40 @@ class RoundStart:
 
 @dataclass(frozen=True, slots=True)
 class RosterProgress:
-    """How it stands with the round that has no roster yet. `closes_in_ms` None: too few are ready."""
+    """The progress of the next roster. `closes_in_ms` is None while too few members are ready."""
 
     missing: tuple[int, ...]
     closes_in_ms: int | None
 
 
 class RoundReadiness:
-    """In one term of group 0's leader. All times in monotonic milliseconds of the host."""
+    """The members' reports during one term of the leader. All times are in milliseconds of the monotonic clock."""
 
     def __init__(self) -> None:
         self._offers: dict[ModelId, dict[int, ReadyNotice]] = {}
-        """By rank."""
+        """The latest report of each member, by model and rank."""
         self._enough: dict[ModelId, tuple[int, int]] = {}
-        """(round, since when enough members are ready for it)."""
+        """The next round, and the time since which enough members have been ready for it."""
         self._view: dict[ModelId, tuple[int, int]] = {}
-        """(number of the view, since when its members should be heard of)."""
+        """The number of the current view, and the time from which its members' silence is measured."""
         self._begun: dict[ModelId, RoundStart] = {}
-        """The latest round with a roster."""
+        """The latest round that has a roster."""
         self._over: dict[ModelId, int] = {}
         """The last round that is known to have ended."""
 
     def ready(self, model: ModelRecord, round_: int, member: Member, now_ms: int) -> None:
-        if not self._waiting(model, now_ms):  # nobody was heard of, so it was not the others' fault
+        # No member was reporting until now, so restart the measurement of silence for all of them.
+        if not self._waiting(model, now_ms):
             self._view[model.model] = model.view.number, now_ms
         self._offers.setdefault(model.model, {})[member.rank] = ReadyNotice(round_, member, now_ms)
         self._look(model, now_ms)
 
     def over(self, model: ModelId, round_: int) -> None:
-        """The data groups say that the round has ended."""
+        """Record that the data groups have completed the round."""
         self._over[model] = round_
 
     def forget(self, model: ModelId) -> None:
-        """It was deleted."""
+        """Drop the state of a deleted model."""
         self._offers.pop(model, None)
         self._enough.pop(model, None)
         self._view.pop(model, None)
@@ -84,11 +93,11 @@ class RoundReadiness:
 
     @property
     def models(self) -> tuple[ModelId, ...]:
-        """Those with members that were heard of."""
+        """The models whose members have reported to this leader."""
         return tuple(self._offers)
 
     def _look(self, model: ModelRecord, now_ms: int) -> Mapping[int, Member]:
-        """Who is ready for the next round."""
+        """Update the model's timers, and return the members that are ready for the next round."""
         offers = self._offers.setdefault(model.model, {})
         for rank in [rank for rank, offer in offers.items() if not _holds(model, offer.member)]:
             del offers[rank]
@@ -120,17 +129,22 @@ class RoundReadiness:
         return RosterProgress(missing, max(0, left_ms) if missing else 0)
 
     def _silent(self, model: ModelRecord, rank: int) -> bool:
-        """Whether the latest round waited for this member in vain, and nothing was heard of it since. The next one does
-        not wait for it then, although its lease may take long to end."""
+        """Return whether the member missed the latest round and has not reported since.
+
+        The next round does not wait for such a member, although its lease may last much longer.
+        """
         if not model.rounds or rank not in model.rounds[-1].late:
             return False
         offer = self._offers.get(model.model, {}).get(rank)
         return offer is None or offer.heard_ms < self._begun[model.model].at_ms - STANDS_BY_MS
 
     def begin_with(self, model: ModelRecord, rank: int, now_ms: int) -> int:
-        """The version with which a member that was late goes in step with the others: that of the latest round, or, if
-        they have worked with it for longer than the grace, the one after. It would always be late otherwise. 0: any
-        newer one, because the others need it, or do not get there as soon as the last time."""
+        """Return the version from which a late member should start training, to be in time for a later round.
+
+        Normally this is the result of the latest round. If that round began more than the grace period ago, the member
+        would be late again, so it gets the following version. The result 0 means any newer version. It is returned if
+        the others need this member, or are slower than in the previous round.
+        """
         self._look(model, now_ms)
         if not model.rounds or stands_still(model):
             return 0
@@ -138,7 +152,7 @@ class RoundReadiness:
         on = {member.rank: member.lease_epoch for member in model.rounds[-1].members}
         waiting = self._waiting(model, now_ms).keys() & on.keys()
         if waiting and len(waiting) < model.spec.min_workers and now_ms - begun.at_ms >= _silent_ms(model):
-            return 0  # the round lost too many
+            return 0  # The round has lost too many members.
         if now_ms - begun.at_ms <= grace_ms:
             return begun.round + 1
         offers = self._offers[model.model]
@@ -153,8 +167,11 @@ class RoundReadiness:
         return begun.round + 2 if soon and len(at_work) >= model.spec.min_workers else 0
 
     def due(self, model: ModelRecord, now_ms: int) -> SetRoster | None:
-        """The roster to propose now. One for the round of the present roster is made again without its lost members;
-        the caller asks first whether that round has ended."""
+        """Return the roster to propose now, if any.
+
+        A roster for the current round replaces the existing roster, and omits the lost members. Before proposing it,
+        the caller must check that the round has not finished.
+        """
         ready = self._look(model, now_ms)
         if stands_still(model) and (roster := self._without_lost(model, now_ms)):
             return roster
@@ -164,14 +181,14 @@ class RoundReadiness:
         return self._without_lost(model, now_ms)
 
     def next_ms(self, model: ModelRecord, now_ms: int) -> int | None:
-        """After so long `due` may have another answer, if nothing is heard meanwhile."""
+        """Return the time after which `due` may change its result without any new report."""
         ready = self._look(model, now_ms)
         if ready:
             return self.standing(model, now_ms).closes_in_ms
         return _silent_ms(model) // 4 if self._waiting(model, now_ms) else None
 
     def _waiting(self, model: ModelRecord, now_ms: int) -> dict[int, ReadyNotice]:
-        """Who was heard of lately, waiting for the end of the round that has a roster."""
+        """Return the members that have recently reported, and are waiting for the current round to finish."""
         if not model.rounds or self._over.get(model.model, -1) >= model.rounds[-1].round:
             return {}
         offers = self._offers.get(model.model, {})
@@ -190,7 +207,7 @@ class RoundReadiness:
         staying = {rank: offer.member for rank, offer in waiting.items() if on.get(rank) == offer.member.lease_epoch}
         if len(staying) == len(on) and not stands_still(model):
             return None
-        if len(staying) < model.spec.min_workers:  # then the round needs those that were late for it
+        if len(staying) < model.spec.min_workers:  # The round also needs the members that were late for it.
             staying = {rank: offer.member for rank, offer in waiting.items()}
         if len(staying) < model.spec.min_workers:
             return None

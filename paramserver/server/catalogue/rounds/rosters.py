@@ -1,9 +1,13 @@
-"""Rosters of rounds, as group 0 decides them (E2 roster-first).
+"""Applies the command that sets the roster of a round of elastic training (E2 roster-first).
 
-Owns the effect of a new roster on a model. Invariants: a roster is the view of one round; it follows the view that its
-proposer saw, or is refused; each of its members holds its lease; rounds come one after the other. Until the next one a
-round's roster may be made again, in two steps: first it ends, so that no block has the round any more, and then another
-one is for the blocks that are left (E7 listed-rounds). Pure functions. Must not know: who is ready, clocks.
+A roster lists the members that contribute to one round. It is stored as the model's next view, which is the record of
+which lease holds each rank. The command is rejected if the view has changed since it was proposed, if a member has lost
+its lease, or if it skips a round.
+
+The roster of the latest round can be replaced in two steps. The first command ends the roster, so that no further block
+is updated under it. The second sets a new roster for the remaining blocks (E7 listed-rounds).
+
+The catalogue's state machine calls these pure functions.
 """
 
 from __future__ import annotations
@@ -18,22 +22,22 @@ from paramserver.server.catalogue.state import ModelRecord, RoundRecord
 from paramserver.wire.protos import RankView
 
 ROUNDS_KEPT = 1000
-"""Of a model, the latest: for who lists them, or runs them again."""
+"""The number of recent rounds that are kept per model, so that users can list or replay them."""
 
 
 def next_round(model: ModelRecord) -> int:
-    """The first one without a roster."""
+    """Return the first round that has no roster."""
     first = model.loaded.step if model.loaded is not None else 0
     return max(first, model.rounds[-1].round + 1) if model.rounds else first
 
 
 def stands_still(model: ModelRecord) -> bool:
-    """The roster of the latest round has ended, and is to be made again."""
+    """Return whether the latest round's roster has ended and has not been replaced yet."""
     return bool(model.rounds) and not model.view.weights and model.view.number > model.rounds[-1].view
 
 
 def set_roster(model: ModelRecord, command: SetRoster) -> tuple[ModelRecord, CommandResult]:
-    """`CommandResult.view` is the number of the view that the roster is."""
+    """Apply the command. `CommandResult.view` is the number of the new view."""
     if model.spec.mode is not Mode.ROUNDS:
         return model, refusal(Reason.INVALID, f"model {model.spec.name!r} has no rounds")
     now = model.view

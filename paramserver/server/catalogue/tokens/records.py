@@ -1,8 +1,8 @@
-"""Access tokens, as group 0 records them.
+"""Applies the commands that create and revoke access tokens.
 
-Invariants: the secret of a token is not stored, nor ever sent to be stored; each change raises the version of the
-directory, with which every node is told. Deterministic: a token ends by the clocks of those who judge it, not here.
-Must not know: what a role may do.
+The catalogue receives and stores only a digest of each token's secret. Every change increases `Placement.directory`,
+which makes the leader send the new list to every node. This code is deterministic and reads no clock. Each node checks
+a token's expiry itself.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class RevokeToken:
 
 
 def change(placement: Placement, command: AccessToken | RevokeToken) -> tuple[Placement, CommandResult]:
-    """Either may come twice."""
+    """Create or revoke a token. Both commands are idempotent."""
     known = placement.tokens.get(command.token)
     if isinstance(command, RevokeToken):
         left = {token: one for token, one in placement.tokens.items() if token != command.token}
