@@ -340,10 +340,10 @@ def restore(
 
 
 def lock_token_floor(manifest: Manifest, now_s: float) -> int:
-    """Return a number above every fencing token that the old cluster can have issued, even after the backup.
+    """Return a number above every fencing token (lock grant number) that the old cluster can have issued.
 
-    The result allows for one token per microsecond since the backup finished. It does not depend on the servers' clocks
-    in either cluster (L3 rising-tokens).
+    The old cluster may have kept running after the backup, so the result allows for one token per microsecond since the
+    backup finished. It does not depend on the servers' clocks in either cluster (L3 rising-tokens).
     """
     elapsed_s = now_s - datetime.fromisoformat(manifest.finished).timestamp()
     if elapsed_s < 0:
@@ -424,7 +424,7 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
         if model.spec.mode is Mode.PUBLISHED:
             others += [name] if any((name, one.digest.hex()) not in versions for one in model.published) else []
         elif owner_of(model) is not None:
-            continue  # This is a companion model, which was created when its owner was loaded.
+            continue  # This model stores another model's shared state, and was created when that model was loaded.
         elif name not in models:
             others.append(name)
         elif _is(client, model, folder / models[name].stored.file):

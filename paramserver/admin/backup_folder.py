@@ -89,7 +89,7 @@ class StoredRound:
     members: tuple[StoredMember, ...]
     late: tuple[int, ...]
     blocks: Runs | None = None
-    """The blocks that were updated by these members in this round. None means all blocks."""
+    """The blocks that these members updated in this round, as (first, count) ranges. None means all blocks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +151,7 @@ class Manifest:
     published: tuple[StoredVersion, ...] = ()
     tokens: tuple[StoredToken, ...] = ()
     lock_token: int = 0
-    """The last fencing token that was issued, or 0 if the cluster never used locks."""
+    """The last fencing token that a lock issued, or 0 if the cluster never used locks."""
 
     @property
     def files(self) -> tuple[StoredFile, ...]:

@@ -65,7 +65,7 @@ def create(
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     root = folder / "ca.crt"
     if root.exists() and not (folder / "ca.key").exists():
-        raise ValueError("ca.crt exists without its ca.key")  # No machine would trust a new key.
+        raise ValueError("ca.crt exists without its ca.key")  # No machine would trust a newly created CA key.
     authority = _key(folder / "ca.key")
     if not root.exists():
         _write(root, _pem(_root(authority, now)))
@@ -150,8 +150,9 @@ def _replaced(
     beside = folder / "ca.key.next"
     key = _key(beside)
     root = _root(key, now)
-    # The old CA allows no intermediate certificates. The bridge does not count as one, because both CAs have the same
-    # name. Only the identifier of the signing key distinguishes the bridge from a self-signed certificate.
+    # The old CA allows no intermediate certificates (its path length is 0). The bridge does not count as an
+    # intermediate, because both CAs have the same name. Only the identifier of the signing key distinguishes the bridge
+    # from a self-signed certificate.
     signer = _identifier(old, before)
     valid = now, max(1, (old.not_valid_after_utc - now).days)
     bridge = _authority(key, old.subject, valid).add_extension(signer, critical=False).sign(before, hashes.SHA256())

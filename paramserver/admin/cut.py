@@ -30,7 +30,7 @@ from paramserver.worker.publish.subscriber import HOLD_S
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 
 CUT_TIMEOUT_S = 60.0
-"""Many times the duration of a cut, because the cut is retried if a leader fails in the meantime."""
+"""The timeout for taking a cut. It is generous, because the cut is retried if a leader fails in the meantime."""
 RENEWALS_A_LEASE = 4
 CLOSE_S = 5.0
 """The timeout for releasing the remaining pins. Their leases expire in any case."""
@@ -49,7 +49,9 @@ class Cut:
         self._catalogue = client._catalogue
         self._pins: dict[int, tuple[Description, PinGrant]] = {}
         self._owners: set[int] = set()
-        """The models that have companions, which are auxiliary models that store their owner's shared state."""
+        """The ids of the models that have a companion, which is an auxiliary model that stores its owner's shared
+        state.
+        """
         calls = client._calls
         answer = calls.result(
             calls.start(self._catalogue.cut(), CUT_TIMEOUT_S, "a cut of the cluster", lambda: self._catalogue.problem)
@@ -93,11 +95,11 @@ class Cut:
 
     def save(self, model: Description, path: Path, timeout_s: float, progress: Progress) -> Saved:
         """Save the model's pinned version, like `Client.save`."""
-        # The save renews this pin, and releases it before writing the file. `_keep` must therefore use another pin to
-        # renew the rest.
+        # The save releases this pin before it writes the file, so `_keep` must stop using this pin to renew the others.
         _, pin = self._pins.pop(model.model)
         if model.model in self._owners or isinstance(model.spec.optimizer, Replace):
-            self._release(model, pin.pin)  # The model's shared state may have been at another step during the cut.
+            # Pin again, because the cut may have caught the shared state at another step.
+            self._release(model, pin.pin)
             return self._client.save(model.spec.name, path, timeout=timeout_s, progress=progress)
         return self._client._calls.result(self._client._start_save_pinned(model, pin, path, timeout_s, progress))
 
@@ -107,9 +109,7 @@ class Cut:
             calls.result(calls.start(self._catalogue.release_pin(model, pin), None, "releasing a pin"))
 
     def holds(self, version: PublishedVersion) -> bool:
-        """Return whether the cut keeps this version. It keeps each model's newest version and the parts of that
-        version.
-        """
+        """Return whether the cut keeps this version. It keeps each model's newest version, including all parts."""
         return _held(version) in self._held
 
     def release(self, version: PublishedVersion) -> None:
@@ -120,7 +120,7 @@ class Cut:
         next_s = 0.0
         while True:
             if time.monotonic() >= next_s and (pinned := next(iter(tuple(self._pins.values())), None)):
-                with contextlib.suppress(ParameterServerError):  # The read of the model reports the failure.
+                with contextlib.suppress(ParameterServerError):  # A lost pin is reported when the model is read.
                     await self._catalogue.renew(pinned[0], pin=pinned[1].pin)  # This renews all pins of the session.
                 next_s = time.monotonic() + max(self._lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000
             await asyncio.gather(*map(self._catalogue.hold, tuple(self._held)), return_exceptions=True)

@@ -150,7 +150,7 @@ class PlannedChange:
 
 @dataclass(frozen=True, slots=True)
 class RebalanceRound:
-    """One round of a rebalance; `ReshapeResponse` explains the fields."""
+    """The result of one request during a rebalance. `ReshapeResponse` in paramserver.proto explains the fields."""
 
     planned: PlannedChange
     settled: bool = False
@@ -218,7 +218,7 @@ class Admin:
         return self._reshape(request, dry_run).planned
 
     def rebalance(self, wanted: pb.Rebalance, *, dry_run: bool = False) -> RebalanceRound:
-        """Start the next round. Repeat the call until the result is `settled`."""
+        """Start the next batch of replica moves. Repeat the call until the result is `settled`."""
         try:
             return self._reshape(pb.ReshapeRequest(rebalance=wanted), dry_run)
         except RequestRejected as refused:
@@ -273,14 +273,14 @@ class Admin:
         return tuple(self._ask("Restore", pb.RestoreRequest(tokens=made, check_only=check_only)).behind)
 
     def restore_lock_token(self, floor: int) -> bool:
-        """Make all later fencing tokens higher than `floor`. Returns False if the leader is too old for that."""
+        """Make all later fencing tokens higher than `floor`. Return False if the leader's release has no locks."""
         return bool(self._ask("Restore", pb.RestoreRequest(lock_token=floor)).lock_token >= floor)
 
     def restore_rounds(self, model: int, generation: int, rounds: Sequence[StoredRound]) -> None:
         """Restore the history of rounds of a restored model, which must not have run a round in this cluster."""
         history = pb.RestoreHistory(model=model, generation=generation)
         had: dict[int, set[int]] = {}
-        """For each round, the blocks that were updated under earlier member lists of that round."""
+        """For each round, the blocks that were already updated before its list of members was replaced."""
         for one in rounds:
             before = had.setdefault(one.round, set())
             members = [
@@ -329,8 +329,8 @@ class Admin:
                     continue
                 answer = self._call(address, method, request, attempt_s)
             except Refusal as refusal:
-                # If `field` is set, the server that was called is in the wrong cluster. Otherwise, the error concerns a
-                # server that the request names.
+                # If `field` is set, the server that received the call is in the wrong cluster, so try another server.
+                # Otherwise, the error is about a server that the request names, such as a node to add.
                 if refusal.reason is Reason.WRONG_CLUSTER and refusal.field and len(waiting) > 1:
                     said[address] = refusal.message
                     waiting.remove(address)

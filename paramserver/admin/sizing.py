@@ -44,7 +44,7 @@ class Workload:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Estimate:
-    """The resources of a cluster.
+    """The resources that a cluster needs.
 
     Memory, disk and streams refer to the busiest server. `step_seconds` covers communication only.
     """
@@ -64,7 +64,7 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     groups = groups or groups_for(servers, GROWTH_SERVERS)
     replicas = min(DATA_REPLICAS, servers)
     hosted, led = math.ceil(groups * replicas / servers), math.ceil(groups / servers)
-    # When a server fails, one of its neighbours may lead twice as many groups.
+    # When a server fails, the server that takes over may lead twice as many groups.
     streams = workload.ranks * min(hosted, 2 * led)
     weights = 4 * workload.parameters * hosted // groups
     rows = sum(

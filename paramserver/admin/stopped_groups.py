@@ -1,7 +1,8 @@
-"""Finds the groups that have lost their quorum, based on the status of the nodes.
+"""Finds the Raft groups that have lost their quorum, based on the status of the nodes.
 
 A group has stopped if it has no leader and fewer than a majority of its voters can vote. The members are taken from the
-replica with the newest configuration. A joint configuration needs a majority of both its old and its new voters.
+replica with the newest configuration. During a membership change (joint configuration), the group needs a majority of
+both its old and its new voters.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ class Stopped:
     """A group without a quorum, and the nodes whose voters cannot vote.
 
     `forgetful` nodes may have lost entries that they acknowledged. `broken` nodes have no running replica. `silent`
-    nodes did not respond. `outgoing` is true if the figures refer to the old voters of a joint configuration.
+    nodes did not respond. `outgoing` is true if the other fields describe the old voters of a joint configuration.
     """
 
     group: int
@@ -64,9 +65,10 @@ def _stopped(answers: Sequence[Answer], group: int) -> Stopped | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unrecoverable:
-    """A group in which some committed entries survive only in the state on node `diverged`, which is known to be wrong.
+    """A group that cannot be repaired from the nodes that responded.
 
-    The `silent` nodes did not respond, and may still have those entries.
+    The replica on node `diverged` has a wrong state, and has already removed some committed entries from its log. No
+    other reachable replica has those entries. The `silent` nodes did not respond, and may still have them.
     """
 
     group: int
@@ -75,7 +77,7 @@ class Unrecoverable:
 
 
 def unrecoverable(answers: Sequence[Answer]) -> tuple[Unrecoverable, ...]:
-    """Return the groups that need an unreachable node even if a majority can vote (X4 sound-log-is-usable)."""
+    """Return the groups that can be repaired only from a node that is unreachable (X4 sound-log-is-usable)."""
     nodes = reached(answers)
     asked = {node.node for node in nodes}
     found: dict[int, Unrecoverable] = {}

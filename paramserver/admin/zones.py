@@ -1,4 +1,4 @@
-"""Finds the zones whose loss would stop a group."""
+"""Finds the availability zones whose loss would cost a Raft group its quorum."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from paramserver.admin.status import Answer
 
 
 def critical_zones(answers: Sequence[Answer]) -> dict[str, list[int]]:
-    """Map each zone to the groups that would lose their majority with it. The result is empty for a single zone."""
+    """Map each zone to the groups that would stop if it failed. The result is empty if there is only one zone."""
     nodes = status.reached(answers)
     zones = {node.node: node.zone for node in nodes}
     leaders = status.leaders(answers)

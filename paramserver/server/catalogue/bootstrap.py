@@ -1,7 +1,7 @@
-"""Derives a new cluster's id and the members of its groups from the list of nodes.
+"""Derives a new cluster's id and the members of its Raft groups from the list of nodes.
 
-These are pure functions of the member list, the token and the number of groups. Nodes that start with the same
-arguments therefore agree without communicating, and nodes with other arguments get a different cluster id. The
+These are pure functions of the member list, the cluster's `--token` and the number of groups. Nodes that start with the
+same arguments therefore agree without communicating, and nodes with other arguments get a different cluster id. The
 preferred leaders are spread evenly over the nodes, and so are their successors after a failure.
 """
 
@@ -22,7 +22,7 @@ CLUSTER_ID_BYTES = 16
 GROUPS_MAX = 256
 """The maximum number of data groups. Each group adds heartbeats, timers and work in every flush."""
 GROWTH_SERVERS = 12
-"""The `--grow-to` of clusters from `launch --hosts` and from the Helm chart."""
+"""The default of `--grow-to` in `launch --hosts` and in the Helm chart: the cluster size to create groups for."""
 
 
 def cluster_id(members: Mapping[NodeId, str], token: str, groups: int = 0) -> bytes:

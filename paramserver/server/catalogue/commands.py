@@ -77,7 +77,7 @@ class CreateModel:
 
 @dataclass(frozen=True, slots=True)
 class LoadModel:
-    """Create the first or next generation of the named model, which will be filled from a checkpoint."""
+    """Create a new generation of the named model, which a client will fill from a checkpoint."""
 
     spec: ModelSpec
     loaded: CheckpointOrigin
@@ -100,7 +100,7 @@ class DeleteModel:
 
 @dataclass(frozen=True, slots=True)
 class ShardDeleted:
-    """Record that a data group has dropped a deleted model."""
+    """Record that a data group has dropped its shard of a deleted model."""
 
     model: int
     group: int
@@ -123,7 +123,7 @@ class ClaimInitialization:
 
 @dataclass(frozen=True, slots=True)
 class ModelOpened:
-    """Open the model, after every data group has confirmed that all its blocks have initial values of `epoch`."""
+    """Open the model for training. Every data group has confirmed the initial values sent under lease `epoch`."""
 
     model: int
     generation: int
@@ -177,7 +177,7 @@ class RateAdvanced:
 
 @dataclass(frozen=True, slots=True)
 class PinModel:
-    """Request that the data groups keep version `step` of every block, or a later version if training passes it."""
+    """Request a pin: the data groups keep version `step` of every block, or a later version if `step` has passed."""
 
     model: int
     generation: int
@@ -237,8 +237,8 @@ class PublishVersion:
     parts: int = 0
     """The number of parts of this version. It is 0 if there are none, or if some node does not support parts."""
     of_whole: bool = False
-    """True if `model` is a part, which must keep the versions that the combined model refers to. The leader sets this
-    only when every node supports parts.
+    """True if `model` is one part of a combined model. It must then keep the versions that the combined model refers
+    to. The leader sets this only when every node supports parts.
     """
 
 
@@ -255,17 +255,16 @@ class RollBack:
     together: bool = False
     """Roll back the combined model and all its parts. The leader sets this only when every node supports parts."""
     discard: bool = False
-    """Instead of rolling back, drop the versions of parts that are newer than the combined model. `version` is ignored.
-    """
+    """Do not roll back, but drop the parts' versions that the combined model never published. `version` is ignored."""
 
 
 @dataclass(frozen=True, slots=True)
 class SetRoster:
-    """Set the roster of a round of elastic training: the list of members that contribute to it.
+    """Set the roster of a round of elastic training: the list of workers that contribute to it.
 
-    `view` is the number of the view that the proposer saw, which must still be current. Empty `members` end the round's
-    roster, so that it can be replaced. In the replacement, `before` lists the blocks that had already completed the
-    round.
+    `view` is the number of the model's `RankView` that the proposer saw, which must still be current. Replacing a
+    roster takes two commands. The first has no `members`, and ends the old roster. The second sets the new roster, and
+    its `before` lists the blocks that had already completed the round.
     """
 
     model: int

@@ -1,7 +1,7 @@
-"""Declares the methods of the catalogue's leader that several features use.
+"""Declares the methods that the catalogue's subpackages call on the leader of the metadata group (group 0).
 
-`CatalogueLeader` implements and documents them. A feature extends one of these protocols with whatever else it needs,
-so that it never imports the leader.
+`CatalogueLeader` implements and documents them. Each subpackage extends one of these protocols with whatever else it
+needs, so that it never imports the leader.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
-"""Handles client requests on the leader of the metadata group (group 0).
+"""Handles client requests on the leader of the metadata group (group 0), which stores the cluster's metadata.
 
 For a typical request, the leader commits a command in group 0, waits until the reconciler has forwarded the decision to
 the data groups, and then responds. Requests about models are delegated to `models/`.
 
-The reconciler, the administration and the lease clock are active only while this node leads. `leading` starts them.
-`deposed` stops them and redirects all waiting clients to the new leader.
+The reconciler, the replica moves and the lease timers run only while this node leads. `leading` starts them. `deposed`
+stops them and redirects all waiting clients to the new leader.
 
 Invariants:
+
 - The leader responds only after the command is committed and all affected data groups have applied it.
 - A lease ends only through a committed command.
 
@@ -86,8 +87,8 @@ NEWS_WAIT_MS_MAX = 2000
 class RankClaim:
     """A granted rank.
 
-    Every data group has applied `view`. `lowest_version` is the lowest version of any block, from which the rank
-    resumes (`m` in S7 restarted-rank).
+    `view` records which lease holds each rank, and every data group has applied it. `lowest_version` is the lowest
+    version of any block, from which the rank resumes (`m` in S7 restarted-rank).
     """
 
     lease_epoch: int
@@ -167,8 +168,8 @@ class CatalogueLeader:
         self._leases = LeaseClock(lease_ms)
         self._leadership: Leadership | None = None
         self._held: dict[ModelId, int] = {}
-        """The published weights that readers are pulling, each with the time (ms) until which it is kept. Readers renew
-        these holds, so a new leader learns of them.
+        """The published weights that readers are pulling, each with the time (ms) until which it is kept. Readers
+        repeat these requests (holds), so a new leader learns of them.
         """
         self._cut: set[ModelId] = set()
         """The published weights that the last backup needs. They take priority over other holds."""
@@ -293,8 +294,9 @@ class CatalogueLeader:
         self._held[weights] = max(self._held.get(weights, 0), self._now_ms() + HOLD_MS)
 
     def held(self, model: ModelId) -> bytes:
-        """Return the value for `PublishVersion.held`: first the versions that a backup needs, then the oldest held
-        ones.
+        """Return the value for `PublishVersion.held`, which lists the weights that must not be dropped yet.
+
+        Weights that a backup needs come first, followed by the oldest weights that readers are pulling.
         """
         self._held = {one: until for one, until in self._held.items() if until > self._now_ms()}
         # Older servers ignore deltas in this list, and all replicas must keep the same versions.
@@ -344,8 +346,9 @@ class CatalogueLeader:
     ) -> RankView:
         """Renew a lease without writing to the log, and return the model's view.
 
-        The lease is that of `pin` or `initialization_epoch` if either is given, and otherwise the rank's lease.
-        Renewing one pin renews all pins of the session, because a backup has a pin on every model.
+        This renews the pin or the initialization lease if `pin` or `initialization_epoch` is given, and otherwise the
+        rank's lease. A pin keeps one version of a model while it is saved. Renewing one pin renews all pins of the
+        session, because a backup has a pin on every model.
         """
         self.require_leadership()
         self._authenticate(caller)
@@ -407,7 +410,7 @@ class CatalogueLeader:
             self._renew_pins(session)
 
     async def _take_cut(self, command: TakeCut) -> None:
-        """Commit the cut, and hold its published versions for one lease, until the caller starts renewing the holds."""
+        """Commit the cut, and keep its published versions for one lease period. The caller then renews these holds."""
         async with self.cutting:
             await self.commit(command)
             published = [one for one in self._machine.models.values() if one.published]

@@ -112,9 +112,7 @@ class CatalogueMachine:
         self.models: Mapping[ModelId, ModelRecord] = {}
         """The existing models. This mapping is replaced on every change, and never modified in place."""
         self.leaving: Mapping[ModelId, DeletedModel] = {}
-        """The deleted models that some data groups have not dropped yet. This mapping is never modified in place
-        either.
-        """
+        """The deleted models that some data groups have not dropped yet. Like `models`, it is replaced on change."""
         self.placement = Placement()
         self.locks = locks.Locks()
 
@@ -437,7 +435,8 @@ class CatalogueMachine:
             return before
         if before is not None:
             self._remove(before)
-        # The lease ends here. No client can get a higher epoch now, so every group can open with this epoch.
+        # The initialization lease ends here. Its epoch can no longer increase, so every data group can open its shard
+        # with this epoch.
         self._put(replace(model, open=True, initialization=replace(lease, session=0)))
         return CommandResult(ok=True, value=lease.epoch)
 
@@ -570,7 +569,7 @@ class CatalogueMachine:
                 changed = versions.roll_back_together(related.values(), model, command, session)
             if isinstance(changed, CommandResult):
                 return changed
-        else:  # Roll back only this model, like servers without support for parts, which may have written the entry.
+        else:  # Roll back only this model. The entry may come from an older server, which does not support parts.
             published = versions.roll_back(model, command, session)
             if isinstance(published, CommandResult):
                 return published
@@ -619,8 +618,9 @@ class CatalogueMachine:
     def _end_lease(self, model: ModelRecord, rank: int) -> None:
         """Mark the rank as free.
 
-        Normally its epoch stays in the view, so steps wait until another worker claims the rank. In elastic mode, a new
-        view omits the rank, and steps continue without it (E1 elastic-ranks).
+        Normally the rank stays in the model's view (the list of ranks that must contribute), so steps wait until
+        another worker claims it. In elastic mode, a new view omits the rank, and steps continue without it (E1
+        elastic-ranks).
         """
         leases, view = _with(model.leases, rank, replace(model.leases[rank], held=False)), model.view
         if model.spec.mode is Mode.ELASTIC and view.lease_epochs[rank]:

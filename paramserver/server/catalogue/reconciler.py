@@ -1,9 +1,10 @@
-"""Forwards the decisions of the metadata group (group 0) to the data groups.
+"""Forwards the decisions of the metadata group (group 0) to the data groups, which store the models.
 
-For each model and data group, the reconciler compares what group 0 has decided with what the group has confirmed to
-this leader. Decisions include that the shard exists, that it is open, and which view is current. A task sends the
-missing commands one at a time, and retries each until it is confirmed (I3 state-in-its-own-log, M2 created-everywhere,
-S9 view-changes). All commands are idempotent, so a new leader starts with nothing confirmed.
+For each model and data group, the reconciler compares what group 0 has decided with what the data group has confirmed
+to this leader. Decisions include that the group's shard of the model exists, that it is open for training, and which
+worker holds each rank (the view). A task sends the missing commands one at a time, and retries each until it is
+confirmed (I3 state-in-its-own-log, M2 created-everywhere, S9 view-changes). A new leader starts with nothing confirmed
+and resends commands, which is safe because they are idempotent.
 
 Only the leader of group 0 runs a reconciler, and every wait ends when the leadership ends.
 """
@@ -160,7 +161,7 @@ class ShardReconciler:
         self._signal()
 
     def _poke_some(self, models: deque[ModelId]) -> None:
-        """Call `poke` for a few models, and schedule the rest. This delays no client, because `_wait` calls `poke` too."""
+        """Call `poke` for a few models, and schedule the rest. Waiting clients call `poke` themselves, in `_wait`."""
         for _ in range(min(AT_ONCE_MAX, len(models))):
             self.poke(models.popleft())
         if models and not self._ended:
@@ -309,9 +310,9 @@ class ShardReconciler:
         return None
 
     def _settled(self, model: ModelId) -> ModelId:
-        """Return the bound for `DeleteShard.settled`: every model with a lower id has been created in all its groups.
+        """Return the value for `DeleteShard.settled`, which is at most `model + 1`.
 
-        The bound is at most `model + 1`.
+        Every model with an id below that value has been created in all its groups.
         """
         return min(
             (one.model for one in self._models().values() if not one.complete and one.model < model), default=model + 1

@@ -43,9 +43,7 @@ class CommandResult:
 
 @dataclass(frozen=True, slots=True)
 class SessionProof:
-    """Identifies the session and sequence number of a request. `secret_digest` is the SHA-256 of the secret in the
-    request.
-    """
+    """The session and sequence number of a request. `secret_digest` is the SHA-256 of the request's secret."""
 
     session: SessionId
     sequence: int
@@ -68,9 +66,7 @@ def refusal(reason: str, message: str, *, holder: SessionId = 0, value: int = 0)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionRecord:
-    """A session. `client` is a random 16-byte id that the client chose, and `secret_digest` is the SHA-256 of its
-    secret.
-    """
+    """A session. `client` is a random 16-byte id from the client. `secret_digest` is the SHA-256 of its secret."""
 
     session: SessionId
     client: bytes

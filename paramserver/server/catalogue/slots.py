@@ -1,4 +1,4 @@
-"""Limits the number of commands in flight from the catalogue's leader to the data groups.
+"""Limits the number of commands in flight from the metadata group's leader to the data groups.
 
 Models that a client is waiting for have priority. After a failover, the new leader has commands to send for every
 model, and clients must not have to wait for all of them.
@@ -15,7 +15,7 @@ from paramserver.server.catalogue.state import ModelId
 
 
 class ModelSlots:
-    """A semaphore with `usual` slots for any model, and `urgent` extra slots for models that a client is waiting for."""
+    """A semaphore with `usual` slots for any model, and `urgent` extra slots for models that clients wait for."""
 
     def __init__(self, usual: int, urgent: int) -> None:
         self._usual = usual

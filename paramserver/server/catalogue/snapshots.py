@@ -1,4 +1,4 @@
-"""Writes and reads snapshots of the catalogue.
+"""Writes and reads snapshots of the catalogue, which is the cluster's replicated metadata.
 
 A snapshot is a sequence of `CatalogueRecord` messages, each preceded by its length (4 bytes, little-endian). The first
 record is a header with the format version. `read` returns exactly what `write` was given, in the same order, regardless
@@ -40,8 +40,14 @@ WITH_TOKENS = 5
 WITH_LOCKS = 6
 WITH_STRIPES = 7
 READABLE = (1, 2, 3, 4, 5, 6, 7)
-"""Format 2 added moves and group members, 3 learning rate changes and pins, 4 loaded and deleted models, 5 tokens, 6
-locks, and 7 striped models.
+"""The formats that this release can read. Each format added something:
+
+    2: replica moves and group members
+    3: learning rate changes and pins
+    4: loaded and deleted models
+    5: access tokens
+    6: locks
+    7: striped models
 """
 CHUNK_BYTES = 256 << 10
 RECORD_BYTES_MAX = 8 << 20

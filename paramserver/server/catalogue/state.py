@@ -19,7 +19,7 @@ ModelId: TypeAlias = int
 SessionId: TypeAlias = int
 
 FIRST_VIEW = 1
-"""The number of a new model's view. A view records which lease epoch holds each rank, and the first has 0 for all."""
+"""The number of a new model's view. A view records which lease holds each rank. In the first, no rank is held."""
 FIRST_GENERATION = 1
 FIRST_PLACEMENT_EPOCH = 1
 
@@ -33,7 +33,7 @@ class NodeState(IntEnum):
     DRAINING = 3
     """The node's replicas are moving away. It receives no new ones, and leads a group only if no other node can."""
     REMOVED = 4
-    """The node's data directory is excluded permanently. The node's number can be reused with a new directory."""
+    """The node's data directory is excluded permanently. The node's number can be reused with a new data directory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,10 @@ class NodeRecord:
 
 @dataclass(frozen=True, slots=True)
 class ShardRecord:
-    """The blocks of a model that `group` stores. `stride` is 0 unless the model is striped."""
+    """The blocks (slices) of a model that `group` stores.
+
+    They are consecutive if `stride` is 0. Otherwise, the model is striped and the group stores every `stride`-th block.
+    """
 
     group: GroupId
     first_block: int
@@ -142,7 +145,7 @@ class PinStage(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class PinRecord:
-    """A pin, which keeps version `step` of a model so that `session` can save it. `number` counts from 1 in each model."""
+    """A pin, which keeps version `step` of a model so that `session` can save it. Pins are numbered from 1."""
 
     number: int
     step: int
@@ -180,7 +183,7 @@ class VersionRecord:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A worker that contributes to a round of elastic training. `size_bytes` is the encoded size of its contribution."""
+    """A worker that contributes to a round of elastic training. `size_bytes` is the size of its encoded update."""
 
     rank: int
     lease_epoch: int
@@ -216,8 +219,8 @@ class DeletedModel:
 class ModelRecord:
     """A model.
 
-    `created` lists the groups that have confirmed their shard, and the model is complete when all groups have. `open`
-    means that all initial values have arrived. It is set here first, and then in the data groups.
+    `created` lists the groups that have confirmed their shard. `open` means that all initial values have arrived. It is
+    set here first, and then in the data groups.
     """
 
     model: ModelId

@@ -3,16 +3,18 @@
 A cut consists of one pin per trained model. A pin makes the data groups keep one version of the model until it is
 saved. The leader of the metadata group (group 0) takes a cut in four steps, which last a few round trips:
 
-1. It pauses the data groups. Their leaders finish the current sums and accept no further gradients.
+1. It pauses the data groups. Their leaders finish the gradient sums in progress and accept no further gradients.
 2. It commits one command that pins each model at the highest version of any of its blocks.
-3. It waits until the data groups have the pins of all models that could advance.
+3. It waits until the data groups have the pins of all models that are being trained.
 4. It resumes the groups, and each group reports whether it stayed paused throughout.
 
 If a group resumed early because its leader changed or its pause timed out, the cut fails and the client retries. The
 pins of idle models are placed after the pause, because there may be a thousand of them.
 
-If a step is in the cut, so is everything that a client saw before starting that step. The groups limit the pause
-themselves, so a failure of group 0's leader cannot prolong it.
+The cut respects causality. Suppose that a client reads version 5 of model A and then updates model B. A cut that
+contains this update also contains version 5 of A, or a later one.
+
+Each group has its own timeout for the pause, so a failure of group 0's leader cannot prolong it.
 """
 
 from __future__ import annotations

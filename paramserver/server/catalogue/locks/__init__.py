@@ -1,4 +1,5 @@
 """Named locks and barriers.
 
-`records` is the replicated state. `leases` and `barriers` run on the catalogue's leader, and use `interface`.
+`records` is the replicated state. `leases` and `barriers` run on the leader of the metadata group (group 0), and
+`interface` holds the code that they share.
 """

@@ -1,4 +1,4 @@
-"""Defines what locks and barriers share: long polling, and the methods that they call on the catalogue's leader.
+"""Defines what locks and barriers share: long polling, and the methods that they call on the metadata group's leader.
 
 `CatalogueLeader` implements and documents `LockLeader`. `Waiters` wakes only the polls whose condition is true.
 """
@@ -12,7 +12,6 @@ from typing import Protocol
 
 from paramserver.server.catalogue.locks.records import LockCommand
 from paramserver.server.catalogue.sessions import CommandResult
-
 
 WAIT_MS_MAX = 2000
 

@@ -1,10 +1,11 @@
-"""Times the leases of lock holders and waiters, on the catalogue's leader (L2 holder-knows-first).
+"""Tracks the leases of lock holders and waiters, on the leader of the metadata group (L2 holder-knows-first).
 
 A claim is a client's place in a lock's queue. Its lease runs from the last renewal on this leader, or from when this
 leader first saw the claim. Renewals are not logged.
 
-A holder relies on a successful renewal without any further check. A renewal therefore needs a quorum, and is rejected
-once the leader may have proposed the end of the claim.
+After a successful renewal, the holder assumes that it has the lock for another lease period. The leader therefore
+confirms with a quorum that it still leads before each renewal. It also rejects renewals once it has started to expire
+the claim.
 """
 
 from __future__ import annotations

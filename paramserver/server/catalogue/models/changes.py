@@ -1,10 +1,10 @@
-"""Handles learning rate changes and pins on the catalogue's leader.
+"""Handles learning rate changes and pins on the leader of the metadata group (group 0).
 
-A pin makes the data groups keep one version of a model while it is saved. Both kinds of request take effect at one step
-in all blocks, and return once all data groups have the change.
+A pin makes the data groups keep one version of a model while it is saved. Both kinds of request take effect at the same
+step in all blocks, and return once all data groups have the change.
 
-A request is validated before it is proposed, so that the state machine rarely has to reject it. A retry with the same
-sequence number is not checked against the training progress again.
+A request is validated before it is proposed, so that the state machine rarely has to reject it. A retry of a committed
+request skips the check of its step, because training may have passed that step by then.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class ModelChanges:
         return await reconciler.until(model, placed)
 
     async def _pin_at_one_moment(self, caller: SessionProof, model: ModelRecord, step: int | None) -> PinRecord:
-        """Pin an asynchronous model by pausing its groups, because its blocks have no common version (Y4 one-moment)."""
+        """Pin an asynchronous model. Its blocks share no version, so its groups are paused (Y4 one-moment)."""
         if step is not None:
             raise no_common_step(model, "step", "the model is then saved as it is now")
         found = (await self._leader.cut(caller, model.model)).models.get(model.model)

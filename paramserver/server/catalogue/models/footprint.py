@@ -1,8 +1,8 @@
-"""Computes the memory that models need in each group, and checks that a new model fits on every node.
+"""Computes the memory that models need in each data group, and checks that a new model fits on every node.
 
-The figures are derived from the specs. A table therefore counts as full, and a model counts before its values arrive.
-The check uses the memory that the nodes report, and runs before the model is proposed. It is not part of the replicated
-state machine.
+The figures are derived from the models' specs. An embedding table therefore counts at its maximum size, and a model
+counts even before its values arrive. The check uses the memory that the nodes report, and runs before the model is
+proposed. It is not part of the replicated state machine.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Handles requests to create, load, initialize, open, publish and delete models, on the catalogue's leader.
+"""Handles requests to create, load, initialize, open, publish and delete models, on the metadata group's leader.
 
 Creating, opening and deleting return only after all data groups of the model have applied the change (M2
-created-everywhere). A model is opened when it has all its initial values. Opening cannot be undone, so the leader
-commits it only after every group has confirmed that its values are complete.
+created-everywhere). A model is opened for training when it has all its initial values. Opening cannot be undone, so the
+leader commits it only after every group has confirmed that its values are complete.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ LOADING_RETRY_MS = 200
 
 
 UNCHECKED_BYTES = 64 * 10**6
-"""Every server can hold this many bytes, so the nodes are not queried while all models together are smaller."""
+"""Any server can hold this many bytes, so the memory check is skipped while all models together are smaller."""
 SURVEY_MS = 30_000
-"""How long a survey of the nodes' memory is reused for models without tables. Reuse matters because each published
-version is a new model, and a dead node delays every survey.
+"""How long the nodes' memory reports (a survey) are reused for models without tables. Reuse matters because each
+published version is a new model, and a dead node delays every survey.
 """
 
 
@@ -68,7 +68,7 @@ class MemoryAdmission:
         self._now_ms = now_ms
         self._footprints = Footprints()
         self._last: tuple[int, int, Survey] | None = None
-        """The last survey, preceded by the version of the node directory and the time at which it was made."""
+        """The last survey, as (version of the node list, time in ms, survey)."""
 
     async def check(self, spec: ModelSpec, shards: tuple[ShardRecord, ...], *, grows: bool = False) -> None:
         """Raise `Refusal` if the model would not fit in the memory of some node.
@@ -241,8 +241,9 @@ class Lifecycle:
         neither a published version nor a publisher.
         """
         reconciler = self._leader.require_leadership().reconciler
-        # There is no `await` between this check and the proposal. Publishing needs a lease, and this check sees every
-        # lease that was granted. A claim that is in the log but not applied yet makes the delete command fail.
+        # The proposal follows this check without an `await`, so no version can be published in between. Publishing
+        # needs a lease. If that lease was already granted, this check sees it. If its claim is in the log but not
+        # applied yet, the state machine rejects the deletion.
         found = self._machine.models.get(model) if unpublished else None
         if found is not None and (found.published or found.leases[0].held):
             raise Refusal(Reason.CONFLICT, f"{found.spec.name!r} has a version or a publisher")
@@ -369,7 +370,7 @@ class Lifecycle:
         return InitializationClaim(granted=True, epoch=answer.value)
 
     async def open_model(self, caller: SessionProof, model: ModelId, generation: int, epoch: int) -> ModelRecord:
-        """Open a model whose blocks all have initial values of `epoch`, and return when every data group has opened it."""
+        """Open a model that was initialized under lease `epoch`, and return once every data group has opened it."""
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
         if not found.open:

@@ -74,7 +74,7 @@ def _tensor(tensor: TensorSpec) -> str:
 
 
 def _counted(existing: tuple[TensorSpec, ...], asked: tuple[TensorSpec, ...]) -> tuple[str, str]:
-    """Describe two lists of tensors, where one is a prefix of the other, by their lengths and the first extra tensor."""
+    """Describe two lists of tensors, of which the shorter is a prefix of the longer."""
     most = min(len(existing), len(asked))
     here, there = (
         f"{len(one)} tensors" + (f", with {_tensor(one[most])}" if len(one) > most else "") for one in (existing, asked)

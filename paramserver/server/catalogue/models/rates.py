@@ -16,8 +16,8 @@ from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import ModelRecord, RateChange, RateStage
 
 RATES_KEPT = 1024
-"""The number of changes kept per model, for waiting clients, checkpoints and operators. It exceeds the number of future
-changes that a data group accepts.
+"""The number of changes kept per model. Waiting clients, checkpoints and operators read this history. It is larger than
+the number of changes that can be scheduled for future steps.
 """
 
 

@@ -1,9 +1,9 @@
-"""Divides a model's blocks into shards, and assigns each shard to a data group.
+"""Divides a model's blocks (fixed-size slices of its parameters) into shards, and assigns each shard to a data group.
 
 The shards cover every block exactly once and are ordered by their first block. Each group gets at most one shard.
 
-The result depends only on the catalogue's log and uses only integers, so every replica computes the same shards. Each
-command names its rule, so replaying an old log gives the original shards.
+The result depends only on the metadata group's log and uses only integers, so every replica computes the same shards.
+Each command names its `ShardingRule`, so replaying an old log gives the original shards.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ class ShardingRule(IntEnum):
     BY_BYTES = 1
     """Use contiguous ranges that even out the groups' total bytes, including those of other models."""
     STRIPES = 2
-    """Consecutive blocks go to the groups in turn, so that a backward pass keeps every server's link busy. A model with
-    at most one block per group is placed as by BY_BYTES."""
+    """Assign the blocks round-robin, so that a backward pass keeps every server's link busy. A model with at most one
+    block per group is placed as by BY_BYTES.
+    """
 
 
 def place(rule: ShardingRule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[ShardRecord, ...]:
@@ -85,7 +86,7 @@ def _even(spec: ModelSpec, model: ModelId, groups: tuple[GroupId, ...]) -> tuple
 
 
 def _stripes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[ShardRecord, ...]:
-    """Deal the blocks out in turn. The first stripes may have an extra block, so they go to the emptiest groups."""
+    """Assign the blocks round-robin. The first shards may have an extra block, so they go to the emptiest groups."""
     blocks, groups = Layout(spec).blocks, tuple(held)
     stride = len(groups)
     ordered = sorted((groups[(i + model - 1) % stride] for i in range(stride)), key=held.__getitem__)

@@ -1,14 +1,15 @@
 """Applies the commands that create, load and delete models (M1 ids-never-reused, M2 created-everywhere).
 
 A checkpoint is loaded into a new model with its own id, which cannot be found by name until all its values have
-arrived. The command that opens it also deletes the previous generation, so a name always refers to one complete model.
-The catalogue's state machine calls these pure functions.
+arrived. The command that opens the new model also deletes the old model of that name, so a name always refers to one
+complete model. The metadata group's state machine calls these pure functions.
 
 Invariants:
+
 - Ids only increase, and are never reused.
 - Each name has at most one visible model, and at most one model that is being loaded.
 - While a model is being loaded, no other model is created under its name.
-- Each load increases the generation. Deleting the name resets it.
+- A model's generation increases with each load under its name. It starts again at 1 after a deletion.
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ def load_problems(loaded: CheckpointOrigin) -> str:
 
 
 def replaced(models: Mapping[ModelId, ModelRecord], opened: ModelRecord) -> ModelRecord | CommandResult | None:
-    """Return the previous generation, whose name `opened` takes over, or None if there is none."""
+    """Return the model that `opened` replaces under its name, or None if there is none."""
     if not opened.loading:
         return None
     before = named(models.values(), opened.spec.name)

@@ -1,8 +1,8 @@
 """Spreads a model's small embedding tables over the data groups.
 
-Each table's buckets are divided into parts, one per group. A table with a single bucket falls into the first part, so
-one group would store and serve all small tables. A table's *shift* rotates its buckets to other parts. The shifts are
-chosen before the model is proposed, and are stored in its spec.
+A table's rows are hashed into buckets, and the buckets are divided into parts, one per group. A table with a single
+bucket falls into the first part, so one group would store and serve all small tables. A table's *shift* rotates its
+buckets to other parts. The shifts are chosen before the model is proposed, and are stored in its spec.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Handles an operator's requests to change nodes and replicas, on the leader of the metadata group (group 0).
 
-Each request starts with a fresh survey of the cluster, from which a plan is made. A dry run stops there. Otherwise, the
-plan is recorded as one command in the caller's session, so a retry starts nothing twice. Leadership transfers come
-last. Recorded moves continue in the background (`replica_moves.py`), whether or not the caller waits.
+Each request starts with a survey, which queries the status of all nodes. A plan is made from the survey, and a dry run
+stops there. Otherwise, the plan is recorded as one command in the caller's session, so a retry starts nothing twice.
+Leadership transfers come last. Recorded moves continue in the background (`replica_moves.py`), whether or not the
+caller waits.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class Administration:
         survey = replace(survey, memory=memory, reserved=self._footprints.total(self._machine.models.values()))
         match request:
             case Rebalance():
-                if before.directory != placement.directory:  # The survey may lack a node or the result of a move.
+                if before.directory != placement.directory:  # The cluster changed during the survey.
                     return await self.plan(request, dry_run=dry_run)
                 return rebalancing.plan(placement, survey, request, dry_run=dry_run)
             case AddNode(address=address):
@@ -163,7 +164,7 @@ class Administration:
             await self._node_client.transfer(observed, transfer.to)
 
     async def _regroup(self, regroup: Regroup) -> None:
-        """Reorder or remove a group's voters. A failure raises a retryable `Refusal`, so that the request is replanned."""
+        """Reorder or remove a group's voters. A failure raises a retryable `Refusal`, and the retry plans again."""
         observed, voters = regroup.observed, regroup.voters
         try:
             if observed.leader not in voters:

@@ -1,4 +1,4 @@
-"""Chooses the nodes for each group's voters, and each group's preferred leader. This module does no I/O.
+"""Chooses the nodes for each Raft group's voters, and each group's preferred leader. This module does no I/O.
 
 A rebalance proceeds in rounds, and each round changes a group at most once. The goals, in order of priority, are to
 reduce:
@@ -28,7 +28,7 @@ from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, CATALOGUE_VOTERS_MAX, DATA_REPLICAS
 
 GROUP_BYTES = 64 << 20
-"""Added to the weight of each data group, so that empty groups spread evenly too."""
+"""This is added to the size of each data group when loads are compared, so that empty groups spread evenly too."""
 UNLIMITED = 1 << 62
 
 Voters: TypeAlias = tuple[NodeId, ...]
@@ -126,8 +126,8 @@ class Balance:
     def shrunk(self, voters: Voters, *, leaving_first: bool = False) -> Voters:
         """Choose the three voters to keep.
 
-        The others are removed in a single change, because four voters in three zones would not survive the loss of
-        every zone.
+        The others are removed in a single change, to skip the state with four voters. With four voters in three zones,
+        one zone holds two of them, and losing that zone would cost the quorum.
         """
 
         def faults(kept: Voters) -> tuple[int, ...]:
@@ -148,8 +148,8 @@ class Balance:
             too_many = present > DATA_REPLICAS and (present > staying or (zoned and not self.can_spread(present)))
             return DATA_REPLICAS if too_many else present
         # Voters are added one at a time, so each intermediate size must survive the loss of a zone. With exactly three
-        # zones, the group therefore stays at three voters. Five voters (2+2+1) would be safe, but four (2+1+1) would
-        # lose their quorum of three with the first zone.
+        # zones, the group therefore stays at three voters. Five voters (2+2+1) would be safe, but four voters (2+1+1)
+        # need a quorum of three, which the loss of the first zone would break.
         on_the_way = range(min(max(present, DATA_REPLICAS) + 1, CATALOGUE_VOTERS_MAX), CATALOGUE_VOTERS_MAX + 1)
         five = all(map(self.can_spread, on_the_way)) if zoned else len(self.targets) >= CATALOGUE_VOTERS_MAX
         return CATALOGUE_VOTERS_MAX if five else DATA_REPLICAS
@@ -177,7 +177,7 @@ class Balance:
         return None
 
     def _repair(self, group: GroupId, size: int) -> tuple[NodeId, NodeId] | None:
-        """Find a move that separates voters by zone, adds a missing voter, or relieves a node with too little memory."""
+        """Find a move that separates voters by zone, adds a missing voter, or relieves a node that is too full."""
         voters = self._layout[group]
         crowding = self.crowding(voters)
         if crowding and (best := self.best_move(group, voters)) and best[0] < crowding:

@@ -1,4 +1,7 @@
-"""Plans the drain of one node. All of its moves are recorded at once, so the drain continues without its caller."""
+"""Plans how to move all replicas off one node (a drain).
+
+All moves are recorded in one command, so the drain continues even if the client disconnects.
+"""
 
 from __future__ import annotations
 

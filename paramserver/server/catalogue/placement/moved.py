@@ -1,7 +1,7 @@
-"""Detects nodes that were restarted at a different address than the catalogue has recorded.
+"""Detects nodes that were restarted at an address that differs from the one in the cluster's metadata.
 
 A new address is recorded only after the node has responded there with its number and the uuid of its data directory.
-The recorded address is kept while the node still responds there, even if the node reports another one.
+The old address is kept while the node still responds there, even if the node reports another address.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ async def find(
 ) -> Reshape | None:
     """Return the command that records the new addresses, or None if no node has moved.
 
-    `sure` lists the nodes that have certainly moved. Their old addresses are not checked, because this cluster may be a
-    copy whose original still runs there.
+    `sure` lists the nodes that have certainly moved. Their old addresses are not checked. This cluster may have been
+    started from copied data directories, and the original cluster may still respond at those addresses.
     """
     elsewhere = [
         (node, told[node.node][1])

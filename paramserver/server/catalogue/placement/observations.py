@@ -79,8 +79,8 @@ class ObservedGroup:
 class Survey:
     """The state of the cluster as its nodes just reported it.
 
-    `up` lists the nodes that responded. `silent` lists the groups of which no replica responded. `directories` gives
-    each node's version of the directory, which is the list of nodes, group members and tokens.
+    `up` lists the nodes that responded. `silent` lists the groups for which no replica responded. `directories` gives
+    the version of each node's copy of the cluster directory, which lists the nodes, group members and access tokens.
     """
 
     up: frozenset[NodeId]
@@ -125,7 +125,7 @@ class NodeClient(Protocol):
     async def identify(self, address: str) -> UnregisteredNode: ...
 
     async def tell(self, node: NodeRecord, placement: Placement) -> None:
-        """Send the directory to the node, and return once the node has stored it durably."""
+        """Send the cluster directory to the node, and return once the node has stored it durably."""
 
     async def create(self, home: Home, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
         """Create the replica unless it exists, and return once it is durable."""

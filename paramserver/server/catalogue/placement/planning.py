@@ -1,10 +1,9 @@
-"""Turns an operator's request into a plan, or rejects it with an explanation.
+"""Turns an operator's request to change nodes or replicas into a plan, or rejects it with an explanation.
 
-The functions are pure. Their inputs are the placement that the catalogue has recorded and a fresh survey of the nodes.
-
-A plan never costs a group its quorum, and never contains a change that the group's live voters cannot commit. A
-rejection states how many voters the group has, how many it needs, and what to do. The survey may be out of date, so the
-state machine and each group's leader repeat the checks that safety depends on.
+The functions are pure. Their inputs are the recorded placement of replicas and a survey, which holds the nodes' current
+status. A plan never costs a Raft group its quorum, and never contains a change that the group's live voters cannot
+commit. A rejection states how many voters the group has, how many it needs, and what to do. The survey may be out of
+date, so the state machine and each group's leader repeat the checks that safety depends on.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ class Regroup:
 
 @dataclass(frozen=True, slots=True)
 class RebalanceProgress:
-    """The progress of a rebalance. `ReshapeResponse` explains the fields."""
+    """The progress of a rebalance. `ReshapeResponse` in paramserver.proto explains the fields."""
 
     settled: bool = False
     moves_left: int = 0
@@ -430,7 +429,7 @@ def one_at_a_time(placement: Placement, group: GroupId) -> None:
 
 
 def nothing_arrives(placement: Placement, number: NodeId) -> None:
-    """Raise `Refusal` if a replica is moving to a node that should be emptied, because it would remain there."""
+    """Raise `Refusal` if a replica is moving to this node, which would leave the node not empty after a drain."""
     for move in placement.moves.values():
         if move.to_node == number and not move.cancelled:
             one_at_a_time(placement, move.group)

@@ -1,4 +1,4 @@
-"""Plans the next round of a rebalance, or of a drain of several nodes.
+"""Plans the next round (batch of replica moves) of a rebalance, or of a drain of several nodes.
 
 The caller repeats its request until the plan is `settled`. Each request first simulates all remaining rounds, so a
 rebalance that cannot finish is rejected before it changes anything. All functions are pure.
@@ -103,7 +103,7 @@ def _rounds(
     sizes: tuple[tuple[GroupId, int], ...],
     drain_only: bool,
 ) -> list[Layout]:
-    """Plan all rounds. This is cached because the caller polls, and the largest cluster takes half a second to plan."""
+    """Plan all rounds. The result is cached, because the caller polls and planning can take half a second."""
     return rounds(dict(hosts), dict(layout), dict(sizes), drain_only=drain_only)
 
 

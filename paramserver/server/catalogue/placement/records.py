@@ -31,8 +31,8 @@ FIRST_REPLICA: ReplicaId = 1 << 16
 NODES_MAX = 1024
 MOVES_MAX = 1024
 LEFTOVERS_MAX = 4096
-"""The maximum number of replicas that await deletion. At the limit, the oldest record is dropped. Its group has already
-notified that replica of its removal.
+"""The maximum number of replicas that await deletion. At the limit, the oldest record is dropped. That is safe, because
+the group has already told that replica about its removal.
 """
 WHY_CHARACTERS_MAX = 200
 ADDRESS_CHARACTERS_MAX = 255
@@ -42,7 +42,7 @@ UUID_BYTES = 16
 class Stage(IntEnum):
     """The progress of a move.
 
-    The stage is shown to operators and saves a query. The next step is decided by the group's own configuration.
+    The stage is only for display. The next step of a move is always derived from the group's own configuration.
     """
 
     CREATE = 1
@@ -70,7 +70,7 @@ class WantedMove:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Move:
-    """A recorded move. It adds the new replica's id and the details of its node to a `WantedMove`."""
+    """A recorded move: a `WantedMove` with the new replica's id and the details of its node."""
 
     move: int
     group: GroupId

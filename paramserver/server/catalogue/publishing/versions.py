@@ -102,8 +102,9 @@ def _kept(
     3. The versions that readers are pulling.
     4. Up to `command.keep_deltas` consecutive deltas that lead to the newest version.
 
-    Keeping a version includes the full version and the deltas that it is based on. The predecessor of a kept delta
-    stays in the list, even without weights.
+    A version is kept together with everything that it is based on. For example, if version 3 is stored in full and
+    versions 4 and 5 are deltas, keeping version 5 keeps all three. The predecessor of a kept delta stays in the list,
+    even if its weights are dropped.
 
     If this model is a part, `whole` contains the versions of the combined model. They are treated like versions that
     are being pulled, and the newest of them is always kept.
@@ -196,7 +197,7 @@ def roll_back_together(
         published = one.published
         if published and published[-1].version > command.version:
             there = available(published)
-            # A part without a publisher may lack the version, because it is left from a run with more parts.
+            # A part without a publisher may lack the version. Such a part is left over from a run with more parts.
             if command.version not in there and (one.leases[0].held or whole_name(one.spec.name) == one.spec.name):
                 return refusal(Reason.GONE, f"version {command.version} of {one.spec.name!r} is not kept")
             published = _up_to(published, command.version)

@@ -1,8 +1,9 @@
 """Decides when the leases on ranks, model initialization and pins expire (I4 leases-end-by-command).
 
-The catalogue's leader keeps this clock. A lease runs from the latest of three times: its last renewal on this leader,
-the time when this leader first saw it, and the start of this leader's term. Renewals are not logged, so every lease
-gets its full duration again after a change of leader.
+A pin keeps one version of a model while it is saved. The leader of the metadata group keeps the clock for all these
+leases. A lease runs from the latest of three times: its last renewal on this leader, the time when this leader first
+saw it, and the start of this leader's term. Renewals are not logged, so every lease gets its full duration again after
+a change of leader.
 
 This module only returns commands to propose, and a lease ends when its command is applied. No lease expires on a node
 that is not the leader (bug: leader_without_quorum_goes_on).
@@ -17,8 +18,9 @@ from paramserver.server.catalogue.commands import ExpireLease, PinAdvanced
 from paramserver.server.catalogue.state import ModelId, ModelRecord, PinStage
 
 PIN_LIFE_MS = 30 * 60_000
-"""The maximum lifetime of a pin, even if it is renewed, because the pinned version takes memory on every replica. When
-one pin ends, this time restarts for the others, because a backup releases its pins one after another.
+"""The maximum lifetime of a pin, even if it is renewed. The limit exists because the pinned version takes memory on
+every replica. Whenever a pin ends, this time restarts for the other pins, so that a long backup that makes progress
+keeps its pins.
 """
 
 
@@ -73,9 +75,7 @@ class LeaseClock:
         return now_ms - self._counted_from[key] >= self.lease_ms or lived_ms >= PIN_LIFE_MS
 
     def ends_in_ms(self, key: LeaseKey, now_ms: int) -> int:
-        """Return the time until the lease expires without a renewal. A lease that is not timed yet has its full
-        duration.
-        """
+        """Return the time until the lease expires without a renewal. An unknown lease gets the full duration."""
         return max(0, self._counted_from.get(key, now_ms) + self.lease_ms - now_ms)
 
 

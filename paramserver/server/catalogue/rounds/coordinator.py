@@ -1,8 +1,9 @@
-"""Coordinates the rounds of elastic training on the catalogue's leader (E2 roster-first, E4 lost-members).
+"""Coordinates the rounds of elastic training on the metadata group's leader (E2 roster-first, E4 lost-members).
 
-Members (workers) report that they are ready for a round, and a background task proposes its roster, which is the list
-of members that contribute. A member's call returns as soon as the round has a roster, whether or not the member is on
-it. If the call times out first, it returns the members that the round is waiting for.
+In a round, each member (worker) trains locally and then contributes one update. Members report that they are ready for
+a round, and a background task proposes its roster, which is the list of members that contribute. A member's call
+returns as soon as the round has a roster, whether or not the member is on it. If the call times out first, it returns
+the members that the round is waiting for.
 
 If a member is lost during a round, the task replaces the roster. It first asks the data groups whether the round has
 already finished.
@@ -138,7 +139,7 @@ class RoundCoordinator:
                     await self._changed.wait()
 
     async def _look_at(self, number: ModelId) -> int | None:
-        """Propose the model's roster if one is due. Return the milliseconds until the next check, or None for no timer."""
+        """Propose the model's roster if one is due. Return the milliseconds until the next check, if any is needed."""
         try:
             model = self._leader.describe(model=number)
             roster = self._readiness.due(model, self._leader.now_ms())
@@ -182,7 +183,7 @@ class RoundCoordinator:
         await self._leader.commit(replace(roster, view=model.view.number, before=runs_of(before)))
 
     async def _has_ended(self, model: ModelRecord, roster: SetRoster) -> bool:
-        """Return whether every block has completed the round. If so, the silent members have already contributed."""
+        """Return whether every block has completed the round. If so, its roster does not need to be replaced."""
         reconciler = self._leader.require_leadership().reconciler
         question = HoldShard(model=model.model, generation=model.generation, number=0, step=0, check_only=True)
         replies = await reconciler.ask_all(model, question)

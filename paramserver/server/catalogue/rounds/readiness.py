@@ -1,16 +1,15 @@
 """Decides when a round of elastic training gets its roster, and who is on it (E2 roster-first, E4 lost-members).
 
-A roster lists the members (workers) that contribute to a round. This module tracks which members have told the
-catalogue's leader that they are ready, with which weight, and when. These reports are not logged, because members
-repeat them until the round has a roster. The module only returns commands to propose, and the state machine validates
-them.
+A roster lists the members (workers) that contribute to a round. This module tracks which members have told the metadata
+group's leader that they are ready, with which weight, and when. These reports are not logged, because members repeat
+them until the round has a roster. The module only returns commands to propose, and the state machine validates them.
 
 A roster is due when at least `min_workers` members are ready, and either no other member is expected or the grace
-period has passed. For example, with four members, `min_workers=2` and a grace period of 5 s, the roster is made when
-the fourth member is ready, or 5 s after the second one was.
+period has passed. For example, take four members, `min_workers=2` and a grace period of 5 s. The roster is made when
+the fourth member is ready, or at the latest 5 s after the second member was ready.
 
-A member reports ready only after it has seen the previous round finish. Every block has therefore reached a round by
-the time that round gets its roster (E3 ready-has-seen).
+A member reports ready only after it has seen the previous round finish. When round n gets its roster, every block of
+the model has therefore completed round n - 1 (E3 ready-has-seen).
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
 from paramserver.server.catalogue.state import Member, ModelId, ModelRecord
 
 SILENT_MS_MIN = 500
-"""A member on a roster counts as lost after being silent for the grace period, or for this time if that is longer."""
+"""The minimum time of silence after which a member on a roster counts as lost. A longer grace period overrides it."""
 STANDS_BY_MS = 1000
 """A late member that is waiting for the next weights reports at least this often."""
 
@@ -141,9 +140,11 @@ class RoundReadiness:
     def begin_with(self, model: ModelRecord, rank: int, now_ms: int) -> int:
         """Return the version from which a late member should start training, to be in time for a later round.
 
-        Normally this is the result of the latest round. If that round began more than the grace period ago, the member
-        would be late again, so it gets the following version. The result 0 means any newer version. It is returned if
-        the others need this member, or are slower than in the previous round.
+        Normally this is the version that the latest round produces. If that round began more than the grace period ago,
+        the member would be late again, so it gets the version after that.
+
+        A return value of 0 tells the member to start from any newer version. This happens if the other members cannot
+        continue without it, or if they take longer than in the previous round.
         """
         self._look(model, now_ms)
         if not model.rounds or stands_still(model):

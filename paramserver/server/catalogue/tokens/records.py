@@ -1,8 +1,8 @@
 """Applies the commands that create and revoke access tokens.
 
-The catalogue receives and stores only a digest of each token's secret. Every change increases `Placement.directory`,
-which makes the leader send the new list to every node. This code is deterministic and reads no clock. Each node checks
-a token's expiry itself.
+The servers receive and store only a digest of each token's secret. Every change increases the version number
+`Placement.directory`, which makes the leader send the new list to every node. This code is deterministic and reads no
+clock. Each node checks a token's expiry itself.
 """
 
 from __future__ import annotations
