@@ -1,12 +1,17 @@
-"""Requests of a group's owner to one replica: change the members, or hand leadership to another replica.
+"""Handle requests to change a group's membership or to transfer its leadership.
 
-Owns which requests are refused at once and why, the callbacks of the others, and the beginning of a planned transfer
-(C6 planned-transfer): first the owner stops taking work and finishes what it has, then the core hands over. Invariants:
-each request gets exactly one outcome; the number that wait is bounded; leadership is handed to one replica at a time;
-the pause before a transfer is bounded; the listener hears of the end of every transfer that it heard begin, whoever
-began it. Must not know: commands and reads, worker threads, messages, what work the owner takes.
+A planned transfer has two phases (C6 planned-transfer). First the leader *drains*: the server code that uses the group
+stops accepting work and proposes the work that it already has. Then the consensus core transfers leadership.
 
-All of it is called inside an input, with a core that runs.
+Invariants:
+
+* Each request gets exactly one outcome, and the number of pending requests is limited.
+* Leadership is transferred to one replica at a time.
+* Draining has a time limit.
+* If the `GroupListener` is told that a transfer has started, it is also told when the transfer ends. This includes
+  transfers that the core starts on its own.
+
+All methods run on the event loop thread, inside `NodeRuntime.input`, while the replica is running.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ from paramserver.consensus.runtime.requests import (
 
 
 class PlannedTransfer:
-    """The pause before a transfer of leadership, in which the owner of the group finishes its work."""
+    """The draining phase that precedes a leadership transfer."""
 
     __slots__ = ("_elapsed_ms", "_listener", "_term", "_to", "_told")
 
@@ -34,15 +39,15 @@ class PlannedTransfer:
         self._term = 0
         self._elapsed_ms = 0
         self._told: ReplicaId = 0
-        """The replica that the listener was told of last; 0: no transfer."""
+        """The transfer target that was last reported to the listener, or 0 for none."""
 
     @property
     def draining(self) -> bool:
-        """Whether a transfer waits for the owner to finish its work."""
+        """Whether a transfer is waiting for the listener to finish its work."""
         return self._to != 0
 
     def begin(self, to: ReplicaId, term: int) -> None:
-        """Begin the pause. The core has said that it would make this transfer in this term."""
+        """Start draining. The caller has checked that the core would accept this transfer in this term."""
         self._to, self._term, self._elapsed_ms = to, term, 0
         self._tell(to)
 
@@ -50,7 +55,7 @@ class PlannedTransfer:
         self._elapsed_ms += elapsed_ms
 
     def update(self, core: Core, status: Status, *, drain_ms: int) -> None:
-        """Let the core begin the transfer when the owner is done, or after `drain_ms`."""
+        """Start the core's transfer once the listener has drained, or after `drain_ms` at the latest."""
         leads = status.role is Role.LEADER
         if self._to and not (leads and status.term == self._term):
             self._to = 0
@@ -59,7 +64,7 @@ class PlannedTransfer:
             try:
                 core.transfer(to)
             except (NotLeader, TransferRefused):
-                # The transfer became impossible meanwhile. `PendingTransfers` refuses the requests for it.
+                # The transfer became impossible during draining. `PendingTransfers` rejects the pending requests.
                 self._tell(0)
             else:
                 self._tell(to)
@@ -73,7 +78,7 @@ class PlannedTransfer:
 
 
 class AdminRequests:
-    """The requests to one replica."""
+    """The pending membership changes and leadership transfers of one replica."""
 
     __slots__ = ("_options", "_replica", "handover", "memberships", "transfers")
 
@@ -85,7 +90,7 @@ class AdminRequests:
         self.handover = PlannedTransfer(listener)
 
     def change(self, core: Core, change: MembershipChange, done: MembershipDone) -> None:
-        """Propose a change of members. `done` gets a refusal before this returns."""
+        """Propose a membership change. If it is rejected immediately, `done` is called before this returns."""
         led_term = core.status().term
         if len(self.memberships) >= self._options.orders_max:
             done(Refused(self._replica, led_term, busy=True, reason="too many changes of membership wait"))
@@ -104,7 +109,7 @@ class AdminRequests:
         self.memberships.add(change, done, led_term=led_term, term=term, index=index)
 
     def transfer(self, core: Core, to: ReplicaId, done: TransferDone) -> None:
-        """Hand leadership to that replica. `done` gets a refusal before this returns."""
+        """Transfer leadership to replica `to`. If that is rejected immediately, `done` is called before this returns."""
         status = core.status()
         if status.role is Role.LEADER and to == self._replica:
             done(Transferred(self._replica, status.term))
@@ -131,13 +136,13 @@ class AdminRequests:
         self.handover.tick(elapsed_ms)
 
     def update(self, core: Core, status: Status) -> None:
-        """The core's status may have changed: answer the requests that are decided."""
+        """Complete the requests whose outcome is now known. Call this whenever the core's status may have changed."""
         self.memberships.update(status)
         self.handover.update(core, status, drain_ms=self._options.drain_ms)
         if not self.handover.draining:
             self.transfers.update(core.status(), give_up_ms=self._options.transfer_ms)
 
     def stop(self, term: int) -> None:
-        """Requests that wait get their outcome."""
+        """Complete all pending requests, because the replica is stopping."""
         self.memberships.stop()
         self.transfers.stop(term)

@@ -1,15 +1,14 @@
-"""What the state of the node's disk means for its replicas.
+"""Decide how a corrupt, full or stalled disk affects the replicas of a node.
 
-Owns three decisions: which replica may run on what recovery found, which messages a full disk keeps out, and whether
-the disk has stalled (bug: stalled_leader_stays). Invariants:
+* Corrupt: A replica that may have lost its vote never runs again under the same ID.
+* Full: The node proposes no new commands. When almost no space remains, it also drops commands from leaders. The
+  remaining space is kept for entries that were already accepted, and all other messages are still handled (W5
+  disk-reserve).
+* Stalled: A leader gives up leadership if its writes make no progress (bug: stalled_leader_stays). Waiting for free
+  space does not count as a stall. The wait is measured in ticks, so a pause of the whole process is not blamed on the
+  disk.
 
-* a replica whose votes may be lost never runs again under its id;
-* on a full disk no command is proposed, and when hardly any space is left no command is taken from a leader, so that
-  what is in the logs already keeps its space and everything else goes on (W5 disk-reserve);
-* a disk counts as stalled only while a write waits for it, not while one waits for space, and only by the time that the
-  node's ticks report: if the process itself stood still, the disk is not blamed.
-
-Must not know: files, records, threads.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,22 +23,28 @@ from paramserver.consensus.transport.interface import TransportMessage
 
 
 def problem_of_disk(recovered: RecoveredGroup | None, *, damage: str) -> str:
-    """Why a replica must not run with what recovery found of it; empty when it may. `damage`: damage to the log of
-    which it is not known which groups it hit (`Recovery.damage`)."""
+    """Return the reason why the recovered replica must not run, or an empty string if it may run.
+
+    `damage` is `Recovery.damage`, which describes corruption that cannot be attributed to specific groups.
+    """
     if recovered is None:
-        return damage  # Nothing of the replica is in the log, but its votes may be in the part that was lost.
+        return damage  # The log has no record of this replica, but the lost part may have held its vote.
     return recovered.damage if recovered.hard_state_lost else ""
 
 
 def owner_unknown(recovered: RecoveredGroup) -> bool:
-    """Whether damage hides which replica the log belongs to: one that was created later, or the bootstrap's. Neither
-    may ever run with this log again."""
+    """Return whether corruption makes it impossible to tell which replica the log belongs to.
+
+    It could be the replica that was created with the cluster, or one created later. Neither may run with this log.
+    """
     return recovered.create is None and recovered.hard_state_lost
 
 
 def without_log(recovered: RecoveredGroup, *, damage: str) -> RecoveredGroup:
-    """What a replica starts with if its snapshot can't be read: term and vote only. Its forgetful mark must be durable
-    before (`GroupAppend.forget`)."""
+    """Return the starting state of a replica whose snapshot is unreadable, which keeps only the term and vote.
+
+    The caller must durably record the loss with `GroupAppend.forget` before starting the replica.
+    """
     return replace(
         recovered,
         hard_state=replace(recovered.hard_state, commit=0),
@@ -51,12 +56,12 @@ def without_log(recovered: RecoveredGroup, *, damage: str) -> RecoveredGroup:
 
 
 def brings_commands(message: TransportMessage) -> bool:
-    """Whether an exhausted disk keeps the message out. The leader sends it again, as if the network had lost it."""
+    """Return whether the message carries commands. Dropping such a message is safe, because the leader resends it."""
     return isinstance(message, AppendRequest) and any(entry.kind is EntryKind.NORMAL for entry in message.entries)
 
 
 class WatchedWriter:
-    """A `LogWriter` that passes everything on to the real one, and notices when that stalls."""
+    """A `LogWriter` that delegates to another writer and detects when that writer stalls."""
 
     __slots__ = ("_quiet_ms", "_waiting", "_writer", "stalled")
 
@@ -90,11 +95,11 @@ class WatchedWriter:
 
     @property
     def busy(self) -> bool:
-        """Whether an append is not durable yet."""
+        """Whether any submitted append is not yet durable."""
         return self._waiting > 0
 
     def tick(self, elapsed_ms: int, *, stall_ms: int) -> bool:
-        """Time passed; True when `stalled` changed."""
+        """Account for the elapsed time, and return whether `stalled` changed."""
         waits = self._waiting and not self._writer.full()
         self._quiet_ms = self._quiet_ms + elapsed_ms if waits else 0
         before, self.stalled = self.stalled, self._quiet_ms > stall_ms

@@ -1,7 +1,8 @@
-"""Wakes the host's event loop for its mailbox.
+"""Wake the event loop from another thread when its `Mailbox` has callbacks to run.
 
-`call_soon_threadsafe` creates a handle, sends on a socket pair, and receives from it twice. A pipe needs one write and
-one read. Invariant: the pipe stays open while any thread can still ring. Must not know: what the letters are.
+This is a cheaper alternative to `call_soon_threadsafe`, which creates a handle, sends on a socket pair and receives
+from it twice. A pipe needs only one write and one read. The pipe is closed only when the `Doorbell` is garbage
+collected, so no thread can write to a closed descriptor.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ from collections.abc import Callable
 
 
 class Doorbell:
-    """The `wake` of one `Mailbox`, which rings at most about once per thread until it has been read."""
+    """The `wake` function of one `Mailbox`.
+
+    The pipe cannot fill up, because the mailbox calls this at most about once per thread between two reads.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -25,7 +29,7 @@ class Doorbell:
         loop.add_reader(self._heard, self._answer)
 
     def __call__(self, read: Callable[[], None]) -> None:
-        """Have the loop call `read`. Raises `RuntimeError` when the loop is closed."""
+        """Make the event loop call `read`. Raises `RuntimeError` if the loop is closed."""
         if self._loop.is_closed():
             raise RuntimeError("the event loop is closed")
         self._read = read

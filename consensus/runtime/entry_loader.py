@@ -1,9 +1,11 @@
-"""Append requests whose payloads are only in the log on disk: they are read back, then the requests are sent.
+"""Send append requests to followers, first reading from disk any payloads that are no longer in memory.
 
-Owns the requests that wait for that. Invariants: the requests to a member leave in the order in which they came; for
-each member, the payloads of at most one request are read or in memory at a time; a request is dropped, as if the
-network had lost it, if its entries are not in the log any more (a snapshot or another leader's entries replaced them)
-or if too many requests wait. The core then sends entries or a snapshot again. Must not know: the core, files.
+Invariants:
+
+* The requests to each follower are sent in their original order.
+* Payloads are loaded for at most one request per follower at a time.
+* A request is dropped if too many requests are waiting, or if a snapshot or another leader has replaced its entries.
+  The consensus core treats this like a lost message, and sends the entries or a snapshot again.
 """
 
 from __future__ import annotations
@@ -15,11 +17,14 @@ from paramserver.consensus.core.interface import AppendRequest, Entry, GroupId, 
 from paramserver.consensus.runtime.services import LOADS_THREAD, Services
 
 WAITING_MAX = 256
-"""Requests to one member. The core has fewer in flight, unless it gave some up and sent others."""
+"""The maximum number of waiting requests per follower.
+
+The core normally has fewer in flight. It can exceed this limit only by abandoning requests and sending new ones.
+"""
 
 
 class EntryLoader:
-    """Sends the append requests of one group."""
+    """The sender of one group's append requests."""
 
     __slots__ = ("_group", "_send", "_services", "_waiting")
 
@@ -28,7 +33,7 @@ class EntryLoader:
         self._group = group
         self._send = send
         self._waiting: dict[ReplicaId, deque[AppendRequest]] = {}
-        """Requests to each member that wait while the one before them is being read."""
+        """For each follower with a disk read in progress, the requests that are queued behind that read."""
 
     def send(self, request: AppendRequest) -> None:
         waiting = self._waiting.get(request.to)

@@ -1,10 +1,12 @@
-"""The boundary of an input: everything that an event caused is carried out before the input ends.
+"""Provide the context managers that wrap the handling of each event, such as a message, tick or proposal.
 
-Owns the nesting. Invariants: only the outermost scope calls `carry_out`, and only if nothing was raised in it; `fatal`
-gets an exception that reaches the outermost scope before the caller does. Must not know: what `carry_out` does.
+Handling an event only updates state in memory. When the scope exits, it calls `carry_out`, which performs the resulting
+writes and sends together. Scopes can be nested.
 
-These are classes, not generators with `contextmanager`, because a scope is entered for every command, message and
-report.
+* Only the outermost scope calls `carry_out`, and only if its body did not raise.
+* An exception that reaches the outermost scope is passed to `fatal` before it propagates to the caller.
+
+These are classes because `contextlib.contextmanager` is slower, and a scope is entered for every event.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ Fatal = Callable[[BaseException], None]
 
 
 class EventScope:
-    """A context manager that can be nested and used again. It yields what `running` returns."""
+    """A reusable, reentrant context manager. Entering it returns the result of `running()`."""
 
     __slots__ = ("_carry_out", "_depth", "_running", "fatal")
 
@@ -50,8 +52,11 @@ class EventScope:
 
 
 class ReplicaEventScope:
-    """The same for one replica. It marks the replica, so that the node carries out what its core has ready, and also
-    yields False when only that replica was stopped."""
+    """An event scope for one replica, which wraps the scope of its node.
+
+    Entering it calls `mark`, so that the node processes this replica's pending work on exit. It returns False if either
+    the node or the replica has stopped.
+    """
 
     __slots__ = ("_mark", "_stopped", "_whole")
 

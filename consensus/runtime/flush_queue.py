@@ -1,16 +1,20 @@
-"""Which appends go into the next flush of the log, and which flushes may be reported before they are synced.
+"""Choose the appends for the next write to the log (a *flush*), and decide when they may be reported as complete.
 
-Owns the order of the appends that wait, and what may be written when the disk is full. Invariants:
+Invariants:
 
-* the appends of a group are written in the order in which they came (bug: hard_state_not_durable);
-* a flush takes at most `flush_bytes_max` payload bytes, or one append that is larger;
-* hard state never waits behind the payload of other groups (W5 disk-reserve);
-* an append that a full disk turned away keeps its place. Only appends that the reserve may hold pass it, and none of
-  its own group;
-* under durability `replicated` (W8 durability) only entries are reported before they are synced, never terms, votes,
-  configurations, creations, marks, tombstones or snapshot records; and the unsynced bytes, and their age, are bounded.
+* The appends of each group are written in submission order (bug: hard_state_not_durable).
+* A flush has at most `flush_bytes_max` bytes of payload, unless it consists of a single larger append.
+* A group's hard state (term, vote and commit index) never waits behind other groups' payloads (W5 disk-reserve).
+* An append that fails on a full disk keeps its position in the queue. It can be overtaken only by appends of other
+  groups that contain no commands, because those may use the log's reserved space.
+* With `--durability replicated`, entries may be reported before they are synced (W8 durability). The size and age of
+  unsynced data are limited. Terms, votes, configurations, snapshot records, and the creation, marking and deletion of
+  replicas are always synced first.
 
-Must not know: threads, disks, clocks.
+For example, the disk is full, and the queue holds commands of group 1, a vote of group 1 and a vote of group 2, in that
+order. Only the vote of group 2 is written. The vote of group 1 must stay behind the commands of its own group.
+
+This module does no I/O, and its classes are not thread-safe.
 """
 
 from __future__ import annotations
@@ -24,16 +28,16 @@ from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.storage.interface import GroupAppend
 
 Waiting: TypeAlias = tuple[GroupAppend, Callable[[], None]]
-"""An append, and the callback for when it is durable."""
+"""An append and the callback to call when it is durable."""
 
 
 def fits_reserve(append: GroupAppend) -> bool:
-    """Whether it is written even when the disk is full: hard state, no-ops, configurations, all but commands."""
+    """Return whether the append contains no commands, which allows it to use the space reserved for a full disk."""
     return all(entry.kind is not EntryKind.NORMAL for entry in append.entries)
 
 
 class FlushQueue:
-    """Not for several threads at once."""
+    """The appends that are waiting to be written."""
 
     __slots__ = ("_ahead", "_flush_bytes_max", "_queue", "_queued")
 
@@ -41,10 +45,9 @@ class FlushQueue:
         self._flush_bytes_max = flush_bytes_max
         self._queue: deque[Waiting] = deque()
         self._ahead: deque[Waiting] = deque()
-        """Hard state that goes into the next flush before `_queue`, of groups that had nothing in `_queue` when it
-        came."""
+        """Appends with hard state that go ahead of `_queue`. Their groups had nothing in `_queue` when they arrived."""
         self._queued: Counter[GroupId] = Counter()
-        """Appends of each group in `_queue`."""
+        """The number of appends that each group has in `_queue`."""
 
     def __len__(self) -> int:
         return len(self._queue) + len(self._ahead)
@@ -57,7 +60,7 @@ class FlushQueue:
             self._queued[append.group] += 1
 
     def take(self) -> list[Waiting]:
-        """The next flush."""
+        """Remove and return the appends for the next flush."""
         batch = list(self._ahead)
         self._ahead.clear()
         size = 0
@@ -70,7 +73,7 @@ class FlushQueue:
         return batch
 
     def take_for_reserve(self) -> list[Waiting]:
-        """The next flush on a full disk."""
+        """Remove and return the appends that may be written on a full disk."""
         batch, kept, behind = list(self._ahead), deque[Waiting](), set[GroupId]()
         self._ahead.clear()
         for waiting in self._queue:
@@ -85,30 +88,32 @@ class FlushQueue:
         return batch
 
     def put_back(self, batch: Sequence[Waiting]) -> None:
-        """A flush could not be written: its appends are the next ones again."""
+        """Return the appends of a flush that could not be written to the front of the queue."""
         for waiting in reversed(batch):
             self._queue.appendleft(waiting)
             self._queued[waiting[0].group] += 1
 
 
 class DeferredSync:
-    """Decides which flushes are reported before they are synced. Made anew at each start. Not for several threads at
-    once."""
+    """The policy for reporting flushes before they are synced. Each server start creates a new instance."""
 
     def __init__(self, *, ms_max: int = 20, bytes_max: int = 8 << 20) -> None:
-        """Written entries are synced at the latest after `ms_max`, or when they are `bytes_max` together."""
+        """Set the limits. A sync is due after `ms_max` milliseconds, or when `bytes_max` bytes are unsynced."""
         self.ms_max = ms_max
         self.bytes_max = bytes_max
         self.bytes = 0
-        """Payload that was reported and is not synced yet."""
+        """The payload bytes that have been reported but not yet synced."""
         self._promised: dict[GroupId, tuple[int, int]] = {}
-        """Term and vote of each group that were synced since the start."""
+        """The last term and vote that each group has synced since the server started."""
 
     def may_follow(self, appends: Iterable[GroupAppend]) -> bool:
-        """Whether this flush may be reported once it is written. Otherwise it is synced first, with everything before
-        it."""
+        """Return whether this flush may be reported as soon as it is written, with the sync following later.
+
+        If not, the caller must first sync this flush and all earlier ones.
+        """
         appends = list(appends)
-        follow = [self._only_entries(append) for append in appends]  # A list, because each call also notes the vote.
+        # Do not short-circuit, because each call also records the group's term and vote.
+        follow = [self._only_entries(append) for append in appends]
         if not all(follow):
             return False
         self.bytes += sum(size_of(entry) for append in appends for entry in append.entries)
@@ -122,10 +127,12 @@ class DeferredSync:
         self.bytes = 0
 
     def _only_entries(self, append: GroupAppend) -> bool:
-        """Whether the append holds nothing but entries of commands. Notes term and vote, because an append with new
-        ones must be synced."""
+        """Return whether the append changes nothing but ordinary entries and the commit index.
+
+        This also records the term and vote, in order to detect the next change to them.
+        """
         if append.tombstone or append.create:
-            self._promised.pop(append.group, None)  # Those were another replica's.
+            self._promised.pop(append.group, None)  # That term and vote belonged to a different replica.
         state, known = append.hard_state, self._promised.get(append.group)
         if state is not None:
             self._promised[append.group] = (state.term, state.vote)

@@ -1,13 +1,26 @@
-"""One replica of one group on this node: it drives the replica's core.
+"""Drive one replica of one consensus group.
 
-Owns the path of a command and of a read: the owner proposes, the core decides, and the parts of each `Ready` go to the
-log writer, the network and the state machine's thread at the same time, whose reports come back to the core. It also
-tells the owner who leads. Other modules do the rest: `startup`, `snapshots`, `admin_requests`, `members`, `piggyback`
-(notes between state machines) and `outbox`. Invariants: every proposal gets exactly one outcome; a batch of committed
-entries is one job on that thread; a replica that does not run says why, while the other groups of its node go on. Must
-not know: what payloads mean, `threading`, sockets, snapshot files.
+The replica's *core* is the pure Raft or Paxos state machine. Its *owner* is the server code that proposes commands and
+receives events through a `GroupListener`. `GroupHandle` passes requests and messages to the core. The core returns its
+work as `Ready` batches, which `GroupHandle` dispatches concurrently to the log writer, the network and the apply
+thread. It then reports each completion back to the core.
 
-The core is only touched inside an input of the node (`Services.input`), which calls `carry_out` before it ends.
+A promise to a peer must be on disk before it is sent. The core enforces this by holding messages back, so this module
+can send every message in a `Ready` immediately. For example, a follower receives entry 8:
+
+1. The core returns a `Ready` with entry 8, `persist_number` 5 and no acknowledgement. `_persist` submits the write.
+2. The log writer reports the write as durable, and its callback calls `core.persisted(5)`.
+3. The next `Ready` contains the acknowledgement of entry 8, which is now safe to send.
+
+A leader, in contrast, sends entry 8 while its own write is still in progress. It counts itself toward the quorum only
+after `persisted`.
+
+Invariants:
+
+* Every proposal gets exactly one outcome.
+* Each batch of committed entries is one job on the apply thread.
+* A replica that cannot run reports the reason in `problem`, and the node's other groups keep running.
+* The core is changed only on the event loop thread, inside `NodeRuntime.input`. That scope calls `carry_out` on exit.
 """
 
 from __future__ import annotations
@@ -77,7 +90,7 @@ _log = logging.getLogger(__name__)
 
 
 class GroupHandle:
-    """Made by `NodeRuntime.add_group`."""
+    """One replica on this node. `NodeRuntime.add_group` creates it."""
 
     def __init__(
         self,
@@ -99,7 +112,7 @@ class GroupHandle:
         self.replica = replica
         self._locations = ReplicaLocations(nodes, configuration)
         self.problem = problem
-        """Why this replica does not run; empty when all is well."""
+        """The reason why this replica cannot run, or an empty string."""
         part = ReplicaEventScope(services.input(), mark=mark, stopped=lambda: self._stopped)
         self._services = replace(services, input=lambda: part)
         self._members = Members(configuration, self._locations, on_configuration)
@@ -126,7 +139,7 @@ class GroupHandle:
         )
         self._core: Core | None = None
         self._snapshots: SnapshotManager | None = None
-        """Set together with the core."""
+        """The snapshot manager, which is created together with the core."""
         self._disk_stalled = False
         self._proposals = PendingProposals()
         self._reads = PendingReads()
@@ -137,21 +150,26 @@ class GroupHandle:
         self._backlog = Backlog()
         self._stopped: bool = False
         self._leads_term = 0
-        """The term in which this replica leads, as the listener knows it; 0: it does not lead."""
+        """The term in which this replica was last observed as leader, or 0 if it is not the leader."""
         self._served_term = 0
         self._leader: tuple[ReplicaId, int] = (0, 0)
         self.asleep: tuple[bool, ReplicaId, int, int] | None = None
-        """(leads, leader, term, commit index) of a group that sleeps; None when it is awake."""
+        """(is leader, leader, term, commit index) while the group is quiescent (idle, without heartbeats), or else
+        None.
+        """
         self._observed_state: tuple[object, ...] = ()
-        """`Core.observable_state` when the owner was last told of changes."""
+        """The value of `Core.observable_state` when changes were last reported to the owner."""
         self._heard = False
-        """A message came since the node noticed a stall of its process."""
+        """Whether a message has arrived since the node last detected a pause of its process."""
 
-    # --- what its owner calls ---------------------------------------------------------------------------------------
+    # --- methods for the owner --------------------------------------------------------------------------------------
 
     def propose(self, payload: Payload, crc: int, done: Done) -> None:
-        """Replicate and apply a command. `done` gets exactly one `Outcome`, on the host's thread; a refusal comes
-        before this returns. `crc` is the CRC32C of `payload`, which must not change any more."""
+        """Replicate and apply a command.
+
+        `crc` is the CRC32C of `payload`, and the caller must not modify `payload` afterwards. `done` is called exactly
+        once, on the event loop thread. If the command is rejected, `done` is called before this returns.
+        """
         with self._services.input() as running:
             core = self._core
             if core is None or not running:
@@ -182,13 +200,13 @@ class GroupHandle:
             self._proposals.add(term, index, done)
 
     def want_snapshot(self) -> None:
-        """Write a snapshot as soon as the node has time for it, however short the log is."""
+        """Write a snapshot as soon as possible, even if the log is short."""
         with self._services.input() as running:
             if running and self._snapshots is not None:
                 self._snapshots.want()
 
     def _refused_distrusted(self, core: Core) -> Refused:
-        """This replica applies nothing until it has a new state, so it can neither serve nor propose."""
+        """Build the rejection for a replica that cannot serve or propose until its incorrect state is replaced."""
         status = core.status()
         leader = 0 if status.leader == self.replica else status.leader
         return Refused(leader, status.term, reason=self._not_to_be_trusted())
@@ -197,16 +215,21 @@ class GroupHandle:
         return self._backlog.bytes > self._services.options.applying_bytes_max
 
     def _refused_full(self, core: Core) -> Refused:
-        """The disk takes no commands. A replica that does not lead names the leader, whose disk may have space."""
+        """Build the rejection for a full disk. A follower redirects to the leader, whose disk may have space."""
         status = core.status()
         if status.role is not Role.LEADER:
             return Refused(status.leader, status.term)
         return Refused(self.replica, status.term, full=True, reason="the disk is full")
 
     def propose_membership(self, change: MembershipChange, done: MembershipDone) -> None:
-        """Give the group the members that `change` names. `done` gets exactly one outcome: `Committed` (without a
-        result) when the final configuration is committed and applied here, `Refused` with the reason (`busy`: the same
-        change may be possible later), `Unknown` when leadership ended meanwhile. Asking again does no harm."""
+        """Change the group's members to those in `change`. Repeating a request is safe.
+
+        `done` is called exactly once, with one of these outcomes:
+
+        * `Committed`, without a result, when the final configuration is committed and applied on this replica.
+        * `Refused`, with a reason. If `busy` is set, the same change may succeed later.
+        * `Unknown`, if this replica lost leadership in the meantime.
+        """
         with self._services.input() as running:
             core = self._core
             if core is None or not running:
@@ -215,8 +238,11 @@ class GroupHandle:
             self._admin_requests.change(core, change, done)
 
     def read_index(self, done: ReadDone) -> None:
-        """Call `done` with `ReadIndex` as soon as the state here may answer a linearizable read, or with `Refused` when
-        no leader can confirm that now; exactly once. Works at the leader and at any other replica."""
+        """Wait until the local state can serve a linearizable read. This works on any replica.
+
+        `done` is called exactly once. It receives `ReadIndex` on success, or `Refused` if no leader can confirm the
+        read.
+        """
         with self._services.input() as running:
             core = self._core
             if core is None or not running:
@@ -232,8 +258,10 @@ class GroupHandle:
             core.read(self._reads.add(done))
 
     def transfer(self, replica: ReplicaId, done: TransferDone) -> None:
-        """Hand leadership to that replica. `done` gets exactly one outcome, at the latest after `transfer_ms`:
-        `Transferred`, or `Refused` with the reason."""
+        """Transfer leadership to that replica.
+
+        `done` is called exactly once within `transfer_ms`, with either `Transferred` or `Refused`.
+        """
         with self._services.input() as running:
             core = self._core
             if core is None or not running:
@@ -242,7 +270,7 @@ class GroupHandle:
             self._admin_requests.transfer(core, replica, done)
 
     def leader(self) -> tuple[ReplicaId, NodeId, int]:
-        """(replica, node, term) of the leader; 0 for what this replica does not know."""
+        """Return the leader's (replica ID, node ID, term). Unknown values are 0."""
         if self._core is None:
             return 0, 0, 0
         status = self._core.status()
@@ -251,13 +279,15 @@ class GroupHandle:
 
     @property
     def nodes(self) -> Mapping[ReplicaId, NodeId]:
-        """The node of each member, as far as it is known. Some removed members are among them."""
+        """The node of each member, where known. This may include removed members."""
         return self._locations.known
 
     @property
     def prefers(self) -> ReplicaId:
-        """At a leader: the replica that should lead instead of it; 0 when there is none, and at other replicas. Costs
-        next to nothing, so that it can be asked often."""
+        """The replica that should take over from this leader, or 0 if there is none or this replica is not the leader.
+
+        This is cheap enough to poll frequently.
+        """
         if not self._leads_term:
             return 0
         preferred = self._members.preferred(self.replica, self._services.avoided)
@@ -265,33 +295,40 @@ class GroupHandle:
 
     @property
     def ready_to_serve(self) -> bool:
-        """It leads and its no-op of this term is applied."""
+        """Whether this replica is the leader and has applied the no-op entry that starts its term."""
         return self._core is not None and self._core.status().ready_to_serve
 
     @property
     def voters(self) -> tuple[ReplicaId, ...]:
-        """Of the configuration in force here."""
+        """The voters of the configuration that is in effect on this replica."""
         return self._members.configuration.voters
 
     def report(self, replica: ReplicaId, content: bytes) -> None:
-        """Send a message (at most `note_bytes_max`) to the state machine of another replica; it may be lost. Only a
-        leader and its followers can send each other reports, and a report is dropped when the term has changed."""
+        """Send a best-effort message of at most `note_bytes_max` bytes to the owner of another replica.
+
+        Reports can be sent only between a leader and its followers. The receiver drops a report from a different term.
+        """
         with self._services.input() as running:
             core = self._core
             if core is not None and running:
                 self._notes.send_report(core, replica, content)
 
     def hold_snapshots(self, *, held: bool) -> None:
-        """While the states of replicas differ and it is not known which is right, send this state to no follower that
-        is merely behind: the copy would count as a second vote for it. Keep the log for such followers, so that they
-        compute the state themselves."""
+        """Pause or resume sending snapshots to lagging followers, and releasing the log.
+
+        Pause while the replicas' states differ and it is unknown which is correct. A follower that copied this
+        replica's state would appear to confirm it. Keeping the log lets such followers compute the state independently.
+        """
         with self._services.input() as running:
             if running and self._snapshots is not None:
                 self._snapshots.hold(held=held)
 
     def distrust(self, reason: str) -> None:
-        """This replica's state was found wrong. From now on the replica neither leads nor serves, but still votes and
-        appends. It is rebuilt from its leader's snapshot; `GroupListener.restored` says when."""
+        """Mark this replica's state as incorrect, and rebuild it from the leader's snapshot.
+
+        Until `GroupListener.restored` is called, the replica does not lead or serve. It still votes and appends
+        entries.
+        """
         with self._services.input() as running:
             if self._snapshots is not None and running and not self.distrusted:
                 self._snapshots.distrust(reason)
@@ -303,7 +340,7 @@ class GroupHandle:
 
     @property
     def distrusted(self) -> str:
-        """Why this replica's state is not to be trusted; empty when it is."""
+        """The reason why this replica's state is considered incorrect, or an empty string."""
         return self._snapshots.rebuild.reason if self._snapshots is not None else ""
 
     def status(self) -> GroupStatus:
@@ -319,18 +356,18 @@ class GroupHandle:
 
     @property
     def core(self) -> Core | None:
-        """For checks that look at all replicas from outside. They must not call its inputs."""
+        """The core, for read-only inspection. Callers must not pass inputs to it."""
         return self._core
 
-    # --- beginning and end ------------------------------------------------------------------------------------------
+    # --- starting and stopping --------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Restore the newest snapshot, then run. Called inside an input."""
+        """Restore the newest snapshot and then start the replica. Call this inside `NodeRuntime.input`."""
         if not self.problem:
             self._startup.begin()
 
     def _was_removed(self) -> None:
-        """A committed configuration removed this replica: it does nothing any more."""
+        """Complete the pending requests of a replica that a committed configuration has removed from the group."""
         self.problem = f"replica {self.replica} is no member of group {self.group} any more; delete it from this node"
         _log.warning("%s", self.problem)
         self._end_requests(self.problem)
@@ -359,7 +396,7 @@ class GroupHandle:
         return snapshots
 
     def stop(self) -> None:
-        """No more inputs will come. Callbacks that make a new request when they hear of the end are refused at once."""
+        """Stop the replica and complete its pending requests. New requests made by their callbacks are rejected."""
         self._stopped = True
         if self._leads_term:
             self._depose()
@@ -368,7 +405,7 @@ class GroupHandle:
             self._snapshots.stop()
 
     def _end_requests(self, reason: str) -> None:
-        """Requests that wait get their outcome."""
+        """Complete the pending reads, membership changes and transfers."""
         leader, term = self._leader
         self._reads.stop(Refused(leader, term, reason=reason))
         self._admin_requests.stop(term)
@@ -389,7 +426,7 @@ class GroupHandle:
         elif isinstance(message, SnapshotAnswer):
             snapshots.handle_answer(message)
         elif isinstance(message, SnapshotOffer | NodeHeartbeat | NodeHeartbeatAnswer):
-            # A host makes offers for its own core only, and heartbeats between nodes belong to no group.
+            # Offers are local messages to a node's own core, and node heartbeats are not addressed to a group.
             self._services.dropped["not_for_a_group"] += 1
         elif isinstance(message, SnapshotRequest):
             snapshots.handle_request(message)
@@ -422,40 +459,40 @@ class GroupHandle:
         self._mark()
 
     def storage(self, *, stalled: bool) -> None:
-        """The node's disk makes no progress, or does again (bug: stalled_leader_stays)."""
+        """Report that the node's disk has stalled or recovered (bug: stalled_leader_stays)."""
         self._disk_stalled = stalled
         self._tell_fit()
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether something here waits for time to pass."""
+        """Whether this replica has a running timer. A quiescent replica usually has none."""
         if self.asleep is None or self._admin_requests.transfers:
             return True
         return self._snapshots is not None and self._snapshots.active
 
     @property
     def elsewhere(self) -> dict[ReplicaId, NodeId]:
-        """The other members, and their nodes."""
+        """The node of each member other than this replica."""
         return self._members.without(self.replica)
 
     def wake(self) -> None:
-        """Something happened for which a sleeping group must wake."""
+        """Wake the group if it is quiescent."""
         if self._core is not None:
             self._core.wake()
             self._mark()
 
     def note_stall(self) -> None:
-        """The node's process stood still: from now on note whether a message comes."""
+        """Record that the process was paused, and start tracking whether a message arrives after the pause."""
         self._heard = False
 
     @property
     def heard_since_stall(self) -> bool:
         return self._heard
 
-    # --- carrying out -----------------------------------------------------------------------------------------------
+    # --- performing the core's work ---------------------------------------------------------------------------------
 
     def carry_out(self) -> None:
-        """Do everything that the core has ready."""
+        """Perform all the work that the core has ready."""
         core, snapshots = self._core, self._snapshots
         if core is None or snapshots is None:
             return
@@ -465,7 +502,7 @@ class GroupHandle:
             self._observe(core)
 
     def _observe(self, core: Core) -> None:
-        """Tell the owner what changed: leader, members, readiness, and the outcome of its requests."""
+        """Notify the owner of changes in leadership, membership and readiness, and complete finished admin requests."""
         observed = core.observable_state()
         if (
             observed == self._observed_state
@@ -544,14 +581,16 @@ class GroupHandle:
     # --- applying ---------------------------------------------------------------------------------------------------
 
     def _tell_fit(self) -> None:
-        """Tell the core whether this replica is fit to lead."""
+        """Tell the core about the conditions that make this replica unfit to lead: a stalled disk or an incorrect
+        state.
+        """
         if self._core is not None:
             self._core.storage(stalled=self._disk_stalled)
             self._core.distrust(distrusted=bool(self.distrusted))
             self._mark()
 
     def _apply(self, entries: tuple[Entry, ...] = ()) -> None:
-        """Apply entries, in one job on their worker thread. Without entries: go on with those that had to wait."""
+        """Apply the entries in one job on the apply thread. With no entries, resume applying those that were postponed."""
         self._backlog.add(entries)
         self._services.run(APPLY_THREAD, lambda: self._machine.apply(entries), self._applied)
 
@@ -570,6 +609,6 @@ class GroupHandle:
         snapshots.writer.applied(batch)
 
     def _restored(self, index: int) -> None:
-        """The state machine's state was replaced by the one at that index."""
+        """Handle the replacement of the state machine's state by a snapshot at that index."""
         self._listener.restored(index)
         self._reads.applied(index)

@@ -1,20 +1,25 @@
-"""One heartbeat for a pair of nodes, whatever the number of groups (C5 quiescence).
+"""Combine the heartbeats of all groups into one message per pair of nodes (C5 quiescence).
 
-A node sends every other node one heartbeat for all groups that it leads and that have a replica there. It holds a row
-for each group that is awake, and one hash for all that sleep. A row of a sleeping group says: this node leads it, in
-that term, up to that commit index. If both nodes have the same rows of sleeping groups, the hashes are equal, and
-nothing more needs to be said. If the hashes differ, the next heartbeat lists the rows, and the groups whose rows differ
-wake.
+An idle group becomes *quiescent*, or *asleep*. It then gets no ticks and sends no heartbeats of its own, so this module
+monitors the other nodes on its behalf.
 
-Owns the content of these heartbeats and of their answers, and the watch over other nodes on behalf of sleeping groups,
-which get no ticks. Invariants:
+A node heartbeat covers all groups that the sender leads and that have a replica on the receiver. It contains the
+ordinary heartbeat of each awake group, and a single hash for all sleeping groups. The hash is computed from one
+`AsleepRow` per group, which holds the group's leader, term and commit index.
 
-* each heartbeat is complete: a group that is neither in its rows nor in its hash does not sleep under this leader;
-* a sleeping group wakes when the two nodes differ about it, or when the other node is silent;
-* a heartbeat between nodes never counts as a sign of life within a group;
-* silence is measured in ticks; the time in which this process stood still counts only if nothing came since.
+For example, node 1 leads 1,000 sleeping groups that have followers on node 2:
 
-Must not know: cores, what groups are for.
+1. Node 2 compares the hash in each heartbeat with its own. While the hashes match, all groups stay asleep.
+2. Suppose that the nodes disagree about the term of group 7. Node 2 responds that the hashes differ.
+3. The next heartbeat lists all 1,000 rows. Node 2 finds the mismatch, and only group 7 wakes.
+
+Invariants:
+
+* Each heartbeat is complete. If a group is in neither its rows nor its hash, it is not asleep with the sender as its
+  leader.
+* A sleeping group wakes if the two nodes disagree about it, or if the other node is silent for too long.
+* A node heartbeat alone never counts as contact between the replicas of a group.
+* Silence is measured in ticks. A pause of this process counts only if nothing has arrived from the node since then.
 """
 
 from __future__ import annotations
@@ -36,11 +41,11 @@ from paramserver.consensus.transport.interface import (
 
 _ROW = struct.Struct("<IQQQQ")
 PAIR_GROUP: GroupId = 0
-"""Stands in the envelopes of heartbeats between nodes, which belong to no group."""
+"""The placeholder group ID in the envelope of a node heartbeat, which belongs to no group."""
 
 
 def hash_of(rows: Iterable[AsleepRow]) -> int:
-    """The hash of rows in any order; 0 for none."""
+    """Return a hash of the rows that does not depend on their order. The hash of no rows is 0."""
     ordered = sorted(rows, key=lambda row: row.group)
     if not ordered:
         return 0
@@ -51,7 +56,7 @@ def hash_of(rows: Iterable[AsleepRow]) -> int:
 
 
 class QuiescentGroups:
-    """Rows of sleeping groups that one of two nodes leads, and their hash."""
+    """The rows of the sleeping groups that one node of a pair leads, with their cached hash."""
 
     __slots__ = ("_hash", "rows")
 
@@ -68,7 +73,7 @@ class QuiescentGroups:
             self._hash = None
 
     def without(self, awake: frozenset[GroupId]) -> tuple[int, int]:
-        """(count, hash) of the rows whose group is not in `awake`."""
+        """Return the count and hash of the rows, excluding the groups in `awake`."""
         if not awake.isdisjoint(self.rows):
             rest = [row for group, row in self.rows.items() if group not in awake]
             return len(rest), hash_of(rest)
@@ -79,11 +84,11 @@ class QuiescentGroups:
 
 @dataclass(slots=True)
 class _Watch:
-    """How long the other node has been silent, for groups that sleep."""
+    """A timer that measures how long the other node has been silent."""
 
     quiet_ms: int = 0
     heard: bool = False
-    """Something came since this process noticed a stall of its own."""
+    """Whether anything has arrived since this process last detected that it was paused."""
 
     def hear(self) -> None:
         self.quiet_ms = 0
@@ -92,35 +97,38 @@ class _Watch:
 
 @dataclass(slots=True)
 class _Answer:
-    """The answer that is due to a heartbeat that came in this input."""
+    """The pending response to a heartbeat that has just arrived."""
 
     differs: bool = False
     differing: list[GroupId] = field(default_factory=list)
 
 
 class _Pair:
-    """This node and another one."""
+    """The heartbeat state between this node and one other node."""
 
     __slots__ = ("answer", "followed", "incarnation", "leader", "led", "list_next", "replicas", "since_ms")
 
     def __init__(self) -> None:
         self.led = QuiescentGroups()
-        """Groups that sleep under a leader here, with a replica there."""
+        """The sleeping groups that this node leads and that have a replica on the other node."""
         self.followed = QuiescentGroups()
-        """Groups that sleep here under a leader there."""
+        """The sleeping groups that the other node leads and that have a replica on this node."""
         self.replicas = _Watch()
-        """Watches for answers, on behalf of `led`."""
+        """The time without heartbeat responses, for the groups in `led`."""
         self.leader = _Watch()
-        """Watches for heartbeats, on behalf of `followed`."""
+        """The time without heartbeats, for the groups in `followed`."""
         self.since_ms = 0
-        """Time since the last heartbeat to the other node."""
+        """The time since the last heartbeat was sent to the other node."""
         self.list_next = False
         self.answer: _Answer | None = None
         self.incarnation = 0
 
 
 class Heartbeats:
-    """`wake` wakes a group, which may fall asleep again (`watch`) before the input ends."""
+    """The heartbeats between this node and all other nodes.
+
+    The `wake` callback wakes a group. That group may fall asleep again and be passed to `watch` during the same event.
+    """
 
     def __init__(
         self,
@@ -131,8 +139,11 @@ class Heartbeats:
         silence_ms: int,
         wake: Callable[[GroupId], None],
     ) -> None:
-        """Heartbeats go every `beat_ms` to nodes with which a group is awake, every `asleep_beat_ms` where all sleep.
-        When a node is silent for `silence_ms`, the groups shared with it wake."""
+        """Set the intervals.
+
+        A node that shares an awake group gets a heartbeat every `beat_ms`. If all shared groups are asleep, it gets one
+        every `asleep_beat_ms`. If a node is silent for `silence_ms`, the groups shared with it wake.
+        """
         self._incarnation = incarnation
         self._beat_ms = beat_ms
         self._asleep_beat_ms = asleep_beat_ms
@@ -143,7 +154,7 @@ class Heartbeats:
         self._beating = False
         self._owing: set[NodeId] = set()
         self.woken = 0
-        """Groups woken because a node was silent, differed about them, or restarted."""
+        """The number of times a group was woken because another node was silent, disagreed about it, or restarted."""
 
     def _pair(self, node: NodeId) -> _Pair:
         pair = self._pairs.get(node)
@@ -151,11 +162,13 @@ class Heartbeats:
             pair = self._pairs[node] = _Pair()
         return pair
 
-    # --- who sleeps -------------------------------------------------------------------------------------------------
+    # --- tracking sleeping groups -----------------------------------------------------------------------------------
 
     def watch(self, node: NodeId, row: AsleepRow, *, led: bool) -> None:
-        """The group of that row fell asleep. `led`: its leader is on this node and a replica on the other; otherwise
-        the other way round."""
+        """Start monitoring `node` for a group that has fallen asleep.
+
+        `led` is true if this node has the group's leader, and false if `node` has it.
+        """
         pair = self._pair(node)
         asleep, watch = (pair.led, pair.replicas) if led else (pair.followed, pair.leader)
         if not asleep.rows:
@@ -175,7 +188,10 @@ class Heartbeats:
             pair.leader.heard = pair.replicas.heard = False
 
     def tick(self, elapsed_ms: int, *, owed_ms: int) -> bool:
-        """True when a heartbeat is due: those of all groups leave with it."""
+        """Advance the timers, and return whether all groups should send their heartbeats now.
+
+        `owed_ms` is the length of a recent pause of this process that has not been counted yet.
+        """
         for pair in self._pairs.values():
             pair.since_ms += elapsed_ms
             self._check_silence(pair, elapsed_ms, owed_ms)
@@ -199,10 +215,10 @@ class Heartbeats:
             self.woken += 1
             self._wake(group)
 
-    # --- going out --------------------------------------------------------------------------------------------------
+    # --- sending ----------------------------------------------------------------------------------------------------
 
     def due(self) -> Iterator[NodeId]:
-        """Nodes that must get a heartbeat or an answer now, even if no group has a message for them."""
+        """Yield the nodes that need a heartbeat or a response now, even if no group has a message for them."""
         if self._beating:
             for node, pair in self._pairs.items():
                 if pair.led.rows and pair.since_ms + self._beat_ms > self._asleep_beat_ms:
@@ -210,8 +226,11 @@ class Heartbeats:
         yield from self._owing
 
     def packed(self, node: NodeId, envelopes: Sequence[Envelope]) -> list[Envelope]:
-        """The control messages that go to a node at the end of an input. Heartbeats of groups become rows of the node's
-        heartbeat if that is due; otherwise (from a new leader, or for a read) they travel as they are."""
+        """Return the control messages to send to a node, with the groups' heartbeats and responses combined.
+
+        Group heartbeats are combined only when the node heartbeat is due. At other times they are sent individually,
+        for example after an election or for a read.
+        """
         out = list(envelopes)
         if self._beating:
             out = self._beat(node, out)
@@ -220,7 +239,7 @@ class Heartbeats:
         return out
 
     def sent(self) -> None:
-        """All messages that this input caused were sent."""
+        """Record that all messages caused by the current event have been sent."""
         self._beating = False
         self._owing.clear()
 
@@ -261,10 +280,10 @@ class Heartbeats:
         )
         return [Envelope(PAIR_GROUP, answer), *rest]
 
-    # --- coming in --------------------------------------------------------------------------------------------------
+    # --- receiving --------------------------------------------------------------------------------------------------
 
     def handle_heartbeat(self, node: NodeId, beat: NodeHeartbeat) -> None:
-        """A heartbeat came, and the groups have handled its rows."""
+        """Handle a node heartbeat. The caller must already have delivered its rows to the awake groups."""
         pair = self._pair_of_incarnation(node, beat.incarnation)
         pair.leader.hear()
         answer = pair.answer = pair.answer or _Answer()
@@ -282,7 +301,7 @@ class Heartbeats:
         )
 
     def handle_answer(self, node: NodeId, answer: NodeHeartbeatAnswer) -> None:
-        """An answer came, and the groups have handled its rows."""
+        """Handle the response to a node heartbeat. The caller must already have delivered its rows to the awake groups."""
         pair = self._pair_of_incarnation(node, answer.incarnation)
         pair.replicas.hear()
         if answer.differs:
@@ -290,8 +309,11 @@ class Heartbeats:
         self._wake_all(group for group in answer.differing if group in pair.led.rows)
 
     def _pair_of_incarnation(self, node: NodeId, incarnation: int) -> _Pair:
-        """The other node, as of that incarnation. If it restarted, it has forgotten which groups slept, so they wake
-        (C5 quiescence)."""
+        """Return the state for that node, after checking whether it has restarted.
+
+        A higher incarnation means a restart. The node has then forgotten which groups were asleep, so all shared groups
+        wake (C5 quiescence).
+        """
         pair = self._pair(node)
         if incarnation > pair.incarnation:
             if pair.incarnation:
@@ -301,7 +323,10 @@ class Heartbeats:
 
 
 def _split(envelopes: Sequence[Envelope], kind: type) -> tuple[list[Envelope], list[Envelope]]:
-    """(messages of the kind, at most one for each group and `ROWS_MAX` in all; the other messages)."""
+    """Split the envelopes into those to combine into rows and the rest.
+
+    The rows are the messages of type `kind`, limited to one per group and `ROWS_MAX` in total.
+    """
     rows: dict[GroupId, Envelope] = {}
     rest: list[Envelope] = []
     for envelope in envelopes:

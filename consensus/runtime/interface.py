@@ -1,9 +1,10 @@
-"""The interfaces that the runtime needs: state machine and listener of a group; clock, worker threads and log writer of
-a node.
+"""Define the interfaces that the runtime depends on, and the outcomes of requests.
 
-With them the same runtime works on threads and an event loop, and in the simulator on a virtual clock. Invariants:
-every callback comes on the host's thread (the event loop; the simulator's only thread), except the methods of
-`StateMachine`, which run on one worker thread, one at a time, in order. Must not know: tensors, gRPC, files.
+Each group supplies a `StateMachine` and a `GroupListener`. The node supplies a `Clock`, a `LogWriter` and
+`WorkerThreads`. These interfaces let the same runtime run on real threads, or in the simulator on a virtual clock.
+
+All callbacks run on the event loop thread, or on the only thread of the simulator. The exception is `StateMachine`,
+whose methods run one at a time, in order, on the apply thread.
 """
 
 from __future__ import annotations
@@ -19,40 +20,51 @@ T = TypeVar("T")
 
 
 class StateMachine(Protocol):
-    """The replicated state of one group. It is deterministic: the applied entries alone determine it."""
+    """The replicated state of one group. It must be deterministic, depending only on the applied entries."""
 
     def apply(self, entry: Entry) -> Any:
-        """Apply a committed NORMAL entry; the returned value goes to the proposer (if it waits here) and to
-        `GroupListener.applied`. Never raises for bad commands: a refusal is a result."""
+        """Apply a committed entry of kind NORMAL, and return its result.
+
+        The result is passed to `GroupListener.applied`, and to the proposer if it is waiting on this replica. An
+        invalid command must return a rejection instead of raising an exception.
+        """
 
     def snapshot(self) -> Iterator[Payload]:
-        """The whole current state, with everything that `apply` ever reads, as a stream of chunks. Returns at once. The
-        chunks are read later, on another thread, while `apply` goes on, but must show the state at the time of this
-        call. A chunk is valid until the next one is requested. There is one stream at a time."""
+        """Return the complete current state, including everything that `apply` reads, as an iterator of chunks.
+
+        This must return immediately. Another thread reads the chunks later while `apply` continues, but they must
+        reflect the state at the time of this call. A chunk stays valid until the next one is requested. Only one
+        iterator is active at a time.
+        """
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
-        """Replace the whole state. No snapshot is being written then."""
+        """Replace the complete state. This is never called while a snapshot is being written."""
 
     def size_bytes(self) -> int:
-        """Size of the state; log is released at a multiple of it."""
+        """Return the size of the state. A snapshot is taken when the log reaches a multiple of this size."""
 
 
 @runtime_checkable
 class Lender(Protocol):
-    """A state machine whose snapshots keep memory that `apply` would otherwise overwrite or free. Optional: a state
-    machine with a small state copies it at once instead."""
+    """An optional interface for a state machine that takes copy-on-write snapshots.
+
+    Such a snapshot retains memory that `apply` would otherwise overwrite or free. A state machine with a small state
+    can simply copy it instead.
+    """
 
     def lent_bytes(self, entry: Entry | None = None) -> int:
-        """Bytes kept in memory only for the snapshot being written; with `entry`: how many there would be after
-        applying it. 0 when no snapshot is being written."""
+        """Return the number of bytes retained only for the snapshot in progress, or 0 if there is none.
+
+        If `entry` is given, return the number that would be retained after applying it.
+        """
 
     def end_snapshot(self) -> None:
-        """The stream that `snapshot` returned was read to its end, or given up."""
+        """Release the snapshot in progress, which has been completely read or abandoned."""
 
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """One applied NORMAL entry and what `StateMachine.apply` returned."""
+    """The position of an applied NORMAL entry, and the result that `StateMachine.apply` returned."""
 
     term: int
     index: int
@@ -60,40 +72,45 @@ class Applied:
 
 
 class GroupListener(Protocol):
-    """What the owner of a group is told. All methods are called on the host's thread."""
+    """The callbacks of the server code that uses a group. They all run on the event loop thread."""
 
     def leading(self, term: int) -> None:
-        """This replica leads, and has applied its no-op of that term: it may accept or refuse work, and serve reads."""
+        """Called when this replica is the leader and has applied its term's no-op. It may now handle writes and reads."""
 
     def deposed(self, term: int) -> None:
-        """This replica does not lead any more. Comes also if `leading` was never called for that term."""
+        """Called when this replica loses leadership, even if `leading` was never called for that term."""
 
     def leader_changed(self, leader: ReplicaId, term: int) -> None:
-        """`leader` 0: unknown."""
+        """Called when the known leader or term changes. `leader` is 0 if it is unknown."""
 
     def applied(self, batch: Sequence[Applied]) -> None: ...
 
     def restored(self, index: int) -> None:
-        """The state machine was replaced by a snapshot."""
+        """Called after a snapshot has replaced the state machine's state."""
 
     def handing_over(self, to: ReplicaId) -> None:
-        """This leader hands over to replica `to`: take no new work, but propose what is complete. `to` 0: the transfer
-        was given up, and this replica goes on leading. After a successful transfer `deposed` comes."""
+        """Called when this leader starts a transfer to replica `to`. Accept no new work, but propose completed work.
+
+        If the transfer succeeds, `deposed` follows. If it is abandoned, this is called again with `to` set to 0, and
+        the replica remains the leader.
+        """
 
     def drained(self) -> bool:
-        """While handing over: whether all work that was taken has been proposed. A planned transfer waits for that, for
-        at most `RuntimeOptions.drain_ms`."""
+        """Return whether all accepted work has been proposed.
+
+        A planned transfer waits for this, for at most `RuntimeOptions.drain_ms`.
+        """
 
     def note(self) -> bytes:
-        """Annotation for the next answer to the leader, at most 4 KiB; empty for none."""
+        """Return up to 4 KiB to attach to the next response to the leader, or empty bytes to attach nothing."""
 
     def noted(self, replica: ReplicaId, note: bytes) -> None:
-        """A follower's annotation arrived (at the leader)."""
+        """Called with a follower's `note`, or with data that another replica sent with `GroupHandle.report`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The proposal was applied here at (term, index)."""
+    """The proposal was committed with that term and index, and has been applied on this replica."""
 
     term: int
     index: int
@@ -102,8 +119,14 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """It was not done, and has no effect. `leader`: the replica to ask instead (0: unknown); `busy`: ask this one again
-    later; `full`: the disk here takes no commands until there is space; `reason`: one line for people."""
+    """The request was rejected and had no effect.
+
+    Attributes:
+        leader: The replica to try instead, or 0 if it is unknown.
+        busy: The same replica may accept the request later.
+        reason: A one-line explanation for people.
+        full: This node's disk is full, so it accepts no commands until space is freed.
+    """
 
     leader: ReplicaId
     term: int
@@ -114,45 +137,49 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """Leadership was lost before the outcome was known: it may or may not be applied later (bug:
-    retry_applies_twice)."""
+    """Leadership was lost before the outcome was known.
+
+    The proposal may or may not be applied later (bug: retry_applies_twice).
+    """
 
     term: int
     index: int
 
 
 Outcome: TypeAlias = Committed | Refused | Unknown
-"""Every proposal, of commands and of membership, gets exactly one (bug: reads_dropped_in_silence)."""
+"""The outcome of a command or membership change. Each gets exactly one (bug: reads_dropped_in_silence)."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """The state here may serve the read: the entries up to `index` are applied. It is at most `age_ms` older than the
-    request for the read."""
+    """The local state may serve the read, because all entries up to `index` have been applied.
+
+    The state is at most `age_ms` older than the read request.
+    """
 
     index: int
     age_ms: int
 
 
 ReadOutcome: TypeAlias = ReadIndex | Refused
-"""Every read gets exactly one."""
+"""The outcome of a read. Each read gets exactly one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Transferred:
-    """`leader` leads now, in `term`."""
+    """The transfer succeeded, and `leader` is the leader of `term`."""
 
     leader: ReplicaId
     term: int
 
 
 TransferOutcome: TypeAlias = Transferred | Refused
-"""Every transfer gets exactly one. `Refused` here means that it was given up, or that another replica leads."""
+"""The outcome of a transfer. Each gets exactly one. `Refused` means that it was abandoned or another replica won."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaCreated:
-    """Its creation is durable, and it runs. Its handle: `NodeRuntime.groups[group]`."""
+    """The replica has been durably created and started. Its handle is `NodeRuntime.groups[group]`."""
 
     group: GroupId
     replica: ReplicaId
@@ -160,7 +187,7 @@ class ReplicaCreated:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDeleted:
-    """Its tombstone is durable, its log is released, its files are removed."""
+    """The replica's deletion is durable, its log has been released, and its files have been removed."""
 
     group: GroupId
     replica: ReplicaId
@@ -169,44 +196,51 @@ class ReplicaDeleted:
 CreateOutcome: TypeAlias = ReplicaCreated | Refused
 DeleteOutcome: TypeAlias = ReplicaDeleted | Refused
 OnConfiguration: TypeAlias = Callable[[Configuration, bool], None]
-"""Called with the configuration in force here, and whether it is committed: when the replica begins to run, whenever
-the configuration changes, and when it is committed. One that is not committed may be rolled back to the one before."""
+"""A callback that receives the configuration in effect on this replica, and whether it is committed.
+
+It is called when the replica starts, when the configuration changes, and when the configuration is committed. An
+uncommitted configuration may be rolled back to the previous one.
+"""
 
 
 class Clock(Protocol):
     def now_ms(self) -> int:
-        """Monotonic milliseconds."""
+        """Return the monotonic time in milliseconds."""
 
 
 class LogWriter(Protocol):
-    """Writes and syncs appends of all groups of the node, those of each group in the order submitted, many groups to
-    one sync."""
+    """The writer of the node's log. One sync can serve many groups, and each group's appends stay in submission order."""
 
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
-        """`done` is called on the host's thread once durable. A failed write or sync never calls it: the process
-        ends."""
+        """Queue an append. `done` is called on the event loop thread when the append is durable.
+
+        If the write or sync fails, the process exits without calling `done`.
+        """
 
     def release(self, group: GroupId, below_index: int) -> None: ...
 
     def load(self, group: GroupId, entries: Sequence[Entry]) -> tuple[Entry, ...] | None:
-        """See `LogStore.load`. May be called from any thread, but not from the host's, because it reads the disk."""
+        """See `LogStore.load`. This blocks on the disk, so call it from any thread except the event loop thread."""
 
     def full(self) -> bool:
-        """There is no space for commands now: those already submitted wait for some, and new ones should not be
-        submitted. Small appends that keep the groups alive (hard state, no-ops, configurations) still go into a
-        reserve."""
+        """Return whether the disk has no space for new commands, in which case callers should not submit any.
+
+        Commands that were already submitted wait for space. Hard state, no-ops and configurations are still written to
+        reserved space, so that the groups keep working.
+        """
 
     def exhausted(self) -> bool:
-        """The disk is full, and hardly any space is left even for commands that other replicas hold already: they
-        should come later, too."""
+        """Return whether the disk is so full that even commands replicated from a leader should be dropped for now."""
 
 
 APPLY_THREAD = "apply"
-"""The worker thread on which state machines run."""
+"""The name of the worker thread that runs the state machines."""
 
 
 class WorkerThreads(Protocol):
-    """Run heavy work, on threads known by their names. The jobs of a thread run one at a time, in order; `done` is
-    called on the host's thread."""
+    """Named threads for slow work.
+
+    Each thread runs its jobs one at a time, in order. `done` receives the job's result on the event loop thread.
+    """
 
     def run(self, thread: str, work: Callable[[], T], done: Callable[[T], None]) -> None: ...

@@ -1,10 +1,14 @@
-"""A group's state machine and the index up to which it has applied: the two never part (bug: applied_index_apart).
+"""Apply committed entries to a group's state machine, and capture and restore its snapshots.
 
-Owns both, and the entries that wait to be applied. Invariants: every method of `MachineHost` runs on the apply thread,
-so `position` always belongs to the current state; each entry is applied once, in order, and only if the CRC of its
-payload is right (W1 verifiable-records); while a snapshot is being written, no entry is applied that would make it use
-more memory than its budget; a snapshot contains the configuration that was applied last, which is committed (bug:
-snapshot_keeps_stale_configuration). Must not know: the core, peers.
+`MachineHost` keeps the state machine together with its applied index. All its methods run on the apply thread, so the
+index always matches the state (bug: applied_index_apart).
+
+Invariants:
+
+* Each entry is applied once, in order, and only if its payload matches its CRC (W1 verifiable-records).
+* While a snapshot is being written, an entry waits if applying it would exceed the snapshot's memory budget.
+* A snapshot contains the last applied configuration, which is therefore committed (bug:
+  snapshot_keeps_stale_configuration).
 """
 
 from __future__ import annotations
@@ -25,34 +29,34 @@ from paramserver.consensus.storage.errors import SnapshotDamaged, UnknownFormat
 from paramserver.consensus.storage.interface import SnapshotStore
 
 LOAD_BYTES = 1 << 20
-"""Payloads that are only in the log on disk are read back in pieces of about this size, when their entries are next."""
+"""Payloads that are only on disk are read in pieces of about this size, just before they are applied."""
 Load: TypeAlias = Callable[[Sequence[Entry]], "tuple[Entry, ...] | None"]
 """See `LogStore.load`."""
 ENTRY_OVERHEAD_BYTES = 64
-"""Bytes that an entry takes in the log beside its payload."""
+"""The space that an entry occupies in the log in addition to its payload."""
 
 
 def log_bytes_of(entry: Entry) -> int:
-    """Bytes that the entry takes in the log."""
+    """Return the number of bytes that the entry occupies in the log."""
     return size_of(entry) + ENTRY_OVERHEAD_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class AppliedBatch:
-    """Entries up to `index` were applied; `results` holds those of kind NORMAL. Sizes in bytes."""
+    """The result of applying the entries up to `index`. `results` covers only entries of kind NORMAL."""
 
     index: int
     results: tuple[Applied, ...]
     sizes: tuple[tuple[int, int], ...]
-    """(index, bytes in the log) of each entry."""
+    """The index and log size in bytes of each applied entry."""
     state_bytes: int
     waits: bool = False
-    """More entries wait until the snapshot being written has made progress, or has ended."""
+    """Whether further entries are waiting for the snapshot in progress to release memory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Capture:
-    """The state as it was at `meta.index`, as a stream. Its `size_bytes` is not known yet."""
+    """The state as of `meta.index`, as a stream of chunks. `meta.size_bytes` is not known yet."""
 
     meta: SnapshotMeta
     chunks: Iterator[Payload]
@@ -60,15 +64,18 @@ class Capture:
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """A snapshot that can't be restored. `damaged`: a checksum of its file is wrong. Otherwise the state machine can't
-    read the format, because of another version or a bug, and a new copy from the leader would not help."""
+    """The reason why a snapshot cannot be restored.
+
+    `damaged` is true if the file fails a checksum. Otherwise, the state machine cannot parse the content because of a
+    version difference or a bug, and a new copy from the leader would not help.
+    """
 
     problem: str
     damaged: bool
 
 
 class MachineHost:
-    """Used on the apply thread only."""
+    """A state machine with its applied index and waiting entries. Use it only on the apply thread."""
 
     def __init__(
         self,
@@ -92,16 +99,16 @@ class MachineHost:
         self._term = 0
         self._waiting: deque[Entry] = deque()
         self._held = False
-        """Nothing is applied until a snapshot replaces the state."""
+        """Whether applying is suspended until a snapshot replaces the state."""
         self._captured = 0
-        """Number of the capture that is being written; 0: none."""
+        """The number of the capture that is being written, or 0 if there is none."""
 
     def position(self) -> tuple[int, int]:
-        """(index, term) of the last entry that was applied to the current state."""
+        """Return the index and term of the last applied entry."""
         return self._index, self._term
 
     def apply(self, entries: Sequence[Entry]) -> AppliedBatch:
-        """Apply the entries that wait, then these. Without new ones: go on with those that wait."""
+        """Queue `entries`, which may be empty, and apply as many queued entries as possible."""
         waiting = self._waiting
         waiting.extend(entries)
         results: list[Applied] = []
@@ -119,9 +126,11 @@ class MachineHost:
         )
 
     def _read_back(self) -> bool:
-        """Read the payloads of the next entries back from the log if they are not in memory. False if the log does not
-        have them any more. Then a snapshot that covers them is about to be loaded, and nothing is applied until
-        that."""
+        """Load the payloads of the next entries from disk, if they are not in memory.
+
+        Returns False if the log no longer has them. A snapshot that covers them is then about to be restored, and
+        applying is suspended until that happens.
+        """
         waiting = self._waiting
         if not waiting[0].stored_bytes:
             return True
@@ -142,7 +151,7 @@ class MachineHost:
         return True
 
     def _has_room(self, entry: Entry) -> bool:
-        """Whether the snapshot being written stays within its budget when this entry is applied."""
+        """Return whether applying this entry keeps the snapshot in progress within its memory budget."""
         if not self._captured or self._lender is None:
             return True
         return self._lender.lent_bytes(entry) <= self._budget_bytes
@@ -166,16 +175,18 @@ class MachineHost:
                 f"group {self._group}: committed entry {entry.index} is no configuration: {error}"
             ) from error
 
-    # --- a state that is not to be trusted --------------------------------------------------------------------------
+    # --- handling an incorrect state --------------------------------------------------------------------------------
 
     def hold(self) -> int:
-        """Apply nothing more until `restore`; entries that come wait. Returns the index of the last one applied."""
+        """Suspend applying until `restore` is called, and return the last applied index. New entries are queued."""
         self._held = True
         return self._index
 
     def begin_at(self, meta: SnapshotMeta) -> None:
-        """The state in the snapshot that the log begins with is not to be trusted: wait for another one, without a
-        state."""
+        """Start at the position of a snapshot without loading it, because its state is known to be incorrect.
+
+        Applying is suspended until another snapshot is restored.
+        """
         self._index, self._term = meta.index, meta.term
         self._configuration = meta.configuration
         self._held = True
@@ -183,14 +194,17 @@ class MachineHost:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def capture(self, number: int) -> Capture | None:
-        """Take the current state, which costs no time. `number` rises with each call; an earlier capture is given up.
-        None while nothing was applied yet, because there is no log that the snapshot could replace, and while the state
-        is not to be trusted."""
+        """Capture the current state for a snapshot, and abandon any earlier capture. This returns immediately.
+
+        `number` must increase with each call. Returns None if nothing has been applied yet, or if applying is
+        suspended.
+        """
         self.release(self._captured)
         index, term = self.position()
         if not index or self._held:
             return None
-        # Two states never have the same name, even at the same index: a receiver must not put halves of both together.
+        # Every capture gets a unique name, even at the same index, so that a receiver never mixes chunks of two
+        # captures.
         name = f"s{index}-t{term}-{self._suffix}-{number}"
         meta = SnapshotMeta(index=index, term=term, configuration=self._configuration, snapshot_id=name)
         chunks = self._machine.snapshot()
@@ -198,7 +212,7 @@ class MachineHost:
         return Capture(meta, chunks)
 
     def release(self, number: int) -> None:
-        """The capture with that number was written or given up."""
+        """Release the capture with that number, after it has been written or abandoned."""
         if number != self._captured:
             return
         self._captured = 0
@@ -206,8 +220,10 @@ class MachineHost:
             self._lender.end_snapshot()
 
     def restore(self, store: SnapshotStore, meta: SnapshotMeta) -> Unreadable | None:
-        """Replace the state by a snapshot's, whole or not at all. Returns what is wrong with the file, if anything.
-        Entries that waited are dropped if the snapshot covers them."""
+        """Atomically replace the state with a snapshot. Return None on success, or else the problem with the snapshot.
+
+        Queued entries that the snapshot covers are dropped.
+        """
         self.release(self._captured)
         try:
             self._machine.restore(store.read(self._group, meta.snapshot_id))
@@ -233,16 +249,15 @@ def _damaged(store: SnapshotStore, group: GroupId, meta: SnapshotMeta) -> bool:
 
 
 class Backlog:
-    """Committed entries that were handed to the apply thread and are not in the state yet. Lives on the host's
-    thread."""
+    """The size of the committed entries that are waiting for the apply thread. Use it only on the event loop thread."""
 
     __slots__ = ("_batches", "bytes")
 
     def __init__(self) -> None:
         self._batches: deque[tuple[int, int]] = deque()
-        """(last index, bytes) of each batch."""
+        """The last index and the size in bytes of each batch."""
         self.bytes = 0
-        """What they take in the log."""
+        """The total size of these entries in the log."""
 
     def add(self, entries: Sequence[Entry]) -> None:
         if entries:
@@ -251,6 +266,6 @@ class Backlog:
             self.bytes += size
 
     def reached(self, index: int) -> None:
-        """The state holds everything up to `index`."""
+        """Remove the batches up to `index`, which the state now includes."""
         while self._batches and self._batches[0][0] <= index:
             self.bytes -= self._batches.popleft()[1]

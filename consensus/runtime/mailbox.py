@@ -1,10 +1,12 @@
-"""Callbacks that threads post to the host's thread.
+"""Pass callbacks (*letters*) from other threads to the event loop, with a single wake-up for all that are pending.
 
-Owns the order of the callbacks, and the one wake-up for all that wait. Invariants: each is called once, on the host's
-thread, in the order in which they were posted; those that wait when the host looks are called within one input of the
-node, so that the messages and appends that they cause leave together; those posted meanwhile are called in the next
-turn of the event loop, so that others get theirs; one that nobody was woken for is called at the next tick at the
-latest. Must not know: what the callbacks do.
+Invariants:
+
+* Each callback runs once, on the event loop thread, in the order of posting.
+* The callbacks that are pending when the loop wakes run inside one `NodeRuntime.input` scope, so the messages and log
+  writes that they cause are batched.
+* Callbacks posted in the meantime run in the next iteration of the loop, so that other tasks are not starved.
+* A callback posted with `wake=False` runs by the next tick at the latest.
 """
 
 from __future__ import annotations
@@ -18,13 +20,13 @@ from paramserver.consensus.transport.interface import Post
 
 
 class PostLetter(Protocol):
-    """`Mailbox.post`."""
+    """The signature of `Mailbox.post`."""
 
     def __call__(self, letter: Callable[[], None], *, wake: bool = True) -> object: ...
 
 
 class Mailbox:
-    """`post` may be called from any thread. `together` is set to the node's `input` once the node is made."""
+    """A queue of callbacks that any thread may post to. Set `together` to `NodeRuntime.input` once the node exists."""
 
     def __init__(self, wake: Post) -> None:
         self._wake = wake
@@ -33,17 +35,19 @@ class Mailbox:
         self.together: Callable[[], AbstractContextManager[Any]] = nullcontext
 
     def post(self, letter: Callable[[], None], *, wake: bool = True) -> None:
-        """Without `wake` the host is not woken for this letter alone: it reads it with the next one, or at its next
-        tick. Raises `RuntimeError` when the host's loop is gone."""
-        # Append first, then look at the flag: a host that is reading at this moment either finds the letter, or has
-        # cleared the flag before, so that it is woken again.
+        """Queue a callback. Raises `RuntimeError` if the event loop is closed.
+
+        If `wake` is false, the loop is not woken. The callback then runs at the next wake-up or tick.
+        """
+        # Append before checking the flag. If the loop is reading concurrently, either it sees this callback, or it has
+        # already cleared the flag and is woken again.
         self._letters.append(letter)
         if wake and not self._woken:
             self._woken = True
             self._wake_up()
 
     def read_rest(self) -> None:
-        """Called on the host's thread, at each tick."""
+        """Run the callbacks that were posted without a wake-up. The event loop calls this at each tick."""
         if self._letters and not self._woken:
             self._read()
 

@@ -1,12 +1,14 @@
-"""Who a group's members are, as one replica sees it, and which nodes they live on.
+"""Track a group's members as one replica sees them, and the node that hosts each member.
 
-Owns the configuration in force here, the map from replicas to nodes, and what the owner was told of both. The
-configuration names the nodes of its members, except those of the bootstrap, which the host knows. A removed member
-stays in the map, so that it can be told that it was removed. A sender that is in no known configuration (a leader that
-joined after the end of this log) is answered at the node that its message came from.
+A replica's node is known in one of three ways:
 
-Invariants: a replica never has two nodes; what is learned from messages is bounded; the owner hears of each new
-configuration, and again when it is committed. Must not know: how configurations come about, who leads.
+* A replica that was created with the cluster has the same ID as its node.
+* For replicas that were added later, the configuration names the node.
+* A sender that is in no known configuration is assumed to be on the node that its message came from. This happens when
+  a lagging replica hears from a leader that joined the group recently.
+
+Each replica maps to exactly one node. The number of mappings learned from messages is limited. Removed members stay in
+the map, so that they can be told about their removal.
 """
 
 from __future__ import annotations
@@ -18,12 +20,11 @@ from paramserver.consensus.core.interface import Configuration, NodeId, ReplicaI
 from paramserver.consensus.runtime.interface import OnConfiguration
 
 BOOTSTRAP_REPLICAS_MAX = 1 << 16
-"""The id of a bootstrap replica is that of its node, and lower than this; later replicas get this id or a higher
-one."""
+"""The IDs of replicas created with the cluster are below this value, and all later replica IDs are at or above it."""
 PAST_MAX = 1024
-"""Removed members whose node is remembered; the oldest are forgotten."""
+"""The maximum number of removed members whose nodes are remembered. The oldest are dropped first."""
 STRANGERS_MAX = 64
-"""Senders whose node is known from their messages only; the oldest are forgotten."""
+"""The maximum number of senders whose nodes are known only from their messages. The oldest are dropped first."""
 
 
 class ReplicaLocations:
@@ -35,7 +36,7 @@ class ReplicaLocations:
         self.follow(configuration)
 
     def follow(self, configuration: Configuration) -> None:
-        """The configuration in force changed. Removed members stay in the map, so that they can be told."""
+        """Update the map for a new configuration. Removed members are kept, so that they can still be notified."""
         members = members_of(configuration)
         for home in configuration.homes:
             self._known[home.replica] = home.node
@@ -49,14 +50,14 @@ class ReplicaLocations:
             del self._strangers[replica]
 
     def node_of(self, replica: ReplicaId) -> NodeId:
-        """0: unknown."""
+        """Return the node that hosts the replica, or 0 if it is unknown."""
         return self._known.get(replica) or self._strangers.get(replica, 0)
 
     def replicas_on(self, node: NodeId) -> list[ReplicaId]:
         return [replica for replica, home in self._known.items() if home == node]
 
     def check_sender(self, replica: ReplicaId, node: NodeId) -> bool:
-        """Whether a message of that replica may come from that node. An unknown replica is taken to live there."""
+        """Return whether that node may send messages for that replica. An unknown replica is recorded as being there."""
         known = self._known.get(replica)
         if known is not None:
             return known == node
@@ -72,7 +73,7 @@ class ReplicaLocations:
 
 
 class Members:
-    """`on_configuration` gets the configuration and whether it is committed."""
+    """The group's current configuration. `on_configuration` is called when it changes, and again when it is committed."""
 
     __slots__ = ("_in_force", "_locations", "_on_configuration", "configuration")
 
@@ -80,14 +81,14 @@ class Members:
         self, configuration: Configuration, locations: ReplicaLocations, on_configuration: OnConfiguration | None
     ) -> None:
         self.configuration = configuration
-        """The one in force here."""
+        """The configuration that is in effect on this replica."""
         self._locations = locations
         self._on_configuration = on_configuration
         self._in_force: tuple[int, bool] | None = None
-        """(index, whether it is committed) of the configuration that the owner knows."""
+        """The log index of the last reported configuration, and whether it was committed."""
 
     def follow(self, status: Status) -> None:
-        """The status of the core may have changed: tell the owner of a new configuration in force, or of its commit."""
+        """Call `on_configuration` if the status shows a new configuration, or that the current one is now committed."""
         configuration, index = status.configuration, status.configuration_index
         if configuration is None:
             return
@@ -102,14 +103,16 @@ class Members:
             self._on_configuration(configuration, in_force[1])
 
     def preferred(self, replica: ReplicaId, avoided: Collection[NodeId]) -> ReplicaId:
-        """Which replica should lead: the first voter that is not on a node to avoid, or `replica` if all of them
-        are."""
+        """Return the preferred leader, which is the first voter that is not on an avoided node.
+
+        If every voter is on an avoided node, return `replica`.
+        """
         voters = self.configuration.voters
         if not avoided:
             return voters[0]
         return next((voter for voter in voters if self._locations.node_of(voter) not in avoided), replica)
 
     def without(self, replica: ReplicaId) -> dict[ReplicaId, NodeId]:
-        """The other members, and their nodes."""
+        """Return the node of each member other than `replica`."""
         members = members_of(self.configuration) - {replica}
         return {member: self._locations.node_of(member) for member in sorted(members)}

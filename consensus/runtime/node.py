@@ -1,10 +1,20 @@
-"""All groups of a node: incoming messages, outgoing messages, and time.
+"""Run all consensus groups of a node, routing their messages and driving their timers.
 
-Owns the boundary of an input (a message, a tick, a report of the disk, a proposal): before an input ends, everything
-that it caused in any group is carried out, and all messages leave together, in one call for each node and channel.
-Invariants: no callback runs outside an input; an exception inside one is a bug and goes to `fatal`; after a stall of
-the process, the messages that waited are handled before the lost time counts, and at most one election timeout of it
-counts (C1 timing). Must not know: asyncio, threads, sockets, disks, what payloads mean.
+Every event, such as a message, tick, completed disk write or proposal, is handled inside the `input` scope. When the
+outermost scope exits, the node performs the resulting work of all groups. It sends the outgoing messages in one call
+per destination node and channel.
+
+Invariants:
+
+* Every callback runs inside an `input` scope. An exception there is a bug, and is passed to `fatal`.
+* After a pause of the process, waiting messages are handled before the lost time is counted. At most one election
+  timeout of that time is counted (C1 timing).
+
+For example, a process is frozen for 2 seconds while its leader's heartbeats queue up in the socket. The first tick
+after the pause advances no election timers. The node then reads the heartbeats. The next tick adds the lost time,
+capped at 300 ms by default, only to the groups that received nothing. A healthy leader is therefore not deposed.
+
+This module does no I/O and starts no threads, so the simulator can run it unchanged.
 """
 
 from __future__ import annotations
@@ -50,7 +60,7 @@ from paramserver.consensus.transport.interface import (
 
 
 class NodeRuntime:
-    """A `Receiver` for its transport. Everything is called on one thread, the host's."""
+    """The consensus runtime of one node, and the `Receiver` of its transport. Use it only on the event loop thread."""
 
     def __init__(
         self,
@@ -66,9 +76,11 @@ class NodeRuntime:
         options: RuntimeOptions | None = None,
         fatal: Callable[[BaseException], None] | None = None,
     ) -> None:
-        """`fatal` gets an exception that was raised inside an input (a broken invariant, or a bug of a listener) before
-        the caller does. It should end the process, because event loops swallow exceptions of callbacks. Raises
-        `ValueError` for invalid options."""
+        """Create the runtime. Raises `ValueError` if the options are invalid.
+
+        `fatal` receives any exception raised inside `input`, such as a broken invariant or a bug in a listener, before
+        the exception propagates. It should exit the process, because event loops swallow exceptions from callbacks.
+        """
         options = options or RuntimeOptions()
         problems = options.validate()
         if problems:
@@ -76,15 +88,15 @@ class NodeRuntime:
         self.node = node
         self.incarnation = recovery.incarnation
         self.dropped: Counter[str] = Counter()
-        """Messages and chunks dropped on this node above the transport, by reason."""
+        """The number of messages and chunks that the runtime has dropped, by reason."""
         self.stalls = 0
-        """Gaps between two ticks above `stall_ms`."""
+        """The number of process pauses, which are gaps of more than `stall_ms` between two ticks."""
         self._recovered = dict(recovery.groups)
-        """What recovery found of groups for which no replica was added yet."""
+        """The recovered state of the groups whose replicas have not been added yet."""
         self._damage = recovery.damage
         self._tombstones = set(recovery.tombstones)
         self._creating: dict[GroupId, tuple[ReplicaId, Callable[[CreateOutcome], None]]] = {}
-        """Replicas whose creation is not durable yet, and the callback that waits for it."""
+        """The replicas whose creation is not yet durable, each with its completion callback."""
         self._deleting: dict[tuple[GroupId, ReplicaId], list[Callable[[DeleteOutcome], None]]] = {}
         self._writer = WatchedWriter(writer)
         self._transport = transport
@@ -93,9 +105,9 @@ class NodeRuntime:
         self._options = options
         self._groups: dict[GroupId, GroupHandle] = {}
         self._awake: dict[GroupId, GroupHandle] = {}
-        """Groups that get ticks."""
+        """The groups that receive ticks."""
         self._sleeping: dict[GroupId, tuple[tuple[bool, ReplicaId, int, int], tuple[NodeId, ...]]] = {}
-        """Sleeping groups as the heartbeats know them: `GroupHandle.asleep`, and the nodes of their other members."""
+        """For each quiescent (sleeping) group, its `GroupHandle.asleep` value and the nodes of its other members."""
         self.heartbeats = Heartbeats(
             incarnation=recovery.incarnation,
             beat_ms=options.raft.heartbeat_ms,
@@ -129,8 +141,11 @@ class NodeRuntime:
         transport.bind(self)
 
     def avoid(self, nodes: Iterable[NodeId]) -> None:
-        """From now on these nodes should lead nothing: no leadership is handed to them, and if a replica there becomes
-        leader, it hands over to the first voter on another node. Their votes count as before."""
+        """Set the nodes that should not lead any group. Their votes still count.
+
+        Leadership is not transferred to these nodes. If a replica on such a node wins an election, it transfers
+        leadership to the first voter on a node that is not avoided.
+        """
         self._services.avoided.clear()
         self._services.avoided.update(nodes)
 
@@ -142,13 +157,17 @@ class NodeRuntime:
 
     @property
     def creations(self) -> Mapping[GroupId, Creation]:
-        """Replicas that `create_replica` made before this start of the node, and that were not added since. Their owner
-        adds them, as it adds those of the bootstrap."""
+        """The replicas that `create_replica` created before the last restart and that have not been added yet.
+
+        The caller must pass each of them to `add_group`.
+        """
         return {group: found.create for group, found in self._recovered.items() if found.create is not None}
 
     def deleted(self, group: GroupId, replica: ReplicaId) -> bool:
-        """Whether this replica was deleted here. A tombstone in the log says so, and the replica never comes back (I1
-        replica-identity)."""
+        """Return whether the log has a tombstone (deletion record) for the replica.
+
+        A deleted replica can never return (I1 replica-identity).
+        """
         return (group, replica) in self._tombstones
 
     def add_group(
@@ -162,11 +181,17 @@ class NodeRuntime:
         listener: GroupListener,
         on_configuration: OnConfiguration | None = None,
     ) -> GroupHandle:
-        """Add a replica to this node. It runs as soon as `start` was called and its newest snapshot is restored.
-        Entries that recovery found are applied again once they are known to be committed. `nodes`: the nodes of members
-        that `configuration` does not give. A replica that `create_replica` made before a restart keeps the id and the
-        configuration that its creation recorded, whatever is given here. Raises `ValueError` for a group that is there
-        already, a replica that was deleted here, members without a known node."""
+        """Add an existing replica, or one of the cluster's initial replicas, to the runtime.
+
+        The replica runs once `start` has been called and its newest snapshot is restored. Recovered entries are applied
+        again when they are known to be committed.
+
+        `nodes` gives the node of each member for which `configuration` has none. For a replica that `create_replica`
+        created before a restart, the recorded ID and configuration override `replica` and `configuration`.
+
+        Raises `ValueError` if the group is already present, the replica was deleted from this node, or a member's node
+        is unknown.
+        """
         found = self._recovered.get(group)
         if found is not None and found.create is not None:
             replica, configuration = found.create.replica, found.create.configuration
@@ -199,7 +224,7 @@ class NodeRuntime:
     def _problem_of(
         self, group: GroupId, replica: ReplicaId, configuration: Configuration, nodes: Mapping[ReplicaId, NodeId]
     ) -> str:
-        """Why that replica can't be added to this node, or an empty string."""
+        """Return the reason why the replica cannot be added to this node, or an empty string."""
         problem = problem_of(configuration)
         if problem:
             return problem
@@ -225,10 +250,14 @@ class NodeRuntime:
         done: Callable[[CreateOutcome], None],
         on_configuration: OnConfiguration | None = None,
     ) -> None:
-        """Create a new replica. Only group 0 orders that, never a message between replicas (I1 replica-identity). Its
-        creation becomes durable first; then it runs with an empty log and `configuration`. `done` gets exactly one
-        outcome; a refusal comes before this returns. Members whose node `configuration` does not give are those of the
-        bootstrap: their id is their node's number."""
+        """Durably create a new replica, and then start it with an empty log and `configuration`.
+
+        Only the metadata group (group 0) may order this. A message from a peer never creates a replica (I1
+        replica-identity). A member for which `configuration` has no node is one of the cluster's initial replicas,
+        whose ID equals its node's ID.
+
+        `done` is called exactly once. If the request is rejected, `done` is called before this returns.
+        """
         with self.input() as running:
             problem = self._problem_of(group, replica, configuration, {})
             if not problem and group in self._recovered:
@@ -241,7 +270,7 @@ class NodeRuntime:
                 done(Refused(0, 0, reason=problem or "this node does not run"))
                 return
             if any(deleted == group for deleted, _ in self._deleting):
-                # A deletion removes all files of the group, and would remove those of the new replica, too.
+                # The deletion removes all files of the group, which would include those of the new replica.
                 done(Refused(0, 0, busy=True, reason="a replica of the group is being deleted"))
                 return
             self._creating[group] = (replica, done)
@@ -249,7 +278,7 @@ class NodeRuntime:
             def durable() -> None:
                 with self.input() as running:
                     if not running:
-                        return  # `done` was called when the node stopped.
+                        return  # `stop` has already called `done`.
                     del self._creating[group]
                     self.add_group(
                         group=group,
@@ -265,9 +294,11 @@ class NodeRuntime:
             self._writer.submit(GroupAppend(group=group, create=Creation(replica, configuration)), durable)
 
     def delete_replica(self, group: GroupId, replica: ReplicaId, done: Callable[[DeleteOutcome], None]) -> None:
-        """Stop that replica, write a durable tombstone, release its log and remove its files (I1 replica-identity). A
-        replica that is not here gets a tombstone, too; another replica of its group that is here stays. Deleting again
-        does no harm. `done` gets exactly one outcome."""
+        """Stop the replica, write a durable tombstone, release its log and delete its files (I1 replica-identity).
+
+        The tombstone is written even if the replica is not on this node. A different replica of the same group is not
+        affected. Repeating the call is safe. `done` is called exactly once.
+        """
         with self.input() as running:
             if not running:
                 done(Refused(0, 0, reason="this node does not run"))
@@ -283,9 +314,12 @@ class NodeRuntime:
                 self._entomb(group, replica, done)
 
     def _replica_here(self, group: GroupId) -> ReplicaId | None:
-        """The replica whose log of that group is here: it runs, is being created, or was found by recovery and not
-        added yet (then, without a creation record, it is the bootstrap's, whose id is the node's). None if there is no
-        log, or if damage hides whose it is."""
+        """Return the ID of the replica that owns the group's log on this node.
+
+        That replica may be running, being created, or recovered but not yet added. A recovered log without a creation
+        record belongs to the initial replica, whose ID is the node's ID. Returns None if there is no log, or if
+        corruption hides its owner.
+        """
         if group in self._groups:
             return self._groups[group].replica
         if group in self._creating:
@@ -307,8 +341,8 @@ class NodeRuntime:
             self._woke(group)
         found = self._recovered.pop(group, None)
         if found is not None and owner_unknown(found) and replica != self.node:
-            # The log may have been that of the bootstrap's replica. That one must not start again without its log,
-            # because it could vote twice in a term (I1 replica-identity).
+            # The log may have belonged to this node's initial replica, so write a tombstone for that replica too. If it
+            # restarted without its log, it could vote twice in one term (I1 replica-identity).
             self._tombstones.add((group, self.node))
             self._writer.submit(GroupAppend(group=group, tombstone=self.node), lambda: None)
         self._entomb(group, replica, done, thread)
@@ -316,8 +350,11 @@ class NodeRuntime:
     def _entomb(
         self, group: GroupId, replica: ReplicaId, done: Callable[[DeleteOutcome], None], thread: str = ""
     ) -> None:
-        """Write the tombstone, then remove the files. `thread`: the worker thread whose work for the group must be
-        finished before; empty: no files of the replica are here."""
+        """Write the tombstone, and then delete the replica's files.
+
+        `thread` names the worker thread that must first finish its pending jobs for the group. If it is empty, the
+        replica has no files here, and nothing is deleted.
+        """
         run, store = self._services.run, self._services.store
         self._tombstones.add((group, replica))
         self._deleting[group, replica] = [done]
@@ -329,7 +366,7 @@ class NodeRuntime:
         def durable() -> None:
             with self.input() as running:
                 if running and thread:
-                    # An empty job: when it is done, so is everything that the thread had to do for the replica.
+                    # Jobs run in order, so this empty job completes after all the replica's earlier jobs.
                     run(thread, lambda: None, remove_files)
                 elif running:
                     buried()
@@ -355,10 +392,10 @@ class NodeRuntime:
             forgetful=recovered is not None and recovered.forgetful,
         )
 
-    # --- life -------------------------------------------------------------------------------------------------------
+    # --- starting and stopping --------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Let the replicas run. A node with a new data folder may do this only after all members know its uuid."""
+        """Start the replicas. With a new data directory, call this only after all members have stored its UUID."""
         with self.input():
             self._running = True
             self._ticked_ms = self._clock.now_ms()
@@ -366,8 +403,11 @@ class NodeRuntime:
                 handle.start()
 
     def stop(self) -> None:
-        """Stop all replicas. Requests that wait get an outcome (proposals: `Unknown`), and later reports of disk and
-        worker threads are ignored. Appends that the writer already has may still become durable; that does no harm."""
+        """Stop all replicas, and complete their pending requests. Pending proposals get `Unknown`.
+
+        Later results from the log writer and the worker threads are ignored. Appends that were already submitted may
+        still become durable, which is harmless.
+        """
         if self._stopped:
             return
         with self.input():
@@ -386,9 +426,12 @@ class NodeRuntime:
     # --- inputs -----------------------------------------------------------------------------------------------------
 
     def input(self) -> EventScope:
-        """A context manager around everything that happens from outside. Inputs may be nested; at the end of the
-        outermost one everything that it caused is carried out. An owner that proposes several commands wraps them in
-        one input, so that they travel together. Yields False when the node is not running: then nothing may be done."""
+        """Return the context manager that must wrap the handling of every external event.
+
+        Scopes may be nested, and the resulting work is performed when the outermost scope exits. Wrap several proposals
+        in one scope to have them written and sent together. Entering the scope returns False if the node is not
+        running, in which case the caller must do nothing.
+        """
         return self._scope
 
     def received(self, node: NodeId, envelopes: Sequence[Envelope]) -> None:
@@ -412,8 +455,11 @@ class NodeRuntime:
             handle.received(node, envelope)
 
     def _node_heartbeat_received(self, node: NodeId, message: NodeHeartbeat | NodeHeartbeatAnswer) -> None:
-        """A heartbeat, or its answer, for all groups that two nodes share. The rows of single groups are handled first:
-        some put a group to sleep, and it must be asleep when the hash of all sleeping groups is compared."""
+        """Handle a combined heartbeat, or its response, for all groups that two nodes share.
+
+        The rows for individual groups are handled first. A row can put its group to sleep, and that must happen before
+        the hashes of the sleeping groups are compared.
+        """
         for row in message.rows:
             self._group_received(node, row)
         self._carry_out_groups()
@@ -430,7 +476,7 @@ class NodeRuntime:
                 handle.connection(node, closed=closed)
 
     def tick(self) -> None:
-        """Time passed. The driver calls it every `tick_ms`, or as near to that as it can."""
+        """Advance the timers. Call this about every `tick_ms`."""
         now_ms = self._clock.now_ms()
         elapsed_ms, self._ticked_ms = now_ms - self._ticked_ms, now_ms
         with self.input() as running:
@@ -444,8 +490,8 @@ class NodeRuntime:
                 handle.storage(stalled=self._writer.stalled)
         owed_ms, self._owed_ms = self._owed_ms, 0
         if elapsed_ms > self._options.stall_ms and not owed_ms:
-            # The process stood still. Messages that came meanwhile wait in the sockets: read them before any follower
-            # campaigns.
+            # The process was paused, so messages may be waiting in the sockets. Postpone counting the lost time until
+            # the next tick, so that they are read before any follower starts an election.
             self.stalls += 1
             self._owed_ms = min(elapsed_ms, timeout_ms)
             for handle in self._groups.values():
@@ -458,7 +504,7 @@ class NodeRuntime:
             handle.tick(min(elapsed_ms + owed, timeout_ms), now_ms, beat=beat)
         self._preference.tick(now_ms)
 
-    # --- carrying out -----------------------------------------------------------------------------------------------
+    # --- performing pending work ------------------------------------------------------------------------------------
 
     def _mark(self, group: GroupId) -> None:
         handle = self._groups.get(group)
@@ -490,7 +536,7 @@ class NodeRuntime:
             handle.carry_out()
             self._follow_sleep(group, handle)
 
-    # --- groups that sleep ------------------------------------------------------------------------------------------
+    # --- quiescent (sleeping) groups --------------------------------------------------------------------------------
 
     def _wake(self, group: GroupId) -> None:
         handle = self._groups.get(group)
@@ -498,7 +544,7 @@ class NodeRuntime:
             handle.wake()
 
     def _follow_sleep(self, group: GroupId, handle: GroupHandle) -> None:
-        """Let the heartbeats watch over a group that sleeps, and give ticks to one that does not."""
+        """Register a sleeping group with `heartbeats`, or unregister an awake group, and update whether it gets ticks."""
         if self._groups.get(group) is not handle:
             return
         if handle.needs_ticks:

@@ -1,7 +1,4 @@
-"""Times and limits of the runtime.
-
-Owns `RuntimeOptions`. Invariant: what `validate` finds no problem in can be used as it is. Must not know: how.
-"""
+"""Define the timeouts and limits of the consensus runtime."""
 
 from __future__ import annotations
 
@@ -13,139 +10,180 @@ from paramserver.consensus.core.replica.config import RaftConfig
 
 MIB = 1 << 20
 ENTRY_MEMORY_BYTES = 300
-"""What an entry in the log takes of memory beside its payload, about."""
+"""The approximate memory that a log entry uses in addition to its payload."""
 
 
 def default_raft() -> RaftConfig:
-    """Append requests are limited to about the size of a snapshot chunk, because the event loop that also serves
-    control messages copies one at a time. Peers are told of commits with the next entries, or at the next tick."""
+    """Return the runtime's default settings for the consensus core.
+
+    An append request is limited to about the size of a snapshot chunk, because copying it blocks the event loop, which
+    also handles votes and heartbeats. A new commit index is sent to followers with the next entries, or at the next
+    tick.
+    """
     return RaftConfig(append_bytes_max=MIB, quiesce_after_ms=2000, announce_ms=1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RuntimeOptions:
-    """Bytes are payload bytes; times are in milliseconds."""
+    """The options of `NodeRuntime`. Sizes are payload bytes unless noted otherwise, and times are milliseconds."""
 
     protocol: str = RAFT
-    """The consensus protocol of every group, a key of `CORES`."""
+    """The consensus protocol of all groups. It must be a key of `CORES`."""
     raft: RaftConfig = field(default_factory=default_raft)
-    """Times and limits of every group's core."""
+    """The timeouts and limits of each group's consensus core."""
     asleep_heartbeat_ms: int = 100
-    """How often nodes send each other heartbeats when all groups that they share are asleep. This is most of what idle
-    groups cost. But at 150 ms, a pause of 180 ms in one node would wake all the groups that it shares."""
+    """The heartbeat interval between two nodes when all groups that they share are quiescent (idle).
+
+    These heartbeats are the main cost of idle groups. A longer interval is cheaper but less tolerant. At 150 ms, a
+    pause of 180 ms on one node would wake all the groups that it shares.
+    """
     tick_ms: int = 10
-    """How often the driver calls `NodeRuntime.tick`."""
+    """The interval between calls to `NodeRuntime.tick`."""
     stall_ms: int = 150
-    """A longer gap between ticks is a stall of the process: waiting messages are handled before the lost time
-    counts."""
+    """A longer gap between two ticks counts as a pause of the process.
+
+    After a pause, waiting messages are handled before the timers advance.
+    """
     proposal_bytes_max: int = 4 * MIB + 32 * 1024
-    """A longer command is refused, and counted: it must fit into one frame of the transport."""
+    """The maximum size of a command, which must fit into one transport frame. Larger ones are rejected and counted."""
     proposals_max: int = 65536
-    """Proposals of one group without an outcome; further ones are refused as busy."""
+    """The maximum number of pending proposals per group. Further proposals are rejected as busy."""
     applying_bytes_max: int = 256 * MIB
-    """Committed entries that wait for the state machine, measured by the space they take in the log. Above it a leader
-    refuses commands as busy, and a follower drops them, as if the network had lost them, because the log can't be
-    released before its entries are applied."""
+    """The maximum log size of the committed entries that are waiting to be applied.
+
+    Above this limit, a leader rejects commands as busy and a follower drops them. This limits the size of the log,
+    which cannot be released until its entries are applied.
+    """
     reads_max: int = 65536
-    """Reads of one group without an answer, also those that wait for the state machine; further ones are refused."""
+    """The maximum number of pending reads per group, including those that are waiting for entries to be applied."""
     orders_max: int = 64
-    """Changes of membership, and transfers, of one group without an outcome; further ones are refused as busy."""
+    """The maximum number of pending membership changes per group, and likewise of pending leadership transfers."""
     transfer_ms: int = 1000
-    """A request to transfer leadership is refused after this time if the outcome is still unknown."""
+    """A request to transfer leadership fails if its outcome is still unknown after this time."""
     drain_ms: int = 100
-    """A planned transfer of leadership first waits, at most this long, until the owner of the group has proposed all
-    work that it took. The owner takes no new work meanwhile."""
+    """The maximum time that a planned leadership transfer waits for already accepted work to be proposed.
+
+    The leader accepts no new work during this time.
+    """
     prefer_after_ms: int = 5000
-    """A leader that is not its group's first voter hands over to the first voter when that has been connected and
-    caught up for this long; 0: never."""
+    """How long a group's first voter must be connected and caught up before the leader transfers leadership to it.
+
+    0 disables these transfers.
+    """
     storage_stall_ms: int = 300
-    """A disk that has not finished a write for this long is stalled: this node hands over what it leads (bug:
-    stalled_leader_stays)."""
+    """The disk counts as stalled if no pending write completes for this long.
+
+    The node then transfers leadership of its groups to other nodes (bug: stalled_leader_stays).
+    """
     note_bytes_max: int = 4096
-    """A longer note of a listener is not sent, and counted."""
+    """The maximum size of a note or report (see `piggyback.py`). Larger ones are dropped and counted."""
     snapshot_log_multiple: int = 8
-    """A snapshot is due when the log since the last one is this many times the size of the state. So under full load
-    snapshots add an eighth to what the disk takes."""
+    """A snapshot is due when the log written since the last snapshot reaches this multiple of the state's size.
+
+    With the default, snapshots add one eighth to the data written under full load.
+    """
     snapshot_log_bytes_min: int = 8 * MIB
-    """But not before the log since the last one is this long."""
+    """A lower limit on the threshold from `snapshot_log_multiple`."""
     snapshot_log_bytes_max: int = 512 * MIB
-    """And at the latest when the log is this long, or as long as the state if that is larger. This bounds the disk
-    space of the log, and the time to read it at a start. A large state is still not written more often than an equal
-    amount of log."""
+    """An upper limit on the threshold from `snapshot_log_multiple`, which limits disk usage and startup time.
+
+    If the state is larger than this, its size is the limit instead. That keeps snapshots from writing more data than
+    the log does.
+    """
     snapshot_entries_bytes: int = 16 * MIB
-    """A snapshot is due, too, when the entries since the last one take this much memory beside their payload, or an
-    eighth of the state's size if that is more. Commands that change nothing are short, so that millions would fit into
-    the log of a large state."""
+    """A snapshot is also due when the entries since the last snapshot use this much memory, excluding payloads.
+
+    The threshold is one eighth of the state's size if that is larger. Without this rule, millions of tiny commands
+    could accumulate in the log of a large state.
+    """
     snapshot_shrink_bytes: int = 8 * MIB
-    """A snapshot is due, too, when the state has shrunk by this much and by two fifths since the last one. That returns
-    the disk space of what was deleted."""
+    """A snapshot is also due when the state has shrunk since the last one by both this many bytes and 40%.
+
+    This frees the disk space of deleted data.
+    """
     snapshot_retry_ms: int = 10_000
-    """A snapshot that could not be written for lack of space, or of progress, is tried again after this time."""
+    """The delay before retrying a snapshot that ran out of disk space or made no progress."""
     snapshot_budget_bytes: int = 64 * MIB
-    """Additional memory that a snapshot may take while it is written, for blocks that apply would have overwritten or
-    freed. When it is used up, apply of that group waits for the writer."""
+    """The maximum memory that a snapshot in progress may retain for data that has since been overwritten or freed.
+
+    At this limit, the group stops applying entries until the snapshot writer catches up.
+    """
     snapshot_wait_ms: int = 2000
-    """Apply waits at most this long without progress of the writer; then the snapshot is given up."""
+    """A snapshot is abandoned if it blocks the applying of entries for this long without making progress."""
     snapshot_piece_bytes: int = MIB
-    """Snapshots are written in pieces of this size, and other work with files gets its turn between them."""
+    """Snapshots are written in pieces of this size, so that other file operations can run in between."""
     snapshot_bytes_per_s: int = 0
-    """Snapshots are written at most this fast; 0: as fast as the disk takes it."""
+    """The rate limit for writing snapshots, or 0 for no limit."""
     snapshot_yield_ms: int = 20
-    """Each piece waits until the log has nothing to write, at most this long, and not while apply waits for the
-    snapshot."""
+    """The maximum time that each snapshot piece waits for pending log writes to finish.
+
+    Pieces do not wait while the snapshot is blocking the applying of entries.
+    """
     keep_bytes_max: int = 16 * MIB
-    """Entries that stay in the log although a snapshot covers them, for peers that lag a little."""
+    """The amount of log to keep although a snapshot covers it, so that slightly lagging followers can catch up."""
     transfer_keep_bytes_max: int = 256 * MIB
-    """The same while a peer is being sent a snapshot. If it needs more, it will get another snapshot."""
+    """The amount of log to keep for a follower that is receiving a snapshot.
+
+    A follower that needs more gets another snapshot.
+    """
     keep_transfer_multiple: int = 2
-    """Or this many times the snapshot's size, if that is more: sending a large state takes many entries' time."""
+    """Raises `transfer_keep_bytes_max` to at least this multiple of the snapshot's size.
+
+    Many new entries arrive while a large snapshot is being sent.
+    """
     transfers_max: int = 2
-    """Snapshots that a node sends at a time; further ones wait."""
+    """The maximum number of snapshots that a node sends concurrently. Further transfers wait."""
     transfer_window_chunks: int = 4
-    """Chunks (of at most 1 MiB) on their way to a peer and held in memory, per transfer."""
+    """The maximum number of unacknowledged chunks per snapshot transfer. Each holds up to 1 MiB of memory."""
     transfer_resend_ms: int = 500
-    """Chunks that are not answered for this long are sent again."""
+    """Chunks that are unacknowledged for this long are sent again."""
     transfer_bytes_per_s: int = 0
-    """A snapshot is sent at most this fast to one peer; 0: as fast as it takes it."""
+    """The rate limit for sending a snapshot to one peer, or 0 for no limit."""
     transfer_resume_ms: int = 30_000
-    """After an interrupted transfer the snapshot, and the log after it, are kept this long so that the peer can go
-    on."""
+    """How long the snapshot and the log after it are kept after an interrupted transfer, so that it can resume."""
     transfer_timeout_ms: int = 10_000
-    """A transfer that makes no progress for this long is given up, and starts over."""
+    """A snapshot transfer that makes no progress for this long is aborted and retried."""
     install_timeout_ms: int = 60_000
-    """How long a peer that holds all chunks may take to install them. This takes much longer than answering a chunk, so
-    it has a limit of its own (bug: transfer_starts_over)."""
+    """The time that a peer has to install a snapshot after receiving all its chunks.
+
+    This is a separate limit because installing takes much longer than acknowledging a chunk (bug:
+    transfer_starts_over).
+    """
     rebuild_ask_ms: int = 500
-    """A replica whose state is not to be trusted asks its leader for a snapshot this often, until one comes."""
+    """The interval at which a replica with an incorrect state asks its leader for a snapshot."""
     transfer_retry_ms: int = 500
-    """Pause between a failed transfer and the next."""
+    """The delay before retrying a failed snapshot transfer."""
     receive_lease_ms: int = 30_000
-    """A half-received snapshot is removed when nothing is added to it for this long, also after a restart."""
+    """A partially received snapshot is deleted if it does not grow for this long. This also applies after a restart."""
     receive_window_chunks: int = 16
-    """Chunks received and not yet written; further ones are dropped, to be sent again."""
+    """The maximum number of received chunks waiting to be written. Further chunks are dropped and later resent."""
     chunk_bytes_max: int = 4 * MIB
-    """A longer chunk is refused."""
+    """The maximum size of a received chunk."""
     chunk_bytes_min: int = 64 * 1024
-    """A shorter one is refused, unless it is the last."""
+    """The minimum size of a received chunk, except for the last chunk of a snapshot."""
     snapshot_bytes_max: int = 1 << 40
-    """A snapshot that claims to be longer is refused."""
+    """The maximum declared size of a received snapshot."""
 
     def snapshot_due(self, *, log_bytes: int, entries: int, state_bytes: int) -> bool:
-        """Whether to begin a snapshot, with that much log since the last one."""
+        """Return whether a snapshot is due, given the log bytes and entries written since the last snapshot."""
         entries_bytes_max = max(self.snapshot_entries_bytes, state_bytes // 8)
         return log_bytes > self.snapshot_due_bytes(state_bytes) or entries * ENTRY_MEMORY_BYTES > entries_bytes_max
 
     def has_shrunk(self, before_bytes: int, state_bytes: int) -> bool:
-        """Whether a snapshot of a state of `before_bytes` is worth replacing by one of the present state."""
+        """Return whether the state has shrunk enough, from `before_bytes` to `state_bytes`, to justify a new snapshot."""
         return before_bytes - state_bytes > max(self.snapshot_shrink_bytes, before_bytes * 2 // 5)
 
     def snapshot_due_bytes(self, state_bytes: int) -> int:
-        """How long the log since the last snapshot may become before the next is begun."""
+        """Return the log size since the last snapshot above which the next snapshot is due.
+
+        With the defaults, that is 8 MiB for a state of 100 KiB, 80 MiB for 10 MiB, 512 MiB for 100 MiB, and 2 GiB for 2
+        GiB.
+        """
         most = max(self.snapshot_log_bytes_max, state_bytes)
         return max(min(self.snapshot_log_multiple * state_bytes, most), self.snapshot_log_bytes_min)
 
     def validate(self) -> list[str]:
-        """All problems at once, one line each."""
+        """Return a one-line description of each invalid option."""
         problems = self.raft.validate()
         if self.protocol not in CORES:
             problems.append(f"protocol is {self.protocol!r}; expected {' or '.join(map(repr, CORES))}")

@@ -1,8 +1,9 @@
-"""How a group's messages leave its node.
+"""Address a group's outgoing messages and queue them for sending.
 
-Owns the envelope of a message: to which node it goes, on which channel, and with which note of the owner's. Invariants:
-control messages never wait behind payload; a message to a replica whose node is unknown is dropped and counted; the
-length of a note is bounded. Must not know: cores, connections, what notes mean.
+For each message, this module looks up the destination node and chooses the channel. A response to the leader may also
+carry a *note*, which is a small opaque payload from the group's listener (see `piggyback.py`).
+
+A message to a replica on an unknown node is dropped and counted. An oversized note is omitted and counted.
 """
 
 from __future__ import annotations
@@ -15,13 +16,17 @@ from paramserver.consensus.transport.interface import Channel, Envelope, Snapsho
 
 
 def channel_of(message: TransportMessage) -> Channel:
-    """Snapshot chunks and append requests use the bulk channel, also append requests without entries, so that they stay
-    in order. Everything else is control, and never waits behind payload (C3 control-apart, bug: control_over_bulk)."""
+    """Return the channel on which to send the message.
+
+    Snapshot chunks and append requests use the bulk channel. That includes append requests without entries, so that all
+    append requests stay in order. All other messages use the control channel, where they never wait behind large
+    payloads (C3 control-apart, bug: control_over_bulk).
+    """
     return Channel.BULK if isinstance(message, AppendRequest | SnapshotChunk) else Channel.CONTROL
 
 
 class Outbox:
-    """Of one group."""
+    """The sender of one group's messages."""
 
     __slots__ = ("_group", "_listener", "_locations", "_services")
 

@@ -1,9 +1,10 @@
-"""What the state machines of a group tell each other outside the log.
+"""Exchange small, opaque messages between the listeners of a group's replicas, outside the log.
 
-There are two kinds: a note travels with an answer that a follower sends to its leader anyway, a report is a message of
-its own. Owns which of them are accepted, and how a report is sent. Invariants: they go between a leader and its
-followers only, and are dropped if the term has changed; their length is bounded; any may be lost. Must not know: what
-they mean.
+There are two kinds. A *note* is attached to a response that a follower sends to its leader anyway. A *report* is a
+separate message.
+
+Both kinds pass only between a leader and its followers, and are dropped if the term has changed. Their size is limited,
+and delivery is not guaranteed.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from paramserver.consensus.transport.interface import Report, TransportMessage
 
 
 class PiggybackedNotes:
-    """Notes and reports of one replica."""
+    """The sender of one replica's reports, and the receiver of its notes and reports."""
 
     __slots__ = ("_listener", "_replica", "_send", "_services")
 
@@ -42,13 +43,15 @@ class PiggybackedNotes:
         self._send(Report(sender=self._replica, to=to, term=term, incarnation=incarnation, content=content))
 
     def handle_note(self, core: Core, message: AppendResponse | HeartbeatResponse, note: bytes) -> None:
-        """At the leader: a follower's answer carried a note."""
+        """Deliver a follower's note to the listener, if this replica is the leader of that term."""
         status = core.status()
         if status.role is Role.LEADER and message.term == status.term and message.sender in status.match:
             self._listener.noted(message.sender, note)
 
     def handle_report(self, core: Core, report: Report) -> None:
-        """A report came. It is accepted from a follower of this leader, or from the leader of this follower."""
+        """Deliver a report to the listener, if it comes from this replica's current leader or from one of its
+        followers.
+        """
         status = core.status()
         known = status.role is Role.LEADER and report.sender in status.match
         if report.to == self._replica and report.term == status.term and (known or report.sender == status.leader):

@@ -1,9 +1,9 @@
-"""Moves leadership to the replica that the configuration prefers, its first voter (C6 planned-transfer).
+"""Transfer the leadership of each group to its preferred leader, the first voter in its configuration.
 
-Owns: since when the preferred voter of each group led here has been fit to lead, and when the next transfer may be
-tried. Invariants: a node hands over one group at a time; after a failed try comes a pause that doubles each time;
-elections are not influenced. This only spreads load, and nothing depends on it. Must not know: why the configuration
-has that order.
+This only balances load. It does not influence elections, and correctness does not depend on it (C6 planned-transfer).
+
+A transfer starts once the preferred voter has been connected and caught up for long enough. A node transfers one group
+at a time, and the waiting time doubles after each failed attempt.
 """
 
 from __future__ import annotations
@@ -16,36 +16,43 @@ from paramserver.consensus.runtime.group import GroupHandle
 from paramserver.consensus.runtime.interface import TransferOutcome, Transferred
 
 CHECKS = 10
-"""How often the preferred voter is checked during the time in which it must be fit to lead."""
+"""The number of times that the preferred voter is checked during `prefer_after_ms`."""
 CHECK_MS_MAX = 1000
 BACK_OFF_MAX = 5
-"""The pause after a failed try doubles at most this often."""
+"""The maximum number of times that the waiting time doubles."""
 
 
 @dataclass(slots=True)
 class _Watched:
-    """A group that is led here and prefers another leader. `committed`: the commit index at the last check."""
+    """A group that this node leads but whose preferred leader is elsewhere.
+
+    `well_since_ms` is the time since which the preferred voter has been fit to lead. `committed` is the commit index at
+    the last check.
+    """
 
     well_since_ms: int
     committed: int
     failures: int = 0
     applying: bool = False
-    """The preferred voter has a backlog to apply. As the leader it would serve nothing until it had finished."""
+    """Whether the preferred voter has a backlog of entries to apply. As leader, it could not serve until it caught up.
+    """
 
 
 class Preference:
-    """Watches the groups of one node, which owns `groups`. Time comes with `tick`."""
+    """The leader balancer of one node. `groups` is the node's own mapping, so it always shows the current groups."""
 
     def __init__(self, groups: Mapping[GroupId, GroupHandle], *, prefer_after_ms: int) -> None:
-        """`prefer_after_ms`: how long the preferred voter must have been connected and caught up; 0: never hand
-        over."""
+        """Create the balancer.
+
+        `prefer_after_ms` is how long the preferred voter must be connected and caught up. 0 disables transfers.
+        """
         self._groups = groups
         self._prefer_after_ms = prefer_after_ms
         self._check_ms = min(CHECK_MS_MAX, max(1, prefer_after_ms // CHECKS))
         self._next_ms = 0
         self._watched: dict[GroupId, _Watched] = {}
         self._busy = False
-        """A transfer that was begun here has no outcome yet."""
+        """Whether a transfer started by this object is still in progress."""
 
     def tick(self, now_ms: int) -> None:
         if not self._prefer_after_ms or now_ms < self._next_ms:
@@ -64,16 +71,17 @@ class Preference:
                 return
 
     def _look(self, handle: GroupHandle, now_ms: int) -> bool:
-        """Check one group. False if it is not led here, or led by the replica that it prefers."""
+        """Update the status of one group. Return whether this node leads it although another leader is preferred."""
         core, preferred = handle.core, handle.prefers
         if core is None or not preferred:
-            return False  # The core is not asked, because there may be many groups, most of them asleep.
+            # Return before querying the core, because a node may have many groups and most of them are idle.
+            return False
         status = core.status()
         watched = self._watched.get(handle.group)
         if watched is None:
             watched = self._watched[handle.group] = _Watched(now_ms, status.commit_index)
-        # Under load the preferred voter always lacks the entries in flight, so it must only hold what was committed at
-        # the last check.
+        # Under load, a follower always lacks the newest entries. It therefore counts as caught up if it has everything
+        # that was committed at the previous check.
         caught_up = status.match.get(preferred, 0) >= watched.committed and status.ready_to_serve
         applied = status.match.get(preferred, 0) - status.unapplied.get(preferred, 0)
         watched.applying = applied < watched.committed and not status.quiesced

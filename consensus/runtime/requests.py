@@ -1,9 +1,12 @@
-"""Requests to a replica that wait for their outcome: commands, reads, changes of membership, transfers of leadership.
+"""Track a replica's pending proposals, reads, membership changes and leadership transfers, and complete them.
 
-Owns the callbacks that wait, and which outcome each gets. Invariants: each gets exactly one outcome, also when
-leadership ends, time runs out or the replica stops (bug: reads_dropped_in_silence); a read is answered only when the
-state here has reached its index; each list is bounded by its callers. Must not know: the core's insides, worker
-threads, peers.
+Invariants:
+
+* Each request gets exactly one outcome, even if leadership is lost, a timeout expires or the replica stops (bug:
+  reads_dropped_in_silence).
+* A read succeeds only after the local state machine has applied the entries up to the read's index.
+
+Callers limit the number of pending requests. Everything here runs on the event loop thread.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ Done: TypeAlias = Callable[[Outcome], None]
 
 
 class PendingProposals:
-    """The proposals of one group that wait, all of one term of leadership."""
+    """The pending proposals of one group. They all belong to the leader's current term."""
 
     __slots__ = ("_waiting",)
 
@@ -44,7 +47,7 @@ class PendingProposals:
         self._waiting[index] = (term, done)
 
     def applied(self, batch: Sequence[Applied]) -> None:
-        """Entries were applied: answer those that were proposed here, in order."""
+        """Complete the pending proposals among the applied entries, in log order."""
         if not self._waiting:
             return
         for entry in batch:
@@ -58,7 +61,7 @@ class PendingProposals:
                 done(Unknown(term, entry.index))
 
     def forget(self) -> None:
-        """Leadership ended: the proposals may or may not be applied later."""
+        """Complete all proposals with `Unknown`, because leadership was lost. They may still be applied later."""
         waiting, self._waiting = self._waiting, {}
         for index, (term, done) in waiting.items():
             done(Unknown(term, index))
@@ -70,27 +73,31 @@ TransferDone: TypeAlias = Callable[[TransferOutcome], None]
 
 
 class PendingReads:
-    """Reads wait twice: for the core to give them an index, then for the state machine to reach it."""
+    """The pending reads of one group.
+
+    A read first waits for the consensus core to assign it a log index, and then for the state machine to reach that
+    index.
+    """
 
     __slots__ = ("_applying", "_asked", "_token")
 
     def __init__(self) -> None:
         self._asked: dict[int, ReadDone] = {}
         self._applying: list[tuple[int, int, ReadIndex, ReadDone]] = []
-        """A heap by index, then token."""
+        """The reads that are waiting for the state machine, as a heap ordered by index and then by token."""
         self._token = 0
 
     def __len__(self) -> int:
         return len(self._asked) + len(self._applying)
 
     def add(self, done: ReadDone) -> int:
-        """Returns the token for `Core.read`."""
+        """Register a read, and return the token to pass to `Core.read`."""
         self._token += 1
         self._asked[self._token] = done
         return self._token
 
     def handle_result(self, result: ReadResult, *, applied_index: int, refused: Refused) -> None:
-        """The core answered. `refused`: the outcome if the core gave no index."""
+        """Handle the core's result for a read. `refused` is the outcome to use if the core rejected the read."""
         done = self._asked.pop(result.token, None)
         if done is None:
             return
@@ -118,17 +125,20 @@ class PendingReads:
 class _Change:
     wanted: MembershipChange
     led_term: int
-    """The term in which it was asked for."""
+    """The term in which the change was requested."""
     term: int
     index: int
-    """Of the entry that begins the change, or of the configuration in force if it has these members already."""
+    """The index of the entry that starts the change, or of the current configuration if that already matches."""
     done: MembershipDone
 
 
 class PendingMembershipChanges:
-    """Changes of membership under way. The outcome is `Committed` when the final configuration (the one asked for, not
-    a joint one) is applied here, and `Unknown` when leadership ends before it is known to be committed. Asking again
-    does no harm."""
+    """The pending membership changes of one group.
+
+    A change completes with `Committed` when the requested configuration is applied on this replica. An intermediate
+    joint configuration is not enough. It completes with `Unknown` if leadership is lost before the change is known to
+    be committed. Repeating a request is safe.
+    """
 
     __slots__ = ("_waiting",)
 
@@ -142,7 +152,7 @@ class PendingMembershipChanges:
         self._waiting.append(_Change(wanted, led_term, term, index, done))
 
     def update(self, status: Status) -> None:
-        """The core's status changed: answer the changes that are decided."""
+        """Complete the changes whose outcome follows from the core's new status."""
         if not self._waiting:
             return
         waiting, self._waiting = self._waiting, []
@@ -171,18 +181,18 @@ def _outcome_of(change: _Change, status: Status) -> Outcome | None:
     if reached and status.applied_index >= index:
         return Committed(change.term, index, None)
     if reached and status.commit_index >= index:
-        # Committed, and applied here soon, whether this replica still leads or not.
+        # The change is committed, so it will soon be applied here even if this replica is no longer the leader.
         return None
     if status.role is not Role.LEADER or status.term != change.led_term:
         return unknown
     if not reached and not configuration.outgoing and status.commit_index >= index >= change.index:
-        # Another change followed, or the committed configuration is not the one that was asked for.
+        # The committed configuration is not the requested one, for example because another change followed.
         return unknown
     return None
 
 
 def is_final(configuration: Configuration, wanted: MembershipChange) -> bool:
-    """Whether the configuration has the members that were asked for, and is not joint."""
+    """Return whether the configuration has exactly the requested members and is not a joint configuration."""
     return (
         not configuration.outgoing
         and set(configuration.voters) == set(wanted.voters)
@@ -191,7 +201,7 @@ def is_final(configuration: Configuration, wanted: MembershipChange) -> bool:
 
 
 class PendingTransfers:
-    """Requests to hand leadership over, all to the same replica. The core makes one transfer for all of them."""
+    """The pending requests to transfer leadership. They all have the same target and share one transfer."""
 
     __slots__ = ("_elapsed_ms", "_from_term", "_target", "_waiting")
 
@@ -206,7 +216,7 @@ class PendingTransfers:
 
     @property
     def target(self) -> ReplicaId:
-        """0: none under way."""
+        """The replica that is to become leader, or 0 if no request is pending."""
         return self._target if self._waiting else 0
 
     def add(self, target: ReplicaId, term: int, done: TransferDone) -> None:
@@ -218,8 +228,10 @@ class PendingTransfers:
         self._elapsed_ms += elapsed_ms
 
     def update(self, status: Status, *, give_up_ms: int) -> None:
-        """The core's status changed, or time passed: answer the requests if the outcome is known. `give_up_ms`: they
-        are refused after this time, whatever the core does."""
+        """Complete the requests if their outcome is known. Call this after a status change or a tick.
+
+        The requests fail after `give_up_ms`, regardless of the core's progress.
+        """
         if not self._waiting:
             return
         if status.leader == self._target and status.term > self._from_term:

@@ -1,7 +1,6 @@
-"""What a node offers each of its groups.
+"""Bundle the resources that a node shares among its groups: the disk, worker threads, network and clock.
 
-Owns the bundle of interfaces (disk, worker threads, network, clock) and the slots that all groups share. Invariant:
-everything here is used on the host's thread only. Must not know: Raft, what payloads mean.
+Use these objects only on the event loop thread, unless their own documentation allows otherwise.
 """
 
 from __future__ import annotations
@@ -21,15 +20,16 @@ from paramserver.consensus.transport.interface import Channel, Envelope
 
 T = TypeVar("T")
 FILES_THREAD = "files"
-"""The worker thread on which snapshot files are read, received and made durable, so that state machines need not
-wait."""
+"""The name of the worker thread for snapshot file I/O, which keeps that work off the apply thread."""
 LOADS_THREAD = "loads"
-"""The worker thread on which entries are read back from the log for members that are behind."""
+"""The name of the worker thread that reads entries from disk for lagging followers."""
 
 
 class Slots:
-    """At most `count` holders at a time; others wait in order. Callers bound how many wait: one for each transfer or
-    snapshot."""
+    """A callback-based semaphore with `count` slots. Waiters are served in order.
+
+    The queue needs no limit of its own, because each snapshot or transfer adds only one waiter.
+    """
 
     __slots__ = ("_free", "_waiting")
 
@@ -38,8 +38,11 @@ class Slots:
         self._waiting: deque[Callable[[], bool]] = deque()
 
     def acquire(self, begin: Callable[[], bool]) -> None:
-        """Call `begin` when there is a slot; it returns whether the slot is still wanted. The holder calls
-        `release`."""
+        """Call `begin` when a slot is free.
+
+        If `begin` returns True, the caller holds the slot and must call `release` later. If it returns False, the slot
+        is passed on.
+        """
         self._waiting.append(begin)
         self._serve()
 
@@ -56,7 +59,7 @@ class Slots:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Services:
-    """`send` only queues; all messages that one input caused leave together at its end."""
+    """The resources of a node. `send` only queues a message, which is sent when the outermost `input` scope exits."""
 
     node: NodeId
     incarnation: int
@@ -67,19 +70,22 @@ class Services:
     threads: WorkerThreads
     send: Callable[[NodeId, Channel, Envelope], None]
     input: Callable[[], AbstractContextManager[bool]]
-    """See `NodeRuntime.input`. It yields False when the node was stopped."""
+    """See `NodeRuntime.input`. Entering the scope returns False if the node has stopped."""
     dropped: Counter[str]
-    """What was dropped, by reason."""
+    """The number of dropped messages and operations, by reason."""
     writing: Slots
-    """One snapshot is written at a time."""
+    """The single slot for writing a snapshot, which makes the node's groups write one at a time."""
     sending: Slots
     log_busy: Callable[[], bool] = lambda: False
-    """Whether appends wait to be flushed. Writing a snapshot lets them go first."""
+    """Returns whether log writes are pending. Snapshot writers give those writes priority."""
     avoided: set[NodeId] = field(default_factory=set)
-    """Nodes that should lead nothing where another voter can; changed in place by the node."""
+    """The nodes that should not lead a group if another voter can. `NodeRuntime.avoid` updates this set in place."""
 
     def run(self, thread: str, work: Callable[[], T], done: Callable[[T], None]) -> None:
-        """Run `work` on a worker thread, and `done` as an input of its own, unless the node was stopped meanwhile."""
+        """Run `work` on a worker thread, and pass its result to `done` inside an `input` scope.
+
+        `done` is not called if the node has stopped in the meantime.
+        """
 
         def finished(result: T) -> None:
             with self.input() as running:

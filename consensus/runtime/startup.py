@@ -1,9 +1,11 @@
-"""How a replica begins to run, from what its disk held.
+"""Start a replica from the state that was recovered from disk.
 
-Owns the order: first the state machine loads the newest snapshot, then a core is made from the log. Invariants: the
-replica does nothing before that; if the snapshot is damaged, the forgetful mark becomes durable before the replica
-starts with nothing but its term and vote (W7 forgetful-replicas); if a snapshot or log cannot be used, only this
-replica does not run. Must not know: what a running replica does.
+The state machine first loads the newest snapshot. Then the consensus core is created from the log. The replica does
+nothing until both steps are complete.
+
+If the snapshot is corrupt, the replica is durably marked *forgetful*, meaning that it has lost entries and must not
+vote until a leader has resynchronized it (W7 forgetful-replicas). It then starts with only its term and vote. If the
+snapshot or log is unusable for another reason, this replica does not run, but the node's other replicas do.
 """
 
 from __future__ import annotations
@@ -24,8 +26,14 @@ _log = logging.getLogger(__name__)
 
 
 class ReplicaStartup:
-    """The start of one replica. Callbacks: `restored`: the state machine holds the state at that index; `run`: the
-    replica runs from now on, with this core and this snapshot; `cannot_run`: it does not run, and why."""
+    """The startup sequence of one replica.
+
+    The constructor takes these callbacks:
+
+    * `restored` is called with the snapshot's index after the state machine has loaded it.
+    * `run` is called with the core and the snapshot when the replica is ready to run.
+    * `cannot_run` is called with the reason if the replica cannot start.
+    """
 
     __slots__ = (
         "_group",
@@ -62,13 +70,14 @@ class ReplicaStartup:
         self._started = False
 
     def begin(self) -> None:
-        """Start the replica; further calls do nothing."""
+        """Start the replica. Repeated calls have no effect."""
         if self._started:
             return
         self._started = True
         snapshot = self._recovered.snapshot if self._recovered is not None else None
         if snapshot is None:
-            # The state is computed from the log alone, so an earlier mark that it is wrong does not apply any more.
+            # Without a snapshot, the state is recomputed from the log. Remove any mark that an earlier state was
+            # incorrect.
             snapshots = self._run(None)
             if snapshots is not None:
                 snapshots.rebuild.recorded()
@@ -76,7 +85,11 @@ class ReplicaStartup:
         meta, store = snapshot, self._services.store
 
         def restore() -> Unreadable | str | None:
-            """What is wrong with the file, or why the state in it is not to be trusted."""
+            """Load the snapshot, and return None on success.
+
+            Returns `Unreadable` if loading fails. If the snapshot is marked as holding an incorrect state, returns the
+            reason without loading it.
+            """
             reason = store.distrusted(self._group)
             if reason:
                 self._machine.begin_at(meta)
@@ -102,9 +115,10 @@ class ReplicaStartup:
             self._on_cannot_run(problem)
 
     def _forget(self, left: RecoveredGroup) -> None:
-        """The entries that the snapshot stood for are lost. First the forgetful mark becomes durable (W7
-        forgetful-replicas). Then the replica starts with its term and vote only, and gets everything else from its
-        leader."""
+        """Durably mark the replica as forgetful, and then start it with only its term and vote (W7 forgetful-replicas).
+
+        The entries that the corrupt snapshot covered are lost, so the replica must get all its data from the leader.
+        """
         _log.error("group %d is filled anew by its leader: %s", self._group, left.damage)
 
         def durable() -> None:

@@ -1,7 +1,4 @@
-"""The state of one group's replica on this node, as people are shown it.
-
-Invariant: it belongs to one moment, and never changes. Must not know: how a replica works, how its state is shown.
-"""
+"""Define the status of one replica, for display to operators."""
 
 from __future__ import annotations
 
@@ -13,15 +10,21 @@ from paramserver.consensus.core.interface import Configuration, Status
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupStatus:
-    """`core` is None for a replica that does not run (yet); then `problem` may say why."""
+    """An immutable view of a replica at one moment.
+
+    `core` is None if the replica is not running. If it cannot run at all, `problem` gives the reason.
+    """
 
     core: Status | None
     problem: str
     configuration: Configuration
-    """The one in force here."""
+    """The configuration that is in effect on this replica."""
     dropped: Mapping[str, int]
-    """Messages that the core dropped, by reason."""
+    """The number of messages that the consensus core has dropped, by reason."""
     distrusted: str = ""
-    """Why its state is not to be trusted: it votes and appends, and neither leads nor serves until it is rebuilt."""
+    """The reason why the replica's state is considered incorrect, or an empty string.
+
+    Such a replica votes and appends entries, but does not lead or serve until its state is rebuilt.
+    """
     snapshots_written: int = 0
     snapshots_sent: int = 0

@@ -1,14 +1,15 @@
-"""The runtime on real threads and an event loop.
+"""Provide the runtime's log writer, worker threads and ticker on real threads and an asyncio event loop.
 
-Owns the log's writer thread, the worker threads, and the ticker. Invariants:
+The simulator replaces these classes with deterministic versions.
 
-* results come back to the event loop's thread by `post`, in order;
-* the appends of a group become durable in the order of submission; all queued appends share one write and one sync;
-  under durability `replicated` entries are reported before that sync;
-* on a full disk appends that the reserve may hold are still written, and the rest waits;
-* after a failed write or sync nothing is reported any more, and the process ends (bug: sync_retried).
+Invariants:
 
-Must not know: Raft, what the jobs do.
+* Results are delivered to the event loop thread through `post`, in order.
+* The appends of each group become durable in submission order. Queued appends share one write and one sync, which
+  together are called a *flush*.
+* With `--durability replicated`, entries are reported as complete before that sync.
+* On a full disk, appends without commands are still written to the log's reserved space. Other appends wait.
+* After a failed write or sync, no further append is reported, and the process exits (bug: sync_retried).
 """
 
 from __future__ import annotations
@@ -33,12 +34,14 @@ from paramserver.consensus.transport.interface import Post
 T = TypeVar("T")
 
 EXIT_INVARIANT_BROKEN = 70
-"""Process exit code after a broken invariant or another bug (EX_SOFTWARE)."""
+"""The process exit code after a broken invariant or another bug (EX_SOFTWARE)."""
 
 
 def end_process(error: BaseException) -> NoReturn:
-    """The default of every `fatal`: write one line and exit at once. No cleanup runs, because it could touch the
-    disk."""
+    """Print the error and exit immediately. This is the default `fatal` handler.
+
+    No cleanup code runs, because it could write to the disk.
+    """
     if isinstance(error, StorageError):
         line, code = f"storage failed, so this server ends: {error}", EXIT_STORAGE_FAILED
     else:
@@ -56,7 +59,7 @@ def end_process(error: BaseException) -> NoReturn:
 
 
 class MonotonicClock:
-    """`Clock` of the process."""
+    """A `Clock` that reads the system's monotonic clock."""
 
     def now_ms(self) -> int:
         return time.monotonic_ns() // 1_000_000
@@ -69,8 +72,10 @@ class _Release:
 
 
 class ThreadLogWriter:
-    """A `LogWriter` with group commit. One thread writes the log; a second one keeps a spare segment ready, and keeps
-    trying while there is no space for one."""
+    """A `LogWriter` with group commit.
+
+    One thread writes the log. A second thread prepares spare segment files, and keeps retrying while the disk is full.
+    """
 
     def __init__(
         self,
@@ -85,11 +90,17 @@ class ThreadLogWriter:
         deferred_sync: DeferredSync | None = None,
         failed: Callable[[], None] | None = None,
     ) -> None:
-        """A flush takes at most `flush_bytes_max` payload bytes of the queue, or one append that is larger. After
-        `idle_ms` without an append, `LogStore.idle` is called once. On a full disk the log looks for space every
-        `full_retry_ms`. More than `queue_appends_max` waiting appends raise, because callers bound what they submit
-        (payload: `RaftConfig.uncommitted_bytes_max`). `deferred_sync`: entries are reported before they are synced,
-        within its bounds. `failed` is called when the log has failed, before `fatal`."""
+        """Start both threads.
+
+        Args:
+            flush_bytes_max: The maximum payload size of one flush. A larger append is flushed on its own.
+            idle_ms: The time without appends after which `LogStore.idle` is called once.
+            full_retry_ms: The interval between retries while the disk is full.
+            queue_appends_max: The number of queued appends at which `submit` raises. Reaching it is a bug, because
+                callers limit what they submit, for example with `RaftConfig.uncommitted_bytes_max`.
+            deferred_sync: If given, entries are reported before they are synced, within the limits of this policy.
+            failed: Called before `fatal` if the log fails.
+        """
         self._wal = wal
         self._post = post
         self._fatal = fatal
@@ -97,24 +108,25 @@ class ThreadLogWriter:
         self._full_retry_s = full_retry_ms / 1000
         self._queue_appends_max = queue_appends_max
         self._inbox: queue.SimpleQueue[Waiting | _Release | None] = queue.SimpleQueue()
-        """What the thread has not taken yet; None only wakes it."""
+        """The requests that the writer thread has not taken yet. A None item only wakes the thread."""
         self._queue = FlushQueue(flush_bytes_max)
-        """The thread's own, like all below but `_turned_away`, which others only read."""
+        """The appends that the writer thread has taken. Only that thread modifies this queue and the retry state below.
+        """
         self._turned_away = False
-        """An append in the queue found the disk full; it is tried again at `_retry_s`."""
+        """Whether a queued append has failed because the disk is full. It is retried at time `_retry_s`."""
         self._retry_s = 0.0
         self._arrived = False
-        """Something came into the queue since it was last tried."""
+        """Whether an append has been queued since the last attempt to flush."""
         self._releases: list[_Release] = []
         self._closing = False
         self._failed = False
         self._deferred_sync = deferred_sync
         self._note_failure = failed
         self._sync_at_s: float | None = None
-        """When to sync the entries that were reported before their sync; None: there are none."""
+        """The deadline for syncing the entries that were reported early, or None if there are no such entries."""
         self._prepare = threading.Event()
         self.syncs = 0
-        """Syncs of the log since the start."""
+        """The number of log syncs so far."""
         self._thread = threading.Thread(target=self._run, name="wal", daemon=True)
         self._spares = threading.Thread(target=self._keep_spares, name="wal-spares", daemon=True)
         self._thread.start()
@@ -139,8 +151,7 @@ class ThreadLogWriter:
         return self._wal.load(group, entries)
 
     def close(self, timeout_s: float = 10.0) -> bool:
-        """Flush what is queued and close the log. The callbacks of the last flush are still posted. False when that
-        took longer than `timeout_s`, or failed."""
+        """Flush the queued appends, post their callbacks and close the log. Return False on a failure or timeout."""
         self._closing = True
         self._inbox.put(None)
         self._prepare.set()
@@ -148,7 +159,7 @@ class ThreadLogWriter:
         self._spares.join(timeout_s)
         return not (self._thread.is_alive() or self._spares.is_alive() or self._failed)
 
-    # --- the thread -------------------------------------------------------------------------------------------------
+    # --- the writer thread ------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
@@ -164,7 +175,7 @@ class ThreadLogWriter:
             self._fatal(error)
 
     def _turn(self) -> bool:
-        """Wait for work, and do one flush. False when the writer is closed."""
+        """Wait for work and perform one flush. Return False if the writer is closed."""
         if not self._wait():
             return False
         everything = not self._turned_away or time.monotonic() >= self._retry_s
@@ -184,7 +195,7 @@ class ThreadLogWriter:
         return True
 
     def _persist(self, written: list[Waiting]) -> None:
-        """Sync what was written and report it; or report it at once, if it may be synced later."""
+        """Sync the written appends and report them. If the sync may be deferred, schedule it and report them now."""
         deferred = self._deferred_sync
         if deferred is None or not deferred.may_follow([append for append, _ in written]):
             self._sync()
@@ -200,13 +211,13 @@ class ThreadLogWriter:
             self._deferred_sync.synced()
 
     def _overdue(self) -> bool:
-        """Whether entries that were reported before their sync must be synced now."""
+        """Return whether the deferred sync is due."""
         if self._sync_at_s is None or self._deferred_sync is None:
             return False
         return self._deferred_sync.due or time.monotonic() >= self._sync_at_s
 
     def _wait(self) -> bool:
-        """Wait until there is something to do. False when the writer is closed."""
+        """Wait until there is work to do. Return False if the writer is closed."""
         quiet = False
         while True:
             self._take_in()
@@ -217,18 +228,21 @@ class ThreadLogWriter:
             if self._sync_at_s is not None:
                 self._take_in(max(0.0, self._sync_at_s - time.monotonic()), wait=True)
                 continue
-            # A write of the log's own may have found no space. Only `idle` finishes it if no append comes.
+            # One of the log's internal writes may have run out of space. If no append arrives, only `idle` retries it.
             full = self._wal.full
             timeout_s = self._full_retry_s if self._turned_away or (quiet and full) else None if quiet else self._idle_s
             if not self._take_in(timeout_s, wait=True) and (full or not quiet):
                 quiet = True
                 self._wal.idle()
-                if self._wal.unprepared or self._wal.full:  # Look for space although nothing is to be written.
+                # Check for free space even though nothing is waiting to be written.
+                if self._wal.unprepared or self._wal.full:
                     self._prepare.set()
 
     def _take_in(self, timeout_s: float | None = None, *, wait: bool = False) -> bool:
-        """Take everything from the inbox; with `wait`, first wait until something comes. True if there was
-        something."""
+        """Move all requests from the inbox to the queue, and return whether there were any.
+
+        If `wait` is set, first wait up to `timeout_s` for a request.
+        """
         came = False
         try:
             while True:
@@ -243,8 +257,11 @@ class ThreadLogWriter:
             return came
 
     def _due(self) -> bool:
-        """Whether to flush now. Appends that found the disk full are not tried again before `_retry_s`, but new ones
-        are tried at once, because they may fit into the reserve."""
+        """Return whether to flush now.
+
+        Appends that failed on a full disk are not retried before `_retry_s`. New appends are tried immediately, because
+        they may fit into the reserved space.
+        """
         if self._overdue():
             return True
         if self._turned_away and not self._releases and not self._arrived:
@@ -252,7 +269,7 @@ class ThreadLogWriter:
         return bool(len(self._queue) or self._releases)
 
     def _write(self, batch: list[Waiting], *, everything: bool) -> list[Waiting]:
-        """Returns the appends that were written. On a full disk these are the ones that the reserve may hold."""
+        """Write the batch, and return the appends that were written. On a full disk, only those without commands are."""
         try:
             self._wal.write([append for append, _ in batch])
             self._turned_away = self._turned_away and not everything
@@ -273,7 +290,7 @@ class ThreadLogWriter:
         try:
             self._post(run)
         except RuntimeError:
-            if not self._closing:  # The loop is gone.
+            if not self._closing:  # The event loop is closed, which is expected only during shutdown.
                 raise
 
     def _keep_spares(self) -> None:
@@ -290,12 +307,16 @@ class ThreadLogWriter:
 
 
 class NamedThreads:
-    """`WorkerThreads`, one for each name. Those of `names` are started at once, because later the machine may have no
-    threads left; others when they are first used.
+    """The `WorkerThreads` implementation, with one thread per name.
 
-    Priorities and the interpreter's switch interval stay as they are: a shorter interval, or a shorter time slice for
-    the event loop, changed nothing beyond noise, and a lower priority for these threads made the loop later. Small
-    commands are applied on their thread, too: on the loop they cost the leader as much CPU."""
+    The threads in `names` start immediately, because the system may be unable to create threads later. Other threads
+    start on first use.
+
+    Thread priorities and Python's switch interval keep their defaults. In measurements, a shorter switch interval or a
+    shorter time slice for the event loop made no difference, and a lower priority for these threads increased the
+    loop's latency. Even small commands are applied on a worker thread, because applying them on the loop cost the
+    leader just as much CPU time.
+    """
 
     def __init__(
         self,
@@ -307,10 +328,17 @@ class NamedThreads:
         names: Sequence[str] = (),
         leave: Post | None = None,
     ) -> None:
-        """`at_start` runs first on each thread and gets its name (known-answer tests, S13
-        deterministic-arithmetic). A job that raises is fatal. More than `jobs_max` waiting jobs raise, because
-        callers bound what they hand in. `leave` posts the end of a job that returned None: it has nothing to tell, so
-        the loop need not be woken for it."""
+        """Start the threads in `names`.
+
+        Args:
+            fatal: Called with any exception that a job raises.
+            at_start: Called first on each new thread, with its name. The server uses it to check the thread's
+                floating-point results (S13 deterministic-arithmetic).
+            jobs_max: The number of queued jobs at which `run` raises. Reaching it is a bug, because callers limit their
+                jobs.
+            leave: Used instead of `post` for jobs that return None. Such a job has no result, so the event loop does
+                not need to be woken for it.
+        """
         self._post = post
         self._leave = leave or post
         self._fatal = fatal
@@ -323,7 +351,7 @@ class NamedThreads:
             self._begin(name)
 
     def _begin(self, name: str) -> queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]:
-        """Raises `RuntimeError` when no thread can be started."""
+        """Start a thread and return its job queue. Raises `RuntimeError` if the thread cannot be started."""
         jobs: queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None] = queue.SimpleQueue()
         thread = threading.Thread(target=self._serve, args=(name, jobs), name=f"lane-{name}", daemon=True)
         thread.start()
@@ -341,7 +369,7 @@ class NamedThreads:
         jobs.put((work, done))
 
     def close(self, timeout_s: float = 10.0) -> bool:
-        """Finish all jobs that were handed in. False when that took longer than `timeout_s`."""
+        """Finish all submitted jobs and stop the threads. Return False on a timeout."""
         self._closing = True
         for jobs in self._queues.values():
             jobs.put(None)
@@ -358,7 +386,7 @@ class NamedThreads:
             while (job := jobs.get()) is not None:
                 work, done = job
                 self._report(done, work())
-                del job, work, done  # Otherwise their payloads would stay in memory until the next job comes.
+                del job, work, done  # Otherwise, their payloads would stay in memory until the next job arrives.
         except BaseException as error:
             self._fatal(error)
 
@@ -372,7 +400,7 @@ class NamedThreads:
 
 
 class Ticker:
-    """Calls `NodeRuntime.tick` on an event loop, and before it `read_rest`, of the host's mailbox."""
+    """A timer on the event loop that periodically calls `Mailbox.read_rest` and then `NodeRuntime.tick`."""
 
     def __init__(
         self, runtime: NodeRuntime, *, tick_ms: int = 10, read_rest: Callable[[], None] = lambda: None
@@ -383,7 +411,7 @@ class Ticker:
         self._handle: asyncio.TimerHandle | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self.lag_ms_max = 0
-        """The longest delay of a tick so far: how long the loop that serves control was busy."""
+        """The longest delay of a tick so far, which shows how long the event loop has been blocked."""
         self._due_s = 0.0
 
     def start(self) -> None:

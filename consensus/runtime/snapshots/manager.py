@@ -1,12 +1,18 @@
-"""The snapshots of one replica: it connects the modules that write, send, receive and rebuild them.
+"""Coordinate the writing, sending, receiving and installing of one replica's snapshots.
 
-Owns which snapshot is the newest durable one, which messages about snapshots are accepted, what happens to a received
-one (it is offered to the core, or to the rebuild of a distrusted state, and loaded when its record is durable), and
-when older files are deleted. Invariants: nothing is deleted while a snapshot is being read or is about to be recorded;
-if a snapshot was recorded and can't be loaded, the node stops, because neither the old state nor the new one is
-available; a distrusted state is never sent. Must not know: commands, requests that wait, how the log is written.
+The manager tracks the newest durable snapshot, validates incoming snapshot messages, and deletes old files. It offers
+each received snapshot to the consensus core. If the core accepts it, the snapshot is recorded in the log and then
+loaded into the state machine. If the replica's state is *distrusted* (known to be incorrect), the snapshot goes to
+`StateRebuild` instead.
 
-Made when the replica begins to run. All of it is called inside an input.
+Invariants:
+
+* No file is deleted while a snapshot is being read or is about to be recorded in the log.
+* If a snapshot has been recorded but cannot be loaded, the node exits, because neither the old nor the new state is
+  available.
+* A distrusted state is never sent to a peer.
+
+All methods run on the event loop thread, inside `NodeRuntime.input`.
 """
 
 from __future__ import annotations
@@ -39,8 +45,14 @@ _log = logging.getLogger(__name__)
 
 
 class SnapshotManager:
-    """Callbacks: `fit`: whether the replica's state is to be trusted changed; `restored`: its state was replaced by the
-    one at that index; `resume`: apply the entries that wait."""
+    """The snapshot operations of one running replica.
+
+    The constructor takes these callbacks:
+
+    * `fit` is called when the state becomes distrusted or trusted again.
+    * `restored` is called with the snapshot's index after a snapshot has replaced the state.
+    * `resume` is called to continue applying postponed entries.
+    """
 
     def __init__(
         self,
@@ -68,7 +80,7 @@ class SnapshotManager:
         self._send = send
         self._on_restored = restored
         self.newest = newest
-        """The newest snapshot whose record is durable."""
+        """The newest snapshot whose log record is durable."""
         self._installing = 0
         self.sender = SnapshotSender(
             services,
@@ -107,12 +119,12 @@ class SnapshotManager:
 
     @property
     def distrusted(self) -> str:
-        """Why this replica's state is not to be trusted; empty when it is."""
+        """The reason why this replica's state is considered incorrect, or an empty string."""
         return self.rebuild.reason
 
     @property
     def active(self) -> bool:
-        """Whether something here waits for time to pass."""
+        """Whether any snapshot operation is in progress and needs ticks."""
         return self.sender.active or self.receiver.active or self.writer.active or self.rebuild.active
 
     def tick(self, now_ms: int) -> None:
@@ -126,7 +138,7 @@ class SnapshotManager:
         self.receiver.stop()
         self.writer.stop()
 
-    # --- what the owner wants -----------------------------------------------------------------------------------------
+    # --- requests from `GroupHandle` ----------------------------------------------------------------------------------
 
     def want(self) -> None:
         """Write a snapshot as soon as no other group of the node is writing one."""
@@ -142,7 +154,7 @@ class SnapshotManager:
         self.rebuild.begin(reason)
         self.sender.give_up()
 
-    # --- messages of peers --------------------------------------------------------------------------------------------
+    # --- messages from peers ------------------------------------------------------------------------------------------
 
     def handle_answer(self, answer: SnapshotAnswer) -> None:
         if answer.to == self._replica and answer.term <= self._core.status().term:
@@ -159,13 +171,15 @@ class SnapshotManager:
     def handle_chunk(self, message: SnapshotChunk) -> None:
         status, configuration = self._core.status(), self._configuration()
         known = members_of(configuration)
-        # A leader that joined after the end of this log has an id that no configuration here has used yet.
+        # Accept an unknown sender whose ID is newer than this replica's configuration, because it may be a leader that
+        # joined recently. An unknown sender with an older ID is not a member.
         stranger = message.sender not in known and message.sender < next_replica_of(configuration)
         if message.to != self._replica or message.sender == self._replica or stranger:
             self._services.dropped["snapshot_chunk_from_stranger"] += 1
             return
         if message.term != status.term or status.leader not in (0, message.sender):
-            # From an earlier leader; or from a new one, whose heartbeat will come before it sends the chunk again.
+            # The sender is either an old leader or a new one. A new leader's heartbeat will arrive before it resends
+            # the chunk.
             self._services.dropped["snapshot_chunk_of_another_term"] += 1
             return
         if self.rebuild.has_arrived:
@@ -177,19 +191,22 @@ class SnapshotManager:
         self.receiver.handle_chunk(message, term=status.term)
 
     def _offer(self, meta: SnapshotMeta, chunk: SnapshotChunk) -> None:
-        """A snapshot of the leader's was received as a whole. `chunk` is the last one that came."""
+        """Handle a completely received snapshot. `chunk` is its last chunk."""
         offer = SnapshotOffer(
             sender=chunk.sender, to=self._replica, term=chunk.term, incarnation=chunk.incarnation, meta=meta
         )
         if not self.rebuild.wants(meta):
-            self._core.step(offer)  # Its own answer tells the leader once the snapshot's record is durable.
+            self._core.step(offer)  # The core responds to the leader once the snapshot's record is durable.
         elif self.rebuild.arrived(offer):
-            # The log lacks nothing, so the sender need not wait until the state is loaded.
+            # This replica's log is complete, so the sender does not need to wait until the state is loaded.
             self._say_held(chunk, installed=True)
 
     def _say_held(self, chunk: SnapshotChunk, *, installed: bool) -> None:
-        """Tell the sender that this replica holds the whole snapshot. Until it is also installed, the sender keeps the
-        file and the log after it, because this replica may still need them."""
+        """Tell the sender that this replica needs no more chunks of the snapshot.
+
+        Until `installed` is true, the sender keeps the file and the log after it, because this replica may still need
+        them.
+        """
         answer = SnapshotAnswer(
             sender=self._replica,
             to=chunk.sender,
@@ -202,20 +219,20 @@ class SnapshotManager:
         )
         self._send(answer)
 
-    # --- a snapshot that the core accepted ----------------------------------------------------------------------------
+    # --- installing a snapshot that the core has accepted -------------------------------------------------------------
 
     def install(self) -> None:
-        """The record of a received snapshot is being written; `load` follows."""
+        """Note that a received snapshot is being recorded in the log. `load` is called when the record is durable."""
         self._installing += 1
 
     def load(self, meta: SnapshotMeta) -> None:
-        """The record of an installed snapshot is durable: put it into the state machine."""
+        """Load a received snapshot into the state machine, after its log record has become durable."""
         store = self._services.store
         self.writer.cancel()
 
         def loaded(unreadable: Unreadable | None) -> None:
             if unreadable is not None:
-                # The file was right when it was received. Now neither the old state nor the new one is available.
+                # The file was valid when it was received. Now neither the old nor the new state is available.
                 raise InvariantViolated(
                     f"group {self._group}: snapshot {meta.snapshot_id} can't be installed: {unreadable.problem}"
                 )
@@ -231,10 +248,10 @@ class SnapshotManager:
 
         self._services.run(APPLY_THREAD, lambda: self._machine.restore(store, meta), loaded)
 
-    # --- the newest snapshot, and older ones --------------------------------------------------------------------------
+    # --- deleting old snapshots ---------------------------------------------------------------------------------------
 
     def _recorded(self, meta: SnapshotMeta) -> None:
-        """A snapshot that this replica wrote is durable, and so is its record."""
+        """Handle a locally written snapshot whose file and log record are both durable."""
         self.newest = meta
         self._tidy()
 
@@ -256,7 +273,7 @@ class SnapshotManager:
 
     def _tidied(self, problem: str) -> None:
         if problem:
-            # The state in memory is sound, so write another snapshot of it.
+            # The newest file is unreadable, but the state in memory is correct, so write another snapshot.
             self._services.dropped["snapshot_unreadable"] += 1
             _log.error("group %d: the newest snapshot rotted, another is written: %s", self._group, problem)
             self.want()

@@ -1,17 +1,16 @@
-"""A limit in bytes per second.
+"""Limit the rate at which snapshots are written or sent.
 
-Owns when the next piece may go. Invariant: over any time longer than a burst the rate is kept. Must not know: what the
-bytes are.
+The limit holds on average over any period longer than `BURST_MS`.
 """
 
 from __future__ import annotations
 
 BURST_MS = 100
-"""Unused time of up to this long may be made up for."""
+"""The maximum idle time that a later burst may make up for."""
 
 
 class Pace:
-    """`bytes_per_s` 0: no limit."""
+    """A rate limiter. Call `may` before processing a piece of data, and `took` afterwards. A rate of 0 means no limit."""
 
     __slots__ = ("_bytes_per_s", "_free_at_ms")
 

@@ -1,16 +1,20 @@
-"""A replica whose state was found wrong gets the state of another replica (D1 compared-digests).
+"""Replace a replica's incorrect state with a snapshot from its leader (D1 compared-digests).
 
-Owns the reason, and the steps:
+A state is *distrusted* when its digest shows that it has diverged from the other replicas. The replica's log is still
+correct. The rebuild has these steps:
 
-1. Nothing more is applied, and a mark on the disk tells the same after a restart.
-2. The replica hands over leadership. It campaigns only if the group needs its log (X4 sound-log-is-usable).
-3. It asks its leader for a snapshot that goes at least as far as the wrong state, and takes it although its log lacks
-   nothing.
-4. It loads the snapshot, and applies the entries after it from its own log, which is sound.
+1. The replica stops applying entries. It writes a mark to disk, so that the state remains distrusted after a restart.
+2. If the replica is the leader, it transfers leadership. It starts an election only if the group needs its log (X4
+   sound-log-is-usable).
+3. It asks the leader for a snapshot at or after its own applied index, and accepts it even though its log is complete.
+4. It loads the snapshot, and applies the later entries from its own log.
 
-Invariants: the replica votes, appends and acknowledges all the time; until the new state is loaded, nothing is served
-from the wrong one (the listener sees to that); the mark is removed only when the record of the new snapshot is durable,
-so that the wrong state can never come back. Must not know: how states are compared, what they contain.
+Invariants:
+
+* The replica keeps voting, appending and acknowledging throughout.
+* Nothing is served from the incorrect state. The group's listener enforces this.
+* The mark is removed only after the log record of the new snapshot is durable, so that a restart can never restore the
+  incorrect state.
 """
 
 from __future__ import annotations
@@ -31,8 +35,14 @@ _log = logging.getLogger(__name__)
 
 
 class StateRebuild:
-    """Replaces the state of one replica. `fit`: whether its state is to be trusted changed; `restored`: its state was
-    replaced by the one at that index; `resume`: apply the entries that wait."""
+    """The rebuild of one replica's state.
+
+    The constructor takes these callbacks:
+
+    * `fit` is called when the state becomes distrusted or trusted again.
+    * `restored` is called with the snapshot's index after a snapshot has replaced the state.
+    * `resume` is called to continue applying postponed entries.
+    """
 
     def __init__(
         self,
@@ -60,12 +70,15 @@ class StateRebuild:
         self._on_restored = restored
         self._resume = resume
         self.reason = ""
-        """Why the state is not to be trusted; empty when it is."""
+        """The reason why the state is distrusted, or an empty string."""
         self._at_least: int | None = None
-        """The index up to which the new state must go; None until it is known."""
+        """The minimum index of an acceptable snapshot. It is None until the apply thread has reported where it stopped.
+        """
         self._asked_ms: int | None = None
         self._arrived: SnapshotMeta | None = None
-        """A received snapshot that is loaded as soon as the core has handed out the entries up to its index."""
+        """A received snapshot that will be loaded once the consensus core has delivered the committed entries up to its
+        index.
+        """
         self._loading = False
         self._handed_out = handed_out
 
@@ -73,17 +86,17 @@ class StateRebuild:
     def active(self) -> bool:
         return bool(self.reason)
 
-    # --- beginning --------------------------------------------------------------------------------------------------
+    # --- starting ---------------------------------------------------------------------------------------------------
 
     def begin(self, reason: str) -> None:
-        """The state was found wrong."""
+        """Start a rebuild, unless one is in progress."""
         if self.reason:
             return
         self._doubt(reason)
         self._services.run(APPLY_THREAD, self._machine.hold, self._stopped_at)
 
     def begin_without_state(self, reason: str, snapshot: SnapshotMeta) -> None:
-        """The replica starts, and finds the mark from before. The state machine applies nothing already."""
+        """Resume a rebuild after a restart that found the mark on disk. Applying must already be suspended."""
         self._doubt(reason)
         self._stopped_at(snapshot.index)
 
@@ -106,25 +119,28 @@ class StateRebuild:
     def _stopped_at(self, index: int) -> None:
         self._at_least = index
 
-    # --- while it lasts ---------------------------------------------------------------------------------------------
+    # --- waiting for a snapshot -------------------------------------------------------------------------------------
 
     def handed_out(self, index: int) -> None:
-        """The core handed out entries up to there; they wait for the new state."""
+        """Note that the core has delivered the committed entries up to `index` for applying."""
         self._handed_out = index
         self._load_when_possible()
 
     def wants(self, meta: SnapshotMeta) -> bool:
-        """Whether that snapshot is needed here, although the log holds all entries that it covers."""
+        """Return whether the rebuild needs this snapshot, even if the log already has all the entries that it covers."""
         return bool(self.reason) and self._arrived is None and meta.index >= (self._at_least or 0)
 
     @property
     def has_arrived(self) -> bool:
-        """Whether a received snapshot waits to be loaded."""
+        """Whether a received snapshot is waiting to be loaded."""
         return self._arrived is not None
 
     def tick(self, now_ms: int, *, receiving: bool) -> None:
-        """Ask for a snapshot until one arrives. `receiving`: one is being received, and makes progress. An interrupted
-        one must be asked for again: the log lacks nothing, so the leader does not know that the snapshot is needed."""
+        """Periodically ask the leader for a snapshot, unless `receiving` shows that a transfer is making progress.
+
+        An interrupted transfer must be requested again. This replica's log is complete, so the leader cannot otherwise
+        tell that it needs a snapshot.
+        """
         if not self.reason or self._at_least is None:
             return
         status = self._core.status()
@@ -146,8 +162,11 @@ class StateRebuild:
         )
 
     def _hand_over(self) -> None:
-        """Hand leadership to any voter that takes it. What the core does by itself for a stalled disk is not enough: it
-        keeps a leader without which the group has no quorum, but this replica goes on voting."""
+        """Transfer leadership to any eligible voter, trying the most up-to-date voter first.
+
+        The core's automatic transfer for a stalled disk is not enough here. It keeps the leader if the group has no
+        quorum without it, but a distrusted replica still votes and so remains part of the quorum.
+        """
         status = self._core.status()
         if status.transferee:
             return
@@ -158,17 +177,19 @@ class StateRebuild:
             except (NotLeader, TransferRefused):
                 continue
 
-    # --- the new state ----------------------------------------------------------------------------------------------
+    # --- loading the new state --------------------------------------------------------------------------------------
 
     def arrived(self, offer: SnapshotOffer) -> bool:
-        """A snapshot that `wants` accepted was received as a whole. True if it waits to be loaded now."""
+        """Handle a completely received snapshot that `wants` accepted. Return whether this object will load it."""
         before, meta = self._core.status(), offer.meta
         self._core.step(offer)
         after = self._core.status()
         if before.commit_index < meta.index <= after.snapshot_index:
-            return False  # The log ends before it, so the core has it installed, and `replaced` is called then.
+            # The snapshot is ahead of the log, so the core installs it in the usual way, and `replaced` is called.
+            return False
         if after.commit_index < meta.index:
-            return False  # The core refused it because the leader changed meanwhile. `tick` asks for one again.
+            # The core rejected the snapshot because the leader has changed. `tick` will request another one.
+            return False
         self._arrived = meta
         self._load_when_possible()
         return self.has_arrived
@@ -197,16 +218,17 @@ class StateRebuild:
         self._resume()
 
     def replaced(self, meta: SnapshotMeta) -> None:
-        """The core had a snapshot installed: its record is durable, and the state machine has loaded it."""
+        """Handle a snapshot that was installed in the usual way. Its log record is durable, and it has been loaded."""
         self._handed_out = max(self._handed_out, meta.index)
         if self.reason and self._at_least is not None:
-            # If `_at_least` is not known yet, the state machine was told to stop only after it loaded that snapshot.
+            # If `_at_least` were still None, the snapshot would have been loaded before applying was suspended, and it
+            # could not end the rebuild.
             self._arrived = None
             self._end()
             self.recorded()
 
     def recorded(self) -> None:
-        """The record of a newer snapshot is durable, so the wrong state can't come back: remove the mark."""
+        """Remove the mark from disk. Call this only when a restart can no longer restore the incorrect state."""
         store = self._services.store
         self._services.threads.run(FILES_THREAD, lambda: store.trust(self._group), lambda _: None)
 

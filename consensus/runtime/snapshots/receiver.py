@@ -1,11 +1,15 @@
-"""Receives a snapshot from the leader into a file.
+"""Receive a snapshot from the leader, chunk by chunk, into a file.
 
-Owns at most one receipt for each group: a half-received file. Chunks are checked and written to it in order, on the
-files thread. Invariants: a snapshot is offered to the core only when its file is complete, durable and renamed, and
-until then the old state stays intact on disk; a receipt is kept when the connection, the leader or the term changes,
-and over a restart, after which its content is checked first, so that any sender of the same snapshot can go on with it;
-it is removed with its file when another snapshot comes, or when nothing is added to it for `receive_lease_ms`. Must not
-know: what the content means, how it is installed.
+Each group receives at most one snapshot at a time. The partial file and its progress are called a *receipt*. Chunks are
+verified and written in order on the worker thread for files (`FILES_THREAD`).
+
+Invariants:
+
+* A snapshot is offered to the consensus core only when its file is complete, durable and renamed. Until then, the old
+  state stays intact on disk.
+* A receipt survives changes of connection, leader and term, so any sender of the same snapshot can resume it. It also
+  survives a restart, after which its content is verified again.
+* A receipt and its file are deleted when a different snapshot arrives, or after `receive_lease_ms` without progress.
 """
 
 from __future__ import annotations
@@ -26,24 +30,27 @@ from paramserver.consensus.transport.interface import SnapshotAnswer, SnapshotCh
 class _Receipt:
     meta: SnapshotMeta
     progress_ms: int
-    """When something was added last. Chunks that add nothing don't count."""
+    """The time at which data was last added. Duplicate chunks do not count."""
     opened: bool = False
-    """The file was opened, so that it is known how much of the snapshot was received before."""
+    """Whether the file is open, which means that the amount of previously received data is known."""
     early: list[tuple[SnapshotChunk, int]] = field(default_factory=list)
-    """(chunk, term) of chunks that came before the file was open."""
+    """The chunks that arrived before the file was open, each with its term."""
     expected: int = 0
-    """Offset of the next chunk to take."""
+    """The offset of the next chunk to accept."""
     waiting: int = 0
-    """Chunks that the files thread has not written yet."""
+    """The number of accepted chunks that have not been written yet."""
     whole: bool = False
-    # On the files thread only:
+    # Only the files thread changes these fields.
     writer: SnapshotFileReceiver | None = None
     written: int = 0
     closed: bool = False
 
 
 class SnapshotReceiver:
-    """Receives for one replica. `offer` gets the meta of a complete, durable file, and the chunk that completed it."""
+    """The snapshot receiver of one replica.
+
+    When a file is complete and durable, `offer` is called with its metadata and its last chunk.
+    """
 
     def __init__(
         self,
@@ -61,19 +68,21 @@ class SnapshotReceiver:
         self._offer = offer
         self._receipt: _Receipt | None = None
         self._sweep_at_ms = services.clock.now_ms() + services.options.receive_lease_ms
-        """When to remove half-received files from before the start, if no sender has gone on with one. 0: that is
-        done."""
+        """The time at which to delete partial files from before the restart, unless a transfer starts first.
+
+        It is 0 once that cleanup is no longer needed.
+        """
 
     @property
     def active(self) -> bool:
         return self._receipt is not None
 
     def moves(self, now_ms: int, *, within_ms: int) -> bool:
-        """Whether something was added within that time. If not, the rest may never come."""
+        """Return whether a transfer has made progress within the last `within_ms`."""
         return self._receipt is not None and now_ms - self._receipt.progress_ms < within_ms
 
     def handle_chunk(self, message: SnapshotChunk, *, term: int) -> None:
-        """A chunk from the leader of `term`, which is the current one here."""
+        """Handle a chunk from the leader. `term` is this replica's current term."""
         reason = self._refusal(message)
         if reason:
             self._services.dropped[reason] += 1
@@ -99,8 +108,10 @@ class SnapshotReceiver:
         return ""
 
     def _receipt_for(self, message: SnapshotChunk) -> _Receipt:
-        """The receipt that the chunk belongs to. Snapshots with the same meta have the same content, whoever sends
-        them."""
+        """Return the receipt for the chunk's snapshot, replacing the receipt of any other snapshot.
+
+        Snapshots with equal metadata have equal content, regardless of the sender.
+        """
         receipt = self._receipt
         if receipt is not None and receipt.meta == message.meta:
             return receipt
@@ -112,7 +123,7 @@ class SnapshotReceiver:
 
     def _accept(self, receipt: _Receipt, message: SnapshotChunk, term: int) -> None:
         if receipt.whole or message.offset != receipt.expected or self._full(receipt):
-            # A duplicate, or a chunk that should come later: the answer says which one is next.
+            # The chunk is a duplicate or arrived too early. The response tells the sender which offset is needed next.
             if not receipt.waiting:
                 self._send_answer(message, term=term, next_offset=receipt.expected)
             return
@@ -131,8 +142,10 @@ class SnapshotReceiver:
     # --- on the files thread ------------------------------------------------------------------------------------------
 
     def _open(self, receipt: _Receipt) -> str:
-        """Open the file, with what was received before, and remove half-received files of other snapshots. Returns why
-        that failed, or an empty string."""
+        """Open the file, keeping any data received earlier, and delete the partial files of other snapshots.
+
+        Returns the reason for a failure, or an empty string.
+        """
         if receipt.closed:
             return "snapshot_receipt_closed"
         try:
@@ -145,7 +158,7 @@ class SnapshotReceiver:
         return ""
 
     def _write(self, receipt: _Receipt, message: SnapshotChunk) -> str:
-        """Returns why it failed, or an empty string."""
+        """Verify and write one chunk. Return the reason for a failure, or an empty string."""
         if receipt.closed or receipt.writer is None:
             return "snapshot_receipt_closed"
         if message.offset != receipt.written:
@@ -163,7 +176,7 @@ class SnapshotReceiver:
             return "snapshot_not_stored"
         return ""
 
-    # --- back on the host's thread ----------------------------------------------------------------------------------
+    # --- on the event loop thread -----------------------------------------------------------------------------------
 
     def _was_opened(self, receipt: _Receipt, failed: str) -> None:
         if receipt is not self._receipt:
@@ -187,7 +200,7 @@ class SnapshotReceiver:
         if failed:
             self._services.dropped[failed] += 1
             if failed in ("snapshot_chunk_damaged", "snapshot_chunk_out_of_order"):
-                # Ask for this chunk again, and for those that were taken after it.
+                # Request this chunk again, along with all chunks that were accepted after it.
                 receipt.expected = min(receipt.expected, message.offset)
                 receipt.whole = False
                 self._send_answer(message, term=term, next_offset=receipt.expected)
@@ -225,14 +238,14 @@ class SnapshotReceiver:
             store = self._services.store
             self._services.threads.run(FILES_THREAD, lambda: store.sweep(self._group, ""), lambda _: None)
 
-    # --- ending -----------------------------------------------------------------------------------------------------
+    # --- stopping ---------------------------------------------------------------------------------------------------
 
     def remove(self) -> None:
-        """Give up the half-received snapshot, and delete its file."""
+        """Abandon the partially received snapshot, and delete its file."""
         self._close(keep=False)
 
     def stop(self) -> None:
-        """The process or this replica stops. The file is kept, so that the next start can go on with it."""
+        """Stop receiving but keep the file, so that the transfer can resume after a restart."""
         self._close(keep=True)
 
     def _close(self, *, keep: bool) -> None:

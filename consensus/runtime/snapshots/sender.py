@@ -1,16 +1,22 @@
-"""Sends snapshots to peers whose next entry was compacted away, or that ask for one.
+"""Send snapshots to peers that need entries that have been compacted, or that request a snapshot.
 
-Owns one transfer for each peer. Chunks are read ahead on the files thread at a limited speed, and a bounded number of
-them stay in memory until the peer has answered. After a silence they are sent again, after a longer one the transfer is
-given up. For a while after that it is remembered which snapshot it was and how far it came, so that the peer can go on
-from there (bug: transfer_starts_over). Invariants: a node holds at most `transfers_max` x `transfer_window_chunks`
-chunks in memory; waiting for chunks and waiting for the installation have separate time limits; the core always hears
-of the end of a transfer, unless leadership ended first. Must not know: the peer's log.
+There is at most one transfer per peer. Chunks are read at a limited rate on the worker thread for files
+(`FILES_THREAD`), and stay in memory until the peer acknowledges them. Unacknowledged chunks are resent, and a transfer
+without progress is eventually aborted. Its snapshot and offset are remembered for a while, so that it can resume (bug:
+transfer_starts_over).
 
-The state of a transfer is (snapshot id, offset). The peer decides where it continues: each answer says how much the
-peer holds, also from before a restart. A peer that holds everything may restart before it has installed the snapshot,
-and says nothing of that by itself. Therefore the last chunk is sent to it again from time to time, until it answers
-that the snapshot is installed.
+The peer decides where a transfer continues, because each response states how many bytes it has. For example, a peer
+restarts after receiving 60 MiB of a 100 MiB snapshot, and finds that 56 MiB reached its disk. It responds to the next
+chunk with offset 56 MiB, and the sender continues from there.
+
+A peer may also restart after receiving everything but before installing the snapshot, and it would not report that. The
+sender therefore periodically resends the end of the snapshot until the peer confirms the installation.
+
+Invariants:
+
+* A node holds at most `transfers_max` * `transfer_window_chunks` outgoing chunks in memory.
+* Receiving chunks and installing the snapshot have separate timeouts.
+* The consensus core is told about the end of every transfer, unless leadership ends first.
 """
 
 from __future__ import annotations
@@ -45,22 +51,24 @@ class _Transfer:
     meta: SnapshotMeta
     pace: Pace
     chunks: Iterator[memoryview]
-    """The content from `read_bytes` on. Used on the files thread only."""
+    """An iterator over the content from `read_bytes` onwards. Only the files thread advances it."""
     asked: bool = False
-    """The peer asked for it, although its log lacks nothing: only the peer's answer ends the transfer."""
+    """Whether the peer requested the snapshot although its log is complete.
+
+    The progress of the peer's log then says nothing about the transfer, so only its response can confirm success.
+    """
     started: bool = False
     ended: bool = False
     reading: bool = False
     position: int = 0
-    """Rises with each jump to another offset. Chunks that were read before the jump are dropped."""
+    """A counter that increases with each `_jump`, so that reads started before the jump can be discarded."""
     read_bytes: int = 0
     acked: int = 0
-    """The peer said that it holds everything below this offset."""
+    """The offset up to which the peer has acknowledged the content."""
     said: int = 0
-    """The offset in the peer's last answer. It may be lower than `acked` after a restart of the peer, or when a chunk
-    was damaged on its way."""
+    """The offset in the peer's last response. It can be below `acked` after a peer restart or a corrupt chunk."""
     incarnation: int = 0
-    """The peer's incarnation in its last answer."""
+    """The incarnation (start count) in the peer's last response."""
     window: deque[_Piece] = field(default_factory=deque)
     progress_ms: int = 0
     sent_ms: int = 0
@@ -82,8 +90,11 @@ def _no_chunks() -> Iterator[memoryview]:
 
 
 class SnapshotSender:
-    """Sends for one replica while it leads, or while a Paxos proposer recovers from it. `idle`: nothing is being sent
-    any more, so older files may be deleted."""
+    """The snapshot sender of one replica.
+
+    It is used while the replica is the leader, or while a Paxos proposer is recovering the log from this replica.
+    `idle` is called when no transfer needs a file any longer, so that older files can be deleted.
+    """
 
     def __init__(
         self,
@@ -108,48 +119,49 @@ class SnapshotSender:
         self._transfers: dict[ReplicaId, _Transfer] = {}
         self._broken_off: dict[ReplicaId, _BrokenOff] = {}
         self._retries: dict[ReplicaId, int] = {}
-        """Peers whose transfer failed, and when to tell the core of that."""
+        """For each peer whose transfer failed, the time at which to report the failure to the core."""
         self._away: set[ReplicaId] = set()
-        """Peers whose node's connection is closed."""
+        """The peers that are currently disconnected."""
         self._held_back = False
         self.started = 0
-        """Transfers begun since the start."""
+        """The number of transfers started since this replica began running."""
 
     @property
     def active(self) -> bool:
-        """Whether files are being read, or kept for a peer that may go on."""
+        """Whether any transfer is in progress or may still be resumed."""
         return bool(self._transfers or self._broken_off)
 
     def kept_for(self) -> int | None:
-        """The first index of the log that a peer will need after its snapshot; None: there is no such peer."""
+        """Return the lowest log index that a peer will need after installing its snapshot, or None without transfers."""
         sent = [transfer.meta.index for transfer in self._transfers.values()]
         broken_off = [each.meta.index for each in self._broken_off.values()]
         return min((index + 1 for index in (*sent, *broken_off)), default=None)
 
     def start(self, replica: ReplicaId) -> None:
-        """The core says that this peer needs one."""
+        """Start a transfer to a peer that, according to the core, needs a snapshot."""
         if replica in self._transfers or replica in self._retries:
             return
         meta = self._newest()
         if meta is None or self._held_back or replica in self._away:
-            # There is no snapshot while the one that the log begins with is still being installed here. And no log is
-            # kept for a peer that is disconnected. The core asks again when that peer answers a heartbeat.
+            # No snapshot is available while this replica is still installing its own. A disconnected peer gets no
+            # transfer, because that would retain log entries for it. The core retries when the peer responds to a
+            # heartbeat.
             self._fail_later(replica)
             return
         self._begin_soon(replica, meta, asked=False)
 
     def handle_request(self, replica: ReplicaId, at_least: int) -> None:
-        """The peer asks for a snapshot of at least that index. It asks again until it gets one."""
+        """Handle a peer's request for a snapshot at index `at_least` or later. The peer retries until it gets one."""
         present = self._transfers.get(replica)
         if present is not None and not (present.asked and present.meta.index < at_least):
             present.asked |= present.meta.index >= at_least
             return
         if present is not None:
-            # The peer has finished with that snapshot, and its last answer was lost.
+            # The peer now needs a newer snapshot, so it has finished with this one and its final response was lost.
             self._end(present, ok=True)
         meta = self._newest()
         if self._core.status().applied_index < at_least:
-            return  # The state here does not go that far yet; the peer will ask again.
+            return  # This replica has not applied that index yet. The peer will ask again.
         if meta is None or meta.index < at_least:
             self._want_new()
         else:
@@ -166,8 +178,10 @@ class SnapshotSender:
         self._services.sending.acquire(lambda: self._begin(transfer))
 
     def _can_go_on(self, before: SnapshotMeta, newest: SnapshotMeta, *, asked: bool) -> bool:
-        """Whether an interrupted transfer can continue. With an older snapshot it can while the log after that is still
-        here."""
+        """Return whether an interrupted transfer of snapshot `before` can resume.
+
+        An outdated snapshot is usable only if the peer did not request it and the log after it is still available.
+        """
         if before == newest:
             return True
         return not asked and self._core.status().first_index <= before.index + 1
@@ -200,7 +214,7 @@ class SnapshotSender:
         if transfer.ended or not transfer.started or transfer.reading or done or full:
             return
         if not transfer.pace.may(self._services.clock.now_ms()):
-            return  # A tick goes on.
+            return  # A later tick resumes reading.
         transfer.reading = True
         chunks, offset, total, position = (
             transfer.chunks,
@@ -210,7 +224,9 @@ class SnapshotSender:
         )
 
         def work() -> _Piece | None:
-            """The next piece, an empty one of an empty snapshot; None when the file fails its checks or ends early."""
+            """Read the next piece, or return None if the file is corrupt or truncated. An empty snapshot has one empty
+            piece.
+            """
             try:
                 data = next(chunks, None)
             except (SnapshotDamaged, UnknownFormat):
@@ -252,7 +268,7 @@ class SnapshotSender:
             )
         )
 
-    # --- answers and time -------------------------------------------------------------------------------------------
+    # --- responses and timeouts -------------------------------------------------------------------------------------
 
     def handle_answer(self, answer: SnapshotAnswer) -> None:
         transfer = self._transfers.get(answer.sender)
@@ -276,7 +292,9 @@ class SnapshotSender:
             transfer.acked = held
             transfer.progress_ms = self._services.clock.now_ms()
         elif held < transfer.acked:
-            return  # Either a late answer, or the peer needs a chunk again; then it falls silent and is sent it again.
+            # Either this response is stale, or the peer needs an earlier chunk again. In the second case, progress
+            # stops and `_send_again` rewinds to `said`.
+            return
         while transfer.window and transfer.window[0].end <= held:
             transfer.window.popleft()
         at = transfer.window[0].offset if transfer.window else transfer.read_bytes
@@ -317,7 +335,7 @@ class SnapshotSender:
             self._send_again(transfer)
 
     def _ask(self, transfer: _Transfer) -> None:
-        """Send the last byte again: the answer says how much the peer holds."""
+        """Resend the last byte, to make the peer report how much of the snapshot it has."""
         self._jump(transfer, max(transfer.meta.size_bytes - 1, 0))
 
     def _send_again(self, transfer: _Transfer) -> None:
@@ -329,13 +347,13 @@ class SnapshotSender:
         self._read(transfer)
 
     def _patience_ms(self, transfer: _Transfer) -> int:
-        """How long the peer may make no progress. Installing the snapshot takes longer than answering a chunk."""
+        """Return the timeout for the current phase. Installing a snapshot takes longer than acknowledging a chunk."""
         options = self._services.options
         held = transfer.acked >= transfer.meta.size_bytes
         return options.install_timeout_ms if held else options.transfer_timeout_ms
 
     def connection(self, replica: ReplicaId, *, closed: bool) -> None:
-        """End the transfer to a peer whose connection closed. What the peer holds by then still counts."""
+        """Handle a change in a peer's connection. A disconnect ends the transfer, but it can resume later."""
         if not closed:
             self._away.discard(replica)
             if replica in self._retries:
@@ -346,7 +364,7 @@ class SnapshotSender:
         if transfer is not None:
             self._end(transfer, ok=False)
 
-    # --- ending -----------------------------------------------------------------------------------------------------
+    # --- ending transfers -------------------------------------------------------------------------------------------
 
     def _end(self, transfer: _Transfer, *, ok: bool, resumable: bool = True) -> None:
         self._release(transfer)
@@ -362,8 +380,11 @@ class SnapshotSender:
             self._idle()
 
     def _fail_later(self, replica: ReplicaId) -> None:
-        """Tell the core after a pause. It would ask for another transfer at the peer's next answer, and a peer that
-        refuses must not be tried again and again without a pause."""
+        """Report a failed transfer to the core after a delay.
+
+        The core requests a new transfer at the peer's next response. Without the delay, a peer that rejects the
+        snapshot would be retried in a tight loop.
+        """
         self._retries[replica] = self._services.clock.now_ms() + self._services.options.transfer_retry_ms
 
     def _release(self, transfer: _Transfer) -> None:
@@ -377,25 +398,27 @@ class SnapshotSender:
         chunks, transfer.chunks = transfer.chunks, _no_chunks()
         close = getattr(chunks, "close", None)
         if close is not None:
-            # On the files thread, because a read may be under way there.
+            # Close the iterator on the files thread, because a read may be in progress there.
             self._services.threads.run(FILES_THREAD, close, lambda _: None)
 
     def hold(self, *, held: bool) -> None:
-        """While it is in doubt whether the state here is right, send it only to peers that ask, because they know that
-        their own state is wrong."""
+        """Pause or resume transfers while it is uncertain whether this replica's state is correct.
+
+        Peers that request a snapshot still get one, because their own state is known to be incorrect.
+        """
         self._held_back = held
         for transfer in list(self._transfers.values()):
             if held and not transfer.asked:
                 self._end(transfer, ok=False, resumable=False)
 
     def give_up(self) -> None:
-        """The state here was found wrong: end all transfers. The core asks for new ones."""
+        """End all transfers, because this replica's state is incorrect. The core will request new transfers."""
         for transfer in list(self._transfers.values()):
             self._end(transfer, ok=False, resumable=False)
         self._broken_off.clear()
 
     def stop(self) -> None:
-        """Leadership or the term ended: the core has forgotten its peers."""
+        """End all transfers without notifying the core, which resets its peers when leadership or the term ends."""
         transfers, self._transfers = self._transfers, {}
         self._retries.clear()
         self._broken_off.clear()

@@ -1,20 +1,27 @@
-"""Writes a group's snapshots, and releases the log that they cover.
+"""Decide when a group needs a snapshot, write it, and release the log entries that it covers.
 
-Owns when a snapshot is due, and the order of its steps (W6 snapshot-order, bug: log_released_before_record):
+The steps must happen in this order (W6 snapshot-order, bug: log_released_before_record):
 
-1. The state is captured on the apply thread, which costs no time.
-2. It is written piece by piece on the files thread, while apply goes on.
-3. The file is made durable and renamed.
-4. Its record is made durable in the log.
-5. Only then is the log released.
+1. The state is captured on the apply thread. This is fast, because large data is shared copy-on-write.
+2. The capture is written piece by piece on the files thread, while entries continue to be applied.
+3. The file is synced and renamed.
+4. A record of the snapshot becomes durable in the log.
+5. The covered entries are released.
 
-Invariants: a node writes one snapshot at a time; a snapshot is never recorded if a later one was installed meanwhile;
-if apply waits for the writer, because the snapshot's memory budget is used up, it goes on when the writer has made
-progress or was given up for making none; when a snapshot ends in any way, its capture is released, and its file is
-removed unless it was recorded. Must not know: how snapshots are sent.
+For example, a group has a snapshot at index 100 and writes a new one at index 500. After a crash before step 4
+completes, recovery uses snapshot 100 and replays the log from entry 101. After a later crash, it uses snapshot 500. If
+step 5 came before step 4, a crash between them could leave a log that names snapshot 100 but lacks entries 101 to 500.
 
-Writing is limited in speed, and the log goes first: each piece waits until nothing is to be flushed, but only for a
-limited time, and not while apply waits for the snapshot.
+Invariants:
+
+* A node writes one snapshot at a time.
+* A snapshot is never recorded if a newer one has been installed in the meantime.
+* Applying pauses when the capture's memory budget is exhausted. It resumes when the writer makes progress, or when the
+  snapshot is abandoned for being too slow.
+* However a snapshot ends, its capture is released. Its file is deleted unless it was recorded.
+
+Writing is rate-limited and gives priority to the log. Each piece waits a limited time for pending log writes, except
+while applying is paused.
 """
 
 from __future__ import annotations
@@ -41,24 +48,27 @@ class _Step(Enum):
 
 @dataclass(slots=True)
 class _Work:
-    """A snapshot being written."""
+    """The progress of the snapshot that is being written."""
 
     number: int
     capture: Capture
     progress_ms: int
     busy: bool = False
-    """A job for it is on the files thread."""
+    """Whether a job for this snapshot is queued or running on the files thread."""
     written: bool = False
     over: bool = False
-    # On the files thread only:
+    # Only the files thread changes these fields.
     writer: SnapshotFileWriter | None = None
     piece_bytes: int = 0
-    """Size of the last piece."""
+    """The size of the most recently written piece."""
 
 
 class SnapshotWriter:
-    """Writes for one replica. `kept_for`: the first index of the log that a peer will still need, or None; `resume`:
-    apply the entries that wait; `newest_bytes`: the size of the snapshot that the replica starts with."""
+    """The snapshot writer of one replica.
+
+    `kept_for` returns the first log index that a peer will need after a snapshot transfer, or None. `resume` continues
+    applying postponed entries. `newest_bytes` is the size of the snapshot that the replica started from.
+    """
 
     def __init__(
         self,
@@ -81,28 +91,32 @@ class SnapshotWriter:
         self._resume = resume
         self._pace = Pace(services.options.snapshot_bytes_per_s)
         self._sizes: deque[tuple[int, int]] = deque()
-        """(index, bytes) of applied entries that may still be in the log."""
+        """The index and size in bytes of each applied entry that may still be in the log."""
         self._since_bytes = self._since_entries = 0
-        """Of the log since the last snapshot."""
+        """The size and number of the entries applied since the last snapshot."""
         self._state_bytes = self._stored_bytes = self._captured_bytes = newest_bytes
-        """The size of the state: now, in the newest snapshot, and in the one that was begun last."""
+        """The size of the current state, of the state in the newest snapshot, and of the most recently captured state.
+        """
         self._largest_bytes = newest_bytes
-        """The largest size of the state since the newest snapshot was begun."""
+        """The largest size that the state has had since the newest snapshot was started."""
         self._wanted = False
         self._not_before_ms = 0
         self._number = 0
-        """Of the last one begun."""
+        """The sequence number of the most recently started snapshot."""
         self._work: _Work | None = None
         self._applying_waits = False
         self._waits_since_ms = 0
         self.active = False
         self.releases_log = True
-        """False while it is in doubt whether the state is right: then the log is kept, so that followers that are
-        behind compute the state themselves."""
-        self.written = 0
-        """Snapshots recorded since the start."""
+        """Whether snapshots release the log.
 
-    # --- when -------------------------------------------------------------------------------------------------------
+        This is false while the state may be incorrect, so that lagging followers can compute their state from the log
+        instead of copying this one.
+        """
+        self.written = 0
+        """The number of snapshots recorded since this replica began running."""
+
+    # --- deciding when to write -------------------------------------------------------------------------------------
 
     def applied(self, batch: AppliedBatch) -> None:
         self._sizes.extend(batch.sizes)
@@ -146,7 +160,7 @@ class SnapshotWriter:
 
     def _captured(self, number: int, capture: Capture | None) -> None:
         if not self.active or number != self._number:
-            self._release(number)  # The snapshot was given up meanwhile.
+            self._release(number)  # The snapshot was cancelled in the meantime.
             return
         if capture is None:
             self._end()
@@ -159,7 +173,7 @@ class SnapshotWriter:
         self._services.threads.run(APPLY_THREAD, lambda: self._machine.release(number), lambda _: None)
 
     def _next(self, work: _Work) -> None:
-        """Write the next piece, unless something else goes first; then a tick tries again."""
+        """Write the next piece, unless the rate limit or pending log writes prevent it. A later tick then retries."""
         if work.over or work.busy or work.written or not self._may_write(work):
             return
         work.busy = True
@@ -175,7 +189,7 @@ class SnapshotWriter:
         return not self._services.log_busy()
 
     def _write_piece(self, work: _Work) -> _Step:
-        """On the files thread."""
+        """Write one piece of the snapshot. This runs on the files thread."""
         work.piece_bytes = 0
         if work.over:
             return _Step.MORE
@@ -213,13 +227,13 @@ class SnapshotWriter:
             self._next(work)
 
     def _hold_up(self, *, progress: bool) -> None:
-        """Apply waits for the writer. `progress`: it has applied something since it last said so."""
+        """Note that applying is paused for the writer. `progress` is whether any entry was applied since the last call."""
         now_ms = self._services.clock.now_ms()
         if progress or not self._waits_since_ms:
             self._waits_since_ms = now_ms
         self._applying_waits = True
         if self._work is None or self._work.written:
-            # The snapshot ended while the batch was being applied.
+            # The snapshot finished while the batch was being applied, so applying can resume immediately.
             self._applying_waits = False
             self._resume()
         else:
@@ -236,14 +250,14 @@ class SnapshotWriter:
             self._next(work)
 
     def _give_up(self, reason: str) -> None:
-        """Write no snapshot now; try again later."""
+        """Abandon the snapshot, and start no other for `snapshot_retry_ms`."""
         options, now_ms = self._services.options, self._services.clock.now_ms()
         self._services.dropped[reason] += 1
         self._not_before_ms = now_ms + options.snapshot_retry_ms
         self.cancel()
 
     def cancel(self) -> None:
-        """Stop writing, and release the capture and the file, if there are any."""
+        """Cancel any snapshot in progress, releasing its capture and deleting its temporary file."""
         self._wanted = False
         work, self._work = self._work, None
         if work is not None and not work.over:
@@ -267,13 +281,13 @@ class SnapshotWriter:
             self._give_up("snapshot_no_space")
             return
         if self._core.status().snapshot_index > meta.index:
-            # A later snapshot from the leader was installed meanwhile. Its record must stay the last one.
+            # A newer snapshot from the leader was installed in the meantime, and its record must remain the latest.
             self._end()
             return
         self.record(meta, lambda: self._was_recorded(work.number))
 
     def record(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
-        """The file is durable: make its record durable, then release the log that it covers."""
+        """Record a snapshot in the log, and then release the entries that it covers. Its file must already be durable."""
 
         def recorded() -> None:
             with self._services.input() as running:
@@ -283,7 +297,10 @@ class SnapshotWriter:
         self._services.writer.submit(GroupAppend(group=self._group, install=meta), recorded)
 
     def _recorded(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
-        """The record is durable. A snapshot of the same index replaces the one before, whose file may be damaged."""
+        """Release the log after the snapshot's record has become durable.
+
+        A snapshot replaces an earlier one with the same index, because the earlier file may be corrupt.
+        """
         if self._core.status().snapshot_index > meta.index:
             done()
             return
@@ -296,12 +313,12 @@ class SnapshotWriter:
         self._on_recorded(meta)
 
     def _was_recorded(self, number: int) -> None:
-        """The snapshot with that number was recorded. It may have been given up, and another one begun."""
+        """Finish the snapshot with that number, unless it was cancelled while its record was being written."""
         if self.active and number == self._number:
             self._stored_bytes = self._captured_bytes
             self._largest_bytes = max(self._captured_bytes, self._state_bytes)
             self._end()
-            if self._has_shrunk():  # while it was written
+            if self._has_shrunk():  # The state shrank while the snapshot was being written.
                 self.want()
 
     def _end(self) -> None:
@@ -309,15 +326,23 @@ class SnapshotWriter:
         self._services.writing.release()
 
     def _keep_from(self, meta: SnapshotMeta) -> int:
-        """The first index that stays in the log. A tail is kept for peers that lag a little, and a longer one while a
-        peer is being sent a snapshot (bug: transfer_starts_over); each has its bound."""
+        """Return the first index to keep in the log after this snapshot.
+
+        Up to `keep_bytes_max` of the covered entries are kept for slightly lagging peers. A higher limit applies to the
+        entries that a peer will need after its snapshot transfer (bug: transfer_starts_over).
+
+        For example, take a small state, a snapshot at index 500, and entries that each occupy 1 MiB of log. The default
+        of 16 MiB keeps the entries from 485 onwards. If a peer is still receiving an older snapshot at index 400, the
+        entries from 401 onwards are kept instead, because 100 MiB is within the transfer limit of 256 MiB.
+        """
         if not self.releases_log:
             return self._core.status().first_index
         options = self._services.options
         needed = self._kept_for()
         keep_from, held, keep_bytes = meta.index + 1, 0, options.keep_bytes_max
         if options.has_shrunk(self._largest_bytes, meta.size_bytes):
-            keep_bytes = min(keep_bytes, meta.size_bytes)  # the tail is mostly about what was deleted
+            # The state has shrunk, so the recent entries mostly concern deleted data. Keep fewer of them.
+            keep_bytes = min(keep_bytes, meta.size_bytes)
         transfer_bytes = max(options.transfer_keep_bytes_max, options.keep_transfer_multiple * meta.size_bytes)
         for index, size in reversed(self._sizes):
             if index > meta.index:
@@ -330,18 +355,18 @@ class SnapshotWriter:
         return keep_from
 
     def forget_below(self, index: int) -> None:
-        """Entries below `index` left the log."""
+        """Stop tracking the sizes of the entries below `index`, which are no longer in the log."""
         while self._sizes and self._sizes[0][0] < index:
             self._sizes.popleft()
 
     def restored(self, meta: SnapshotMeta) -> None:
-        """The state was replaced by that snapshot's."""
+        """Reset the size counters after that snapshot has replaced the state."""
         self.forget_below(meta.index + 1)
         self._state_bytes = self._stored_bytes = self._largest_bytes = meta.size_bytes
         self._since_bytes = self._since_entries = 0
 
     def stop(self) -> None:
-        """The replica stops: no step that is under way continues."""
+        """Cancel any snapshot in progress without resuming applying, because the replica is stopping."""
         self._applying_waits = False
         self.cancel()
 
@@ -350,7 +375,7 @@ class SnapshotWriter:
 
 
 def _commit(work: _Work) -> SnapshotMeta | None:
-    """None: no space."""
+    """Make the snapshot file durable. Return None if the disk is full or the snapshot was cancelled."""
     if work.writer is None or work.over:
         return None
     try:
