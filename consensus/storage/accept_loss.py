@@ -1,9 +1,14 @@
-"""The last resort for a group whose majority is forgetful: an operator accepts that entries may be lost.
+"""Let an operator accept the loss of log entries, as a last resort for a group that has no quorum.
 
-Such a group has no quorum that could refill its members. Owns how a forgetful mark (W7 forgetful-replicas) ends without
-a refill, in a data folder that no server uses. Invariants: this works only for a forgetful replica whose term and vote
-are intact, and only if the caller names the last index that it holds; the end of the mark is durable when `accept_loss`
-returns; a refusal changes nothing. Must not know: command lines, other replicas.
+A replica that may have lost acknowledged entries is marked *forgetful*. It does not vote until a leader has
+resynchronized it (W7 forgetful-replicas). If a majority of a group is forgetful, no leader can be elected. This module
+removes the mark without resynchronizing the replica. No server may be using the data directory at the time.
+
+Invariants:
+
+* The mark is removed only if the replica's term and vote are intact.
+* The caller must confirm the loss by passing the last index that the replica still has.
+* The removal is durable when `accept_loss` returns. A rejected request changes nothing.
 """
 
 from __future__ import annotations
@@ -23,8 +28,11 @@ from paramserver.consensus.storage.wal.tables import Mark
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SurvivingLog:
-    """What a forgetful replica still holds: all entries up to `last_index`, with those that its snapshot covers.
-    `replica` 0: the bootstrap's. `why`: why it may have held more."""
+    """A summary of what remains in the log of a forgetful replica.
+
+    The replica has every entry up to `last_index`, either in its log or in its snapshot. `replica` is 0 for a replica
+    that was created with the cluster. `why` explains why later entries may have been lost.
+    """
 
     group: GroupId
     replica: int
@@ -38,8 +46,10 @@ class SurvivingLog:
 
 
 def held(filesystem: FileSystem, folder: str, identity: Identity, group: GroupId) -> SurvivingLog:
-    """What the next start would find; nothing is written. Raises `LossRefused` if this folder has no such loss, and the
-    errors of reading the log."""
+    """Return what the next server start would find for the group, without writing anything.
+
+    Raises `LossRefused` if there is no loss that can be accepted, and any error that `read_log` raises.
+    """
     log = read_log(filesystem, f"{folder}/wal", identity)
     found = log.groups.get(group)
     if found is None:
@@ -80,16 +90,19 @@ def accept_loss(
     keep_up_to: int,
     options: WalOptions | None = None,
 ) -> SurvivingLog:
-    """End the mark. The caller holds the folder's lock. Raises `LossRefused` before anything is written, also if
-    `keep_up_to` is not the last index held, because then the operator means another loss; and the errors of opening a
-    log."""
+    """Remove the forgetful mark of the group's replica. The caller must hold the lock on the data directory.
+
+    `keep_up_to` must be the replica's last index. Any other value means that the operator expects a different loss.
+
+    Raises `LossRefused` before writing anything if the request is rejected, and any error that `Wal.open` raises.
+    """
     found = held(filesystem, folder, identity, group)
     if keep_up_to != found.last_index:
         raise LossRefused(
             f"group {group}'s replica in this directory has entries up to index {found.last_index}, not {keep_up_to}"
         )
-    # Open the log as a start does. This marks the other groups that may have lost entries, durably, before the file
-    # that tells of the crash is changed.
+    # Open the log as a server start does. Other groups may have lost entries in the same crash. Opening marks them
+    # durably before it resets the file that records the crash.
     wal, recovery = clean_shutdown.open_log(filesystem, folder, identity, options)
     with contextlib.closing(wal):
         now = recovery.groups[group]
@@ -102,8 +115,10 @@ def accept_loss(
 
 
 def _check_snapshot(filesystem: FileSystem, folder: str, group: GroupId, meta: SnapshotMeta) -> None:
-    """The snapshot must be readable: otherwise the next start would drop it and all entries, and mark the replica
-    again."""
+    """Raise `LossRefused` if the snapshot is unreadable.
+
+    The next start would discard such a snapshot and all entries, and mark the replica as forgetful again.
+    """
     try:
         SnapshotFiles(filesystem, f"{folder}/snapshots", read_only=True).verify(group, meta)
     except SnapshotDamaged as error:

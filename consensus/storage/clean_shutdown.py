@@ -1,14 +1,22 @@
-"""Whether entries that were acknowledged before they were synced may have been lost (W8 durability).
+"""Detect whether a machine crash may have lost entries that were acknowledged but not yet synced (W8 durability).
 
-Under durability `replicated` a server acknowledges entries before it syncs them. They survive the end of the process in
-the page cache, but not a crash of the machine. Owns the file `life`, which tells the next start whether the machine
-crashed: one line of JSON, one line with its CRC32C. It holds the boot id of the machine while the folder is in use, and
-an empty one after a clean shutdown.
+With `--durability replicated`, a server acknowledges entries before it syncs them. If only the process dies, the
+entries survive in the page cache. If the machine crashes, they may be lost.
 
-Invariants: the boot id is durable before the first entry is acknowledged; the empty one is written only after
-everything was synced; if the file names another boot, or can't be read, the machine is taken to have crashed, and every
-group that may have acknowledged something gets a durable forgetful mark before the file changes. Must not know: what
-the log holds, when it is synced.
+The file `life` in the data directory lets the next start distinguish the two cases. It has one line of JSON and one
+line with the CRC32C of that JSON. It holds the kernel's boot ID while a server runs, and an empty ID after a clean
+shutdown.
+
+For example, a server starts during boot A, writes A to the file, and is killed. If it restarts during boot A, the page
+cache still has every entry. If it restarts during boot B, entries may be missing. Its replicas are then marked
+*forgetful*, which means that they do not vote until a leader has resynchronized them.
+
+Invariants:
+
+* The boot ID is durable before the first entry is acknowledged.
+* The empty ID is written only after everything has been synced.
+* A file that is corrupt or names another boot counts as a machine crash. Every group that may have acknowledged an
+  entry is durably marked forgetful before the file is updated.
 """
 
 from __future__ import annotations
@@ -28,7 +36,7 @@ from paramserver.consensus.storage.wal.wal import Wal
 FORMAT_VERSION = 1
 FILE_BYTES_MAX = 4096
 UNKNOWN_BOOT = "unknown"
-"""Stands for a boot that can't be read. It differs from every boot, also from another unknown one."""
+"""The placeholder for a boot ID that cannot be read. It never matches any boot ID, including another unknown one."""
 _FILE = "life"
 _DOUBT = "life.doubt"
 
@@ -41,8 +49,11 @@ def open_log(
     *,
     replicated: bool = False,
 ) -> tuple[Wal, Recovery]:
-    """Open the log in a data folder. `replicated`: the durability from now on; the one before may have been another.
-    Raises the errors of `Wal.open`."""
+    """Open the log in a data directory, and mark its groups as forgetful if acknowledged entries may be lost.
+
+    `replicated` is the durability mode of this run, which may differ from that of the previous run. Raises the same
+    errors as `Wal.open`.
+    """
     doubt = possible_loss(filesystem, folder)
     wal, recovery = Wal.open(filesystem, f"{folder}/wal", identity, options, forgotten=doubt)
     _begin(filesystem, folder, replicated=replicated)
@@ -50,38 +61,43 @@ def open_log(
 
 
 def possible_loss(filesystem: FileSystem, folder: str) -> str:
-    """Why acknowledged entries may be lost; empty when none can be."""
+    """Return the reason why acknowledged entries may be lost, or an empty string if no loss is possible."""
     if filesystem.exists(f"{folder}/{_DOUBT}"):
         return "the disk failed while acknowledged entries were not synced"
     boot = _read(filesystem, f"{folder}/{_FILE}")
     if boot in ("", patient(filesystem).boot_id()) and boot != UNKNOWN_BOOT:
-        return ""  # A clean shutdown, never `replicated`, or only the process died and the page cache has everything.
+        # Either the shutdown was clean, or the last run synced before acknowledging, or only the process died.
+        return ""
     return "the machine stopped while acknowledged entries may not have been synced (durability replicated)"
 
 
 def record(filesystem: FileSystem, folder: str) -> None:
-    """Record a clean shutdown: everything is synced, and nothing will be written any more."""
+    """Record a clean shutdown. The caller must have synced everything, and must not write afterwards."""
     if filesystem.exists(f"{folder}/{_FILE}"):
         _write(filesystem, folder, "")
 
 
 def record_failure(filesystem: FileSystem, folder: str) -> None:
-    """Record that a write or a sync failed. The record need not be durable: in this boot it can be read in any case,
-    and in another one the file `life` tells of the crash. Raises nothing, because the disk is failing anyway."""
+    """Record that a write or sync failed. Errors are ignored, because the disk is already failing.
+
+    The record does not need to be durable. Until the machine reboots, the page cache keeps it. After a reboot, the boot
+    ID in `life` reveals the crash.
+    """
     with contextlib.suppress(OSError):
         if filesystem.exists(f"{folder}/{_FILE}"):
             filesystem.open(f"{folder}/{_DOUBT}", create=True).close()
 
 
 def _begin(filesystem: FileSystem, folder: str, *, replicated: bool) -> None:
-    """The forgetful marks are durable, and everything else is synced: write the file for the run that begins now."""
+    """Update `life` for the run that is starting. The log and its forgetful marks must already be durable."""
     filesystem = patient(filesystem)
     path, boot = f"{folder}/{_FILE}", filesystem.boot_id()
     try:
         if replicated and _read(filesystem, path) != boot:
             _write(filesystem, folder, boot)
         elif replicated:
-            filesystem.sync_directory(folder)  # The process that wrote it may have died before its name was durable.
+            # The previous process may have died after renaming the file but before syncing the directory.
+            filesystem.sync_directory(folder)
         elif not replicated and filesystem.exists(path):
             filesystem.unlink(path)
             filesystem.sync_directory(folder)
@@ -93,8 +109,11 @@ def _begin(filesystem: FileSystem, folder: str, *, replicated: bool) -> None:
 
 
 def _read(filesystem: FileSystem, path: str) -> str:
-    """The boot in which the folder was in use; empty after a clean shutdown, or if there is no file; `UNKNOWN_BOOT` if
-    the file is damaged."""
+    """Return the stored boot ID.
+
+    The result is empty after a clean shutdown or if the file does not exist. It is `UNKNOWN_BOOT` if the file is
+    corrupt.
+    """
     try:
         if not filesystem.exists(path):
             return ""

@@ -1,8 +1,11 @@
-"""The real file system, for files that are synced as soon as they are written: they stay out of the page cache.
+"""Provide a `FileSystem` that writes with direct I/O (`O_DIRECT`), bypassing the page cache.
 
-A log is hardly ever read, and finding pages for it, writing them back and reclaiming them can cost more CPU time than
-all else that a server does with a block (docs/adr/0027). Invariants: a file holds the same bytes as an `OsFile` would,
-and they are durable only after `datasync`; where direct IO is refused, the page cache is used. Must not know: formats.
+It is meant for files that are synced immediately after each write, such as the log. The log is rarely read, so caching
+it gains nothing. Allocating, writing back and reclaiming its pages can cost more CPU time than all the other work that
+a server does on the same data (docs/adr/0027).
+
+A `DirectFile` stores the same bytes as an `OsFile`, and they are likewise durable only after `datasync`. If the file
+system rejects direct I/O, writes fall back to the page cache.
 """
 
 from __future__ import annotations
@@ -21,23 +24,28 @@ from paramserver.consensus.core.interface import Payload
 from paramserver.consensus.storage.filesystem import OsFile, OsFileSystem
 
 SECTOR_BYTES = 4096
-"""Direct IO needs offset, length and memory at multiples of this."""
+"""Direct I/O requires the file offset, the length and the memory address to be multiples of this size."""
 STAGING_BYTES = 4 << 20
-"""Written with one system call."""
+"""The size of each thread's aligned buffer, which is the most that one system call writes."""
 SHORT_BYTES = 64 << 10
-"""Copying so many takes less time than giving up the interpreter's lock and taking it back."""
+"""Buffers up to this size are copied with the GIL held, because that is faster than releasing and reacquiring it."""
 
 
 class DirectFile(OsFile):
-    """Whole sectors go straight to the disk. Other writes go through the page cache, and leave it at the next sync."""
+    """A file that writes whole sectors directly to disk.
+
+    Unaligned writes go through the page cache, and their pages are evicted at the next sync.
+    """
 
     def __init__(self, descriptor: int, path: str) -> None:
         super().__init__(descriptor, path)
         self._direct = False
-        """Whether the descriptor has O_DIRECT now. A second descriptor would be one more that can be missing."""
+        """Whether `O_DIRECT` is currently set. Toggling the flag avoids a second descriptor, which might be
+        unavailable.
+        """
         self._refused = False
         self._cached = False
-        """Whether something went into the page cache since the last sync."""
+        """Whether any write has gone through the page cache since the last sync."""
 
     def pwrite(self, buffers: Sequence[Payload], offset: int) -> None:
         if not self._refused and offset % SECTOR_BYTES == 0 and sum(map(len, buffers)) % SECTOR_BYTES == 0:
@@ -50,7 +58,7 @@ class DirectFile(OsFile):
             except OSError as error:
                 if error.errno != errno.EINVAL:
                     raise
-                self._refused = True  # This file system has no direct IO, or larger sectors.
+                self._refused = True  # This file system does not support direct I/O, or it has larger sectors.
         self._set_direct(False)
         self._cached = True
         super().pwrite(buffers, offset)
@@ -61,10 +69,10 @@ class DirectFile(OsFile):
 
     def datasync(self) -> None:
         super().datasync()
-        # A log that cannot be written directly stays cached: it would need new pages for every batch.
+        # If direct I/O is unsupported, keep the pages cached. Otherwise, every batch would have to allocate new pages.
         if self._cached and not self._refused:
             self._cached = False
-            with contextlib.suppress(OSError):  # It is only advice.
+            with contextlib.suppress(OSError):  # The call is only a hint, so a failure is harmless.
                 os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def _set_direct(self, direct: bool) -> None:
@@ -78,16 +86,17 @@ class DirectFileSystem(OsFileSystem):
 
 
 class _Staging(threading.local):
-    """Aligned memory of each thread that writes. Payloads lie anywhere, and between headers of any length."""
+    """A per-thread aligned buffer. Direct I/O needs it because payloads and record headers are not aligned."""
 
     def __init__(self) -> None:
         memory = mmap.mmap(-1, STAGING_BYTES, flags=mmap.MAP_PRIVATE)
-        with contextlib.suppress(OSError):  # Huge pages reach the disk in fewer pieces, where the kernel has them.
+        # Huge pages, if the kernel supports them, let a write reach the disk in fewer pieces.
+        with contextlib.suppress(OSError):
             memory.madvise(mmap.MADV_HUGEPAGE)
         self._memory = memoryview(memory)
 
     def pieces(self, buffers: Sequence[Payload]) -> Iterator[memoryview]:
-        """The same bytes, a piece at a time. Each is overwritten by the next."""
+        """Copy `buffers` into aligned memory and yield it piece by piece. Each piece overwrites the previous one."""
         memory, filled = self._memory, 0
         for buffer in buffers:
             rest = memoryview(buffer)

@@ -1,53 +1,53 @@
-"""Errors of storage.
+"""Define the exceptions that storage raises.
 
 StorageError
-├── StorageFailed     write or sync failed: the page cache cannot be trusted, the process ends (exit code 74)
-│   └── LogLost       nothing of a log that held something can be read
-├── StorageFull       no space; nothing was lost, and the call can be repeated
-├── SnapshotDamaged   a snapshot file fails its checks
-├── UnknownFormat     a file carries a newer or unknown version
-├── LossRefused       an operator's acceptance of a loss that does not fit the folder; nothing was written
-│   └── NoSuchGroup   the folder holds no replica of that group
-└── IdentityMismatch  the folder belongs to another cluster or node
+├── StorageFailed     A write or sync failed. The page cache cannot be trusted, so the process exits with code 74.
+│   └── LogLost       The log once held data, but none of it is readable.
+├── StorageFull       The disk is full. Nothing was lost, and the call can be retried.
+├── SnapshotDamaged   A snapshot file fails verification.
+├── UnknownFormat     A file has a newer or unknown format version.
+├── LossRefused       An operator's request to accept data loss does not match the data directory.
+│   └── NoSuchGroup   The data directory has no replica of the requested group.
+└── IdentityMismatch  The data directory belongs to another cluster or node.
 """
 
 from __future__ import annotations
 
 EXIT_STORAGE_FAILED = 74
-"""Process exit code after a failed write or fsync (EX_IOERR)."""
+"""The process exit code after a failed write or fsync (EX_IOERR)."""
 
 
 class StorageError(Exception):
-    """Root of the tree."""
+    """The base class of all storage errors."""
 
 
 class StorageFailed(StorageError):
-    """A write or sync failed. What was in flight is neither known durable nor known lost."""
+    """A write or sync failed. Data written since the last successful sync may or may not be durable."""
 
 
 class LogLost(StorageFailed):
-    """There was a log, and nothing of it can be read."""
+    """The log once held data, but none of it is readable."""
 
 
 class StorageFull(StorageError):
-    """The disk is full. Nothing was lost, and the call can be repeated."""
+    """The disk is full. Nothing was lost, and the call can be retried."""
 
 
 class SnapshotDamaged(StorageError):
-    """A chunk or the manifest of a snapshot does not verify."""
+    """A chunk or the manifest of a snapshot file fails verification."""
 
 
 class UnknownFormat(StorageError):
-    """A file of a version that this build does not know."""
+    """A file has a format version that this build does not support."""
 
 
 class IdentityMismatch(StorageError):
-    """The data folder belongs to another cluster or node."""
+    """The data directory belongs to another cluster or node."""
 
 
 class LossRefused(StorageError):
-    """There is no such loss to accept in this folder. Nothing was written."""
+    """An operator's request to accept data loss does not match the data directory. Nothing was written."""
 
 
 class NoSuchGroup(LossRefused):
-    """The folder holds no replica of that group."""
+    """The data directory has no replica of the requested group."""

@@ -1,9 +1,13 @@
-"""The real file system, and the lock on a data folder.
+"""Implement `FileSystem` with Linux system calls, and provide the lock on a data directory.
 
-Owns file descriptors and the details of Linux: gathered writes cut at IOV_MAX, short writes, zero-filled
-preallocation, `fdatasync`, fsync of folders, `flock`. Invariants: a call does everything it says or raises `OSError`;
-nothing is retried after an error; a call that gets no descriptor, not even from the process's reserve, has done
-nothing. Must not know: formats.
+This module handles the operating system's details: splitting vectored writes at IOV_MAX, completing short writes,
+preallocating with zeros, syncing files and directories, and `flock`. It knows nothing about file formats.
+
+Invariants:
+
+* A call either completes or raises `OSError`. It never retries after an error.
+* When the process runs out of file descriptors, a call uses the reserve in `consensus.descriptors`. If the reserve is
+  also empty, the call raises without having changed anything.
 """
 
 from __future__ import annotations
@@ -22,19 +26,22 @@ from paramserver.consensus.storage.errors import IdentityMismatch
 from paramserver.consensus.storage.interface import File
 
 BUFFERS_MAX = 1024
-"""Buffers of one system call (IOV_MAX of Linux)."""
+"""The maximum number of buffers per system call (IOV_MAX on Linux)."""
 ZEROS_BYTES = 1 << 20
-"""Zeros written at a time when a file is preallocated."""
+"""The number of zero bytes per write during preallocation."""
 SYNC_BYTES = 8 << 20
-"""Zeros made durable at a time. A sync of the log must wait for them: with a whole segment of 64 MiB at a time it
-waited for up to 700 ms, and the leader took the disk for stalled."""
+"""Preallocation syncs after writing this many bytes.
+
+A concurrent sync of the log has to wait for these bytes. Syncing a whole 64 MiB segment at once delayed the log by up
+to 700 ms, which made the leader conclude that its disk had stalled.
+"""
 FS_IOC_GETFLAGS, FS_IOC_SETFLAGS, FS_NOCOW_FL = 0x80086601, 0x40086602, 0x00800000
-"""From linux/fs.h, for x86-64 and Arm64."""
+"""These constants come from linux/fs.h, and are valid on x86-64 and Arm64."""
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
 class OsFile:
-    """An open descriptor. Not for use by several threads at once."""
+    """An open file descriptor. It is not thread-safe."""
 
     def __init__(self, descriptor: int, path: str) -> None:
         self._descriptor = descriptor
@@ -72,8 +79,8 @@ class OsFile:
     def preallocate(self, length: int) -> None:
         self._overwrite_in_place()
         os.posix_fallocate(self._descriptor, 0, length)
-        # Write zeros instead of only allocating space: a sync after writing to unwritten extents also costs a commit of
-        # the file system's journal.
+        # Allocating the space is not enough. A sync after the first write to an allocated extent also commits the file
+        # system's journal, so write zeros now to pay that cost in advance.
         zeros = bytes(ZEROS_BYTES)
         for offset in range(0, length, ZEROS_BYTES):
             self.pwrite([memoryview(zeros)[: min(ZEROS_BYTES, length - offset)]], offset)
@@ -98,7 +105,7 @@ class OsFile:
 
 
 def _rest(buffers: list[Payload], written: int) -> list[Payload]:
-    """What is left of `buffers` once `written` bytes of them are out."""
+    """Return what remains of `buffers` after their first `written` bytes."""
     for position, buffer in enumerate(buffers):
         if written < len(buffer):
             return [memoryview(buffer)[written:], *buffers[position + 1 :]]
@@ -107,7 +114,7 @@ def _rest(buffers: list[Payload], written: int) -> list[Payload]:
 
 
 class OsFileSystem:
-    """`FileSystem` on Linux."""
+    """The `FileSystem` implementation for Linux."""
 
     file_type: type[OsFile] = OsFile
 
@@ -126,7 +133,7 @@ class OsFileSystem:
             return
         parent = os.path.dirname(os.path.abspath(path))
         self.mkdir(parent)
-        # Open the parent first: if that failed after the folder was made, the folder would never be synced.
+        # Open the parent first. If opening it failed after `mkdir`, a retry would find the directory and skip the sync.
         with _folder(parent) as descriptor:
             try:
                 os.mkdir(path, 0o700)
@@ -155,7 +162,7 @@ class OsFileSystem:
 
 @contextlib.contextmanager
 def _folder(path: str) -> Iterator[int]:
-    """A descriptor of the folder."""
+    """Yield an open file descriptor for the directory."""
     descriptor = RESERVE.open(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
     try:
         yield descriptor
@@ -165,7 +172,7 @@ def _folder(path: str) -> Iterator[int]:
 
 
 class ReadOnlyFileSystem(OsFileSystem):
-    """For reading a folder that may be in use. Calls that would change something raise `OSError(EROFS)`."""
+    """A file system for reading a directory that a server may be using. Modifications raise `OSError(EROFS)`."""
 
     def open(self, path: str, *, create: bool = False) -> File:
         if create:
@@ -183,7 +190,7 @@ class ReadOnlyFileSystem(OsFileSystem):
 
 
 def in_use(directory: str) -> bool:
-    """Whether a process holds the folder's lock. Nothing is changed."""
+    """Return whether a process holds the lock on the data directory. This does not modify the directory."""
     try:
         descriptor = os.open(os.path.join(directory, "lock"), os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -198,8 +205,11 @@ def in_use(directory: str) -> bool:
 
 
 class DirectoryLock:
-    """Holds `<directory>/lock` exclusively until `release` or the end of the process. Raises `IdentityMismatch` when
-    another process holds it: two processes on one folder would write one log."""
+    """An exclusive lock on `<directory>/lock`, held until `release` is called or the process exits.
+
+    The lock keeps two processes from writing the same log. The constructor raises `IdentityMismatch` if another process
+    holds it.
+    """
 
     def __init__(self, directory: str) -> None:
         OsFileSystem().mkdir(directory)

@@ -1,8 +1,14 @@
-"""Which node a data folder belongs to, and what that node knows of its peers (I2 node-identity).
+"""Record which node a data directory belongs to, and what that node knows about its peers (I2 node-identity).
 
-Owns the file `identity`: one line of JSON, one line with its CRC32C. Invariants: every change is durable before the
-call returns (temp file, fsync, rename, fsync of the folder); a folder never changes its owner, and a file that
-can't be read is never replaced by a new identity. Must not know: how peers are asked.
+Each data directory has a random UUID, which the node's peers store. This lets them detect a node that returns with a
+wiped directory and could otherwise vote twice. The data is kept in the file `identity`, which has one line of JSON and
+one line with the CRC32C of that JSON.
+
+Invariants:
+
+* Every change is durable before the call returns. The file is replaced atomically.
+* A directory never changes its owner.
+* An unreadable file is never replaced with a new identity.
 """
 
 from __future__ import annotations
@@ -26,7 +32,11 @@ from paramserver.consensus.storage.small_files import read_small, replace_small
 
 FORMAT_VERSION = 1
 PROTOCOL_FORMAT_VERSION = 2
-"""Adds `protocol`. It is not written for Raft, so that earlier releases open exactly the directories they can run."""
+"""The format that adds the `protocol` key.
+
+Raft clusters keep writing version 1. Releases that support only Raft therefore open Raft directories and reject Paxos
+directories.
+"""
 UUID_BYTES = 16
 FILE_BYTES_MAX = 1 << 20
 _FILE = "identity"
@@ -36,16 +46,22 @@ RESTORE = "restore it, or start this node on an empty folder and give its place 
 
 @dataclass(frozen=True, slots=True)
 class ClusterListing:
-    """What a node is told of its cluster at each start. `terms`: what never changes, such as the numbers of the first
-    nodes. `addresses`: those of all nodes or of some, which may change. Empty: not known."""
+    """The description of the cluster that a node receives from its configuration at each start.
+
+    `terms` encodes the settings that never change, such as the IDs of the initial nodes. It is unrelated to Raft terms.
+    `addresses` holds the addresses of some or all nodes, which may change. An empty value means unknown.
+    """
 
     terms: str = ""
     addresses: Mapping[NodeId, str] = field(default_factory=dict)
 
 
 def _alone(change: Callable[Concatenate[NodeIdentity, Of], None]) -> Callable[Concatenate[NodeIdentity, Of], None]:
-    """One change at a time, whichever thread it comes from: all write the same file, and none returns before what it
-    relies on is durable."""
+    """Decorate a method so that it holds the identity's lock.
+
+    All changes write the same file. The lock also keeps a call from returning early because it saw a change by another
+    thread that is not yet durable.
+    """
 
     @wraps(change)
     def alone(identity: NodeIdentity, /, *args: Of.args, **kwargs: Of.kwargs) -> None:
@@ -56,7 +72,7 @@ def _alone(change: Callable[Concatenate[NodeIdentity, Of], None]) -> Callable[Co
 
 
 class NodeIdentity:
-    """The folder's identity. Every change is written to the file at once."""
+    """The identity of a data directory. Every change is written to disk immediately."""
 
     def __init__(
         self,
@@ -90,52 +106,58 @@ class NodeIdentity:
 
     @property
     def listed(self) -> ClusterListing:
-        """From the last start whose addresses the cluster has on record."""
+        """The listing from the most recent start whose addresses the cluster has recorded."""
         return self._listed
 
     @_alone
     def take_up(self, listed: ClusterListing) -> None:
-        """The cluster has these addresses on record: store them."""
+        """Store the listing. Call this after the cluster has recorded its addresses."""
         if self._listed != listed:
             self._listed = listed
             self._save()
 
     @property
     def peers(self) -> dict[NodeId, bytes]:
-        """The uuids of the other nodes' folders, as they are stored here."""
+        """The stored UUID of each peer's data directory."""
         return dict(self._peers)
 
     @property
     def lives(self) -> dict[NodeId, tuple[int, bytes]]:
-        """The latest start of each peer that this node has met: its incarnation, and a value that tells two
-        starts with the same incarnation apart."""
+        """The latest known start of each peer, as (incarnation, `life`).
+
+        The incarnation counts the peer's starts. `life` is a random value that distinguishes two starts with the same
+        incarnation.
+        """
         return dict(self._lives)
 
     @property
     def features(self) -> dict[NodeId, frozenset[str]]:
-        """The features that each peer supported when this node last met it."""
+        """The features that each peer supported when it last connected to this node."""
         return dict(self._features)
 
     @property
     def activated(self) -> bool:
-        """Whether every member has confirmed once that it has stored this folder's uuid."""
+        """Whether every member has at some point confirmed that it stored this directory's UUID."""
         return self._activated
 
     @property
     def joined(self) -> bool:
-        """Whether the node joined after the bootstrap. Then the folder holds only replicas that group 0 ordered, and
-        none from the member list, even if that contains the node's number."""
+        """Whether the node joined an existing cluster, as opposed to being one of its initial nodes.
+
+        Such a node holds only the replicas that the metadata group (group 0) assigns to it. It creates no replicas from
+        the initial member list, even if that list contains its node ID.
+        """
         return self._joined
 
     def identity(self) -> Identity:
-        """The form that `Wal.open` takes."""
+        """Return this identity in the form that `Wal.open` takes."""
         return Identity(
             cluster=self.cluster, node=self.node, node_uuid=self.uuid, peers=self.peers, activated=self._activated
         )
 
     @_alone
     def remember_peer(self, node: NodeId, uuid: bytes) -> None:
-        """Store a peer's uuid. Raises `IdentityMismatch` when another one is stored for that node."""
+        """Store a peer's UUID. Raises `IdentityMismatch` if a different UUID is already stored for that node."""
         known = self._peers.get(node)
         if known == uuid:
             return
@@ -150,12 +172,12 @@ class NodeIdentity:
         try:
             self._save()
         except StorageFailed:
-            del self._peers[node]  # Otherwise the next call would take it for stored.
+            del self._peers[node]  # Otherwise, the next call would assume that the UUID is on disk.
             raise
 
     @_alone
     def replace_peer(self, node: NodeId, uuid: bytes) -> None:
-        """Store that uuid for the node in place of the one before, because group 0 decided so."""
+        """Overwrite a peer's stored UUID, after the metadata group (group 0) has replaced that node."""
         if node == self.node or len(uuid) != UUID_BYTES:
             raise IdentityMismatch(f"data folder {uuid.hex()} is none for node {node} as a peer of node {self.node}")
         if self._peers.get(node) != uuid:
@@ -166,7 +188,7 @@ class NodeIdentity:
 
     @_alone
     def forget_peer(self, node: NodeId) -> None:
-        """The node has left the cluster."""
+        """Remove a peer that has left the cluster."""
         known, _ = self._peers.pop(node, None), self._lives.pop(node, None)
         self._features.pop(node, None)
         if known is not None:
@@ -174,8 +196,10 @@ class NodeIdentity:
 
     @_alone
     def meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> None:
-        """Store the latest start of a peer. If it comes with an earlier one later, its folder was replaced by an old
-        copy."""
+        """Store a peer's latest start.
+
+        If the peer later connects with an earlier start, its data directory must have been replaced by an old copy.
+        """
         if self._peers.get(node) == uuid and self._lives.get(node, (0, b""))[0] < incarnation:
             self._lives[node] = (incarnation, life)
             self._save()
@@ -195,8 +219,10 @@ class NodeIdentity:
 
     @_alone
     def join(self) -> None:
-        """Store that the node joins after the bootstrap, before any member can admit it. Raises `IdentityMismatch` for
-        a folder that took part in the bootstrap."""
+        """Record that the node is joining an existing cluster. Call this before any member can admit the node.
+
+        Raises `IdentityMismatch` if the directory belongs to one of the cluster's initial nodes.
+        """
         if self._activated and not self._joined:
             raise IdentityMismatch(
                 f"data folder {self._directory!r} has taken part since the bootstrap; start it without --join"
@@ -207,7 +233,10 @@ class NodeIdentity:
 
     @_alone
     def use_protocol(self, protocol: str) -> None:
-        """Raises `IdentityMismatch` if the directory may have taken part under another one (X5 one-protocol)."""
+        """Store the consensus protocol (X5 one-protocol).
+
+        Raises `IdentityMismatch` if the directory may already have been used in a cluster with a different protocol.
+        """
         if protocol == self.protocol:
             return
         if self._activated or (self._joined and self._peers):
@@ -252,12 +281,18 @@ def load_or_create(
     listed: ClusterListing | None = None,
     formerly: bytes = b"",
 ) -> NodeIdentity:
-    """The identity of a data folder. A new folder gets one, which is durable when this returns. `listed`: from this
-    start. The id of the cluster may have changed with its addresses: a folder with another id is accepted if it was
-    begun with the same `terms`, or if that id is `formerly`.
+    """Load the identity of a data directory, or durably create one if the directory is new.
 
-    Raises `IdentityMismatch` when the folder belongs to another cluster or node, or when its identity can't be read, or
-    is missing although there is a log; `UnknownFormat`; `StorageFailed`."""
+    `listed` is the cluster listing of the current start. A change of addresses may have changed the cluster ID. A
+    directory with a different cluster ID is therefore still accepted if it has the same `listed.terms`, or if its ID
+    equals `formerly`.
+
+    Raises:
+        IdentityMismatch: The directory belongs to another cluster or node, or the identity file is corrupt, or the file
+            is missing although a log exists.
+        UnknownFormat: The file has an unsupported version.
+        StorageFailed: Reading or writing failed.
+    """
     filesystem = patient(filesystem)
     path = f"{directory}/{_FILE}"
     try:
@@ -278,8 +313,11 @@ def load_or_create(
 
 
 def read_identity(filesystem: FileSystem, directory: str) -> dict[str, Any]:
-    """The content of the folder's identity file. Raises `IdentityMismatch` when it is damaged, `UnknownFormat`, and
-    `StorageFailed`, also when there is no such file."""
+    """Return the parsed content of the directory's identity file.
+
+    Raises `IdentityMismatch` if the file is corrupt, `UnknownFormat` if its version is unsupported, and `StorageFailed`
+    if it is missing or cannot be read.
+    """
     path = f"{directory}/{_FILE}"
     try:
         raw = read_small(filesystem, path, FILE_BYTES_MAX)

@@ -1,7 +1,7 @@
-"""Reads a data folder without its server: what is in it, and whether the checksums are right.
+"""Describe the contents of a data directory and verify its checksums, without starting a server.
 
-Owns the descriptions of logs, records and snapshot files that people are shown. Invariants: nothing is written, moved
-or removed; the log is read by the same code as at a start. Must not know: command lines.
+The operator's offline tools display the values returned here. This module never writes, moves or deletes a file. It
+reads the log with the same code as a server start, so it reports what the server would find.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _GROUP_FOLDER = re.compile(r"group-(\d{1,10})")
 
 @dataclass(frozen=True, slots=True)
 class ProblemLocation:
-    """A problem and where it is. `offset` in bytes; -1: the file as a whole."""
+    """A problem and its location. `offset` is in bytes, or -1 if the problem concerns the whole file."""
 
     path: str
     offset: int
@@ -34,7 +34,7 @@ class ProblemLocation:
 
 @dataclass(frozen=True, slots=True)
 class SegmentInfo:
-    """`part`: "newest" or "older" segment of the log, or "spare": not in use."""
+    """A description of one log file. `part` is "newest" or "older" for a segment in use, and otherwise "spare"."""
 
     number: int
     path: str
@@ -48,7 +48,11 @@ class SegmentInfo:
 
 @dataclass(frozen=True, slots=True)
 class GroupInfo:
-    """Live entries are [first_index, last_index]; none if last_index is lower. `replica` 0: the bootstrap's."""
+    """A description of one group's state in the log.
+
+    The log holds the entries from `first_index` to `last_index` inclusive, and none if `last_index` is lower. `replica`
+    is 0 for a replica that was created with the cluster.
+    """
 
     group: GroupId
     replica: int
@@ -77,7 +81,7 @@ class LogInfo:
     tombstones: tuple[tuple[GroupId, int], ...]
     discarded_tail_bytes: int
     damage: tuple[str, ...]
-    """Damage that a start would find now; empty if everything that was durable can be read."""
+    """The corruption that a server start would find now. It is empty if all durable data is readable."""
     notes: tuple[str, ...]
 
 
@@ -96,8 +100,16 @@ class RecordInfo:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInfo:
-    """`state`: "current" (the one that the log names), "older", "unrecorded" (newer than that one), "half-written",
-    "missing" or "damaged"; `problem` says what is wrong."""
+    """A description of one snapshot file.
+
+    `state` is one of these values:
+
+    * "current": The log refers to this snapshot.
+    * "older": The current snapshot supersedes it.
+    * "unrecorded": It is newer than any snapshot that the log refers to.
+    * "half-written": It is a temporary file.
+    * "missing" or "damaged": It is unusable, and `problem` gives the details.
+    """
 
     group: GroupId
     path: str
@@ -109,8 +121,11 @@ class SnapshotInfo:
 
 
 def inspect_log(filesystem: FileSystem, directory: str, identity: Identity | None = None) -> LogInfo:
-    """Read the log as a start with that identity would. Raises `UnknownFormat`, `StorageFailed`, `LogLost`, and
-    `IdentityMismatch` for a segment of another node's."""
+    """Read the log as a server with that identity would at startup, and describe it.
+
+    Raises `UnknownFormat`, `StorageFailed` or `LogLost`. Raises `IdentityMismatch` if a segment belongs to another
+    node.
+    """
     found = read_log(filesystem, directory, identity)
     head = found.head
     damage = list(found.warnings)
@@ -181,8 +196,10 @@ def _groups(found: Recovered) -> Iterator[GroupInfo]:
 
 
 def dump_log(filesystem: FileSystem, directory: str) -> Iterator[RecordInfo | ProblemLocation]:
-    """Every record of the log's segments in the order of batches, with the damaged places in between. Raises the same
-    errors as `inspect_log`."""
+    """Yield every record of the log in write order, and a `ProblemLocation` in place of each corrupt batch.
+
+    Raises the same errors as `inspect_log`.
+    """
     for row in read_log(filesystem, directory, None).segments:
         yield from _dump_segment(filesystem, segment_path(directory, row.number), row)
 
@@ -228,8 +245,11 @@ def _record(data: bytes, header: Header) -> RecordInfo:
 def inspect_snapshots(
     filesystem: FileSystem, directory: str, recorded: dict[GroupId, SnapshotMeta]
 ) -> Iterator[SnapshotInfo | ProblemLocation]:
-    """Check every byte of every snapshot file. `recorded`: the snapshots that the log names. A `ProblemLocation` is a
-    foreign file. Raises `StorageFailed`."""
+    """Verify every byte of every snapshot file, and yield a description of each file.
+
+    `recorded` holds the snapshots that the log refers to. A file that does not belong in the directory yields a
+    `ProblemLocation`. Raises `StorageFailed` if reading fails.
+    """
     store = SnapshotFiles(filesystem, directory, read_only=True)
     missing = dict(recorded)
     for folder in filesystem.listdir(directory) if filesystem.exists(directory) else []:
@@ -271,7 +291,7 @@ def _snapshot(
 
 
 def recorded_snapshots(filesystem: FileSystem, directory: str) -> dict[GroupId, SnapshotMeta]:
-    """The snapshots that the log in that folder names; empty when no log can be read."""
+    """Return the snapshot that the log records for each group. The result is empty if the log is unreadable."""
     try:
         found = read_log(filesystem, directory, None)
     except (StorageError, StorageFailed):

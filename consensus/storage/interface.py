@@ -1,7 +1,10 @@
-"""The interface of storage to its host, and the interface of the file system that storage uses.
+"""Define the interfaces of storage, and the values that pass through them.
 
-Owns the values that both exchange. Invariants: a `Wal` has one caller at a time; `write` buffers nothing; when `sync`
-returns, everything written is durable. Must not know: messages, elections, tensors, threads.
+The runtime calls `LogStore` for the write-ahead log and `SnapshotStore` for snapshot files. Storage in turn reaches the
+disk only through `FileSystem`, so that tests can substitute a simulated disk.
+
+The log has one caller at a time, except where a method states otherwise. `write` does not buffer data in the process.
+When `sync` returns, everything written so far is durable.
 """
 
 from __future__ import annotations
@@ -24,8 +27,10 @@ from paramserver.consensus.core.interface import (
 
 @dataclass(frozen=True, slots=True)
 class Creation:
-    """The record of a replica that group 0 ordered on this node: its id, and the configuration that it starts with.
-    Replicas of the bootstrap have no such record."""
+    """The ID and initial configuration of a replica that the metadata group (group 0) assigned to this node.
+
+    Replicas that were created with the cluster have no such record.
+    """
 
     replica: ReplicaId
     configuration: Configuration
@@ -33,12 +38,20 @@ class Creation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupAppend:
-    """What must become durable for one group, in this order: creation, snapshot record, hard state, entries, marks.
+    """The changes to one group that must become durable.
 
-    `tombstone` (alone): the replica with that id was deleted here, and none with that id is ever created here again. If
-    the group's log belongs to that replica, everything of the group but the tombstone is released. `forget` (alone):
-    the newest snapshot can't be read, so snapshot and entries are dropped and the forgetful mark begins (W7
-    forgetful-replicas). `clear_forgetful`: that mark ends."""
+    They are written in this order: `create`, `install`, `hard_state`, `entries`, `clear_forgetful`. An append that sets
+    `tombstone` or `forget` must set nothing else.
+
+    Attributes:
+        create: Records a new replica.
+        tombstone: The ID of a replica that was deleted and may never be created here again. If the group's log belongs
+            to that replica, the log is discarded and only the tombstone remains.
+        forget: Discards the snapshot and all entries, because the newest snapshot is unreadable. It also marks the
+            replica as forgetful, meaning that it may have lost acknowledged entries (W7 forgetful-replicas).
+        clear_forgetful: Removes the forgetful mark.
+        install: Records a snapshot whose file is already durable.
+    """
 
     group: GroupId
     create: Creation | None = None
@@ -52,8 +65,11 @@ class GroupAppend:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """The owner of a log. `cluster` and uuids are 16 bytes. `peers`: the uuids of the other nodes, where known.
-    `activated`: the node may have voted and acknowledged entries, so it must have a log."""
+    """The node that owns a log.
+
+    `cluster` and all UUIDs are 16 bytes long. `peers` holds the known UUIDs of other nodes. `activated` means that the
+    node may have voted or acknowledged entries, so its log must exist.
+    """
 
     cluster: bytes
     node: int
@@ -64,15 +80,20 @@ class Identity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveredGroup:
-    """What the log holds of one group. `entries` are contiguous and follow the snapshot (or start at or below it).
+    """The state of one group, as read from the log at startup.
 
-    `forgetful`: durable entries or a snapshot's record are lost, now or before an earlier start, and were not replaced
-    by a leader yet. The mark is durable. `entries` and `snapshot` are what is left, and `damage` tells people what was
-    found and where. `hard_state_lost`: term and vote may be lost, too. No leader can restore a vote, so this replica
-    must not run; it must be removed, and added again under a new id."""
+    Attributes:
+        entries: Contiguous entries. There is no gap between the snapshot and the first entry, but they may overlap.
+        damage: A description for operators of what was lost and where.
+        forgetful: Durable entries or a snapshot record were lost, and no leader has replaced them yet. The loss may
+            have been found by an earlier start, because the mark is durable. `entries` and `snapshot` hold what
+            remains.
+        hard_state_lost: The term and vote may also be lost. A leader cannot restore a vote, so this replica must not
+            run. It must be removed from the group and added again under a new ID.
+    """
 
     hard_state: HardState
-    """`commit` is at most the last index that is left."""
+    """The term, vote and commit index. The commit index never exceeds the last remaining index."""
     snapshot: SnapshotMeta | None
     entries: tuple[Entry, ...]
     damage: str = ""
@@ -83,61 +104,96 @@ class RecoveredGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovery:
-    """`incarnation` is this start's number, durable. `discarded_tail_bytes` is the torn tail, if any."""
+    """The result of reading the log at startup.
+
+    `incarnation` is the number of this start, and is already durable. `discarded_tail_bytes` is the size of the
+    incomplete write, if any, that was discarded from the end of the log.
+    """
 
     incarnation: int
     groups: dict[GroupId, RecoveredGroup]
     damage: str = ""
-    """Not empty if records were lost, now or before an earlier start, of which not even the group is known, and no
-    later table lists all groups. `groups` tells what that means for each group in it. But a bootstrap replica that is
-    not in `groups` may have voted here, too, so it must not run."""
+    """A description of lost records whose groups are unknown, or an empty string.
+
+    The loss may have been found by an earlier start. It is not reported if a later segment head lists the state of all
+    groups. `groups` shows the effect on each known group. A replica that was created with the cluster but is missing
+    from `groups` must not run either, because the lost records may have held its vote.
+    """
     discarded_tail_bytes: int = 0
     tombstones: tuple[tuple[GroupId, ReplicaId], ...] = ()
     warnings: tuple[str, ...] = ()
-    """Damage that cost nothing, because no live record was hit."""
+    """The locations of corrupt batches. They are harmless if they held no record that is still needed."""
 
 
 class LogStore(Protocol):
-    """`paramserver.consensus.storage.wal.wal.Wal` by shape. Opened by `Wal.open(filesystem, directory, identity,
-    options) -> (Wal, Recovery)`, which has already made everything it recovered durable again."""
+    """The write-ahead log, implemented by `paramserver.consensus.storage.wal.wal.Wal`.
+
+    `Wal.open(filesystem, directory, identity, options)` returns the log and a `Recovery`. Everything in that `Recovery`
+    is durable by then.
+    """
 
     @property
     def full(self) -> bool:
-        """There is no space for another segment; `prepare` looks for some again. May be read from any thread, like
-        `exhausted`."""
+        """Whether the disk has no space for another segment file. Any thread may read this.
+
+        `prepare` checks for space again.
+        """
 
     @property
     def exhausted(self) -> bool:
-        """The disk is full, and the space that is left in the log is kept for entries that were appended before."""
+        """Whether the disk is full and the log's remaining space is needed for entries that were already accepted.
+
+        Any thread may read this.
+        """
 
     @property
     def unprepared(self) -> bool:
-        """Whether `prepare` has something to do. May be read from any thread."""
+        """Whether `prepare` has work to do. Any thread may read this."""
 
     def write(self, appends: Sequence[GroupAppend]) -> None:
-        """Write all appends as one batch, with one gathered write of at most `flush_bytes_max` (8 MiB) unless one entry
-        is larger. Begins new segments as needed. Raises `StorageFull` if there is no space: the caller must pass the
-        same append objects again later, in each group's order. Raises `StorageFailed` otherwise. On a full disk appends
-        without commands go into a reserve."""
+        """Write the appends to the log, starting new segments as needed. They are durable only after `sync`.
+
+        The appends form one batch and one vectored write, unless they exceed `flush_bytes_max` (8 MiB by default). A
+        single larger entry is never split. On a full disk, appends that contain no commands can still use reserved
+        space.
+
+        Raises:
+            StorageFull: There is no space. The caller must pass the same append objects again later, keeping their
+                order within each group.
+            StorageFailed: The write failed for another reason.
+        """
 
     def sync(self) -> None:
-        """Make all written batches durable. Raises `StorageFailed`: the process must end (bug: sync_retried)."""
+        """Make all written batches durable.
+
+        If this raises `StorageFailed`, the process must exit instead of retrying (bug: sync_retried).
+        """
 
     def release(self, group: GroupId, below_index: int) -> None:
-        """Entries of the group below that index are covered by a durable snapshot record."""
+        """Allow the log to discard the group's entries below that index. A durable snapshot record must cover them."""
 
     def prepare(self) -> None:
-        """Make a spare segment ready, which takes tens of ms because it is filled with zeros; returns at once when
-        there is one. Only this method and `load` may be called from other threads, at any time."""
+        """Create a spare segment file, unless one is ready.
+
+        This takes tens of milliseconds, because the file is filled with zeros. `prepare` and `load` are the only
+        methods that other threads may call, and they may do so at any time.
+        """
 
     def load(self, group: GroupId, entries: Sequence[Entry]) -> tuple[Entry, ...] | None:
-        """The same entries with all payloads: those that are only in the log are read, and checked against their CRC.
-        None when an entry is not in the log any more, because it was superseded or released, or its replica was
-        deleted. May be called from any thread. Raises `StorageFailed`: the log is damaged, and the process must end."""
+        """Return the entries with their payloads, reading those that are only on disk and verifying their CRCs.
+
+        Returns None if an entry is no longer in the log, because it was overwritten or released or its replica was
+        deleted. Any thread may call this. Raises `StorageFailed` if the log is corrupt, in which case the process must
+        exit.
+        """
 
     def idle(self) -> None:
-        """Nothing was appended for 100 ms: write an empty batch, which records that the last real one is durable.
-        Damage to that one is then not taken for a torn tail."""
+        """Write an empty batch, which records that the preceding batch is durable. Call this after 100 ms without
+        appends.
+
+        Without this record, recovery would mistake corruption in the last batch for an incomplete write, and discard
+        it.
+        """
 
     def close(self) -> None: ...
 
@@ -146,63 +202,63 @@ class SnapshotFileWriter(Protocol):
     def write(self, chunk: Payload) -> None: ...
 
     def commit(self) -> SnapshotMeta:
-        """fsync, rename, fsync of the folder; returns the meta with `size_bytes`."""
+        """Sync the file, rename it, and sync its directory. Return the metadata with `size_bytes` filled in."""
 
     def abort(self) -> None: ...
 
 
 class SnapshotFileReceiver(SnapshotFileWriter, Protocol):
-    """A `SnapshotFileWriter` for a snapshot that another node sends. Receiving it may go on after a restart."""
+    """A `SnapshotFileWriter` for a snapshot from another node. The transfer can resume after a restart."""
 
     @property
     def held_bytes(self) -> int:
-        """Bytes of content that are there already, also from before a restart, and were checked."""
+        """The number of content bytes received and verified so far, including those from before a restart."""
 
     def leave(self) -> None:
-        """Close the file, and keep what is in it."""
+        """Close the file without deleting it, so that the transfer can resume later."""
 
 
 class SnapshotStore(Protocol):
-    """Snapshot files of all groups of a node: temp file, CRC per chunk, manifest, fsync, rename, fsync of folder."""
+    """The snapshot files of all groups of a node. Each file is checksummed and is created atomically."""
 
     def create(self, group: GroupId, meta: SnapshotMeta) -> SnapshotFileWriter: ...
 
     def receive(self, group: GroupId, meta: SnapshotMeta) -> SnapshotFileReceiver:
-        """Like `create`, but continues with what was received of the snapshot before. Files are kept over restarts."""
+        """Like `create`, but resume from the data already received for this snapshot, even before a restart."""
 
     def sweep(self, group: GroupId, keep_snapshot_id: str) -> None:
-        """Remove half-received files, except that of this snapshot; empty: remove all."""
+        """Delete the group's partially received files, except the one for `keep_snapshot_id` (which may be empty)."""
 
     def read(self, group: GroupId, snapshot_id: str, offset: int = 0) -> Iterator[memoryview]:
-        """The content from `offset` on, in chunks of at most 1 MiB, each checked. Raises `SnapshotDamaged`."""
+        """Yield the content from `offset` onwards, in verified chunks of at most 1 MiB. Raises `SnapshotDamaged`."""
 
     def delete_older(self, group: GroupId, keep_snapshot_id: str) -> None: ...
 
     def distrust(self, group: GroupId, reason: str) -> None:
-        """Write a durable mark that this node's snapshots of the group may hold a wrong state."""
+        """Durably mark this node's snapshots of the group as distrusted, meaning that they may hold an incorrect state."""
 
     def distrusted(self, group: GroupId) -> str:
-        """The reason in that mark; empty when there is none."""
+        """Return the reason that was passed to `distrust`, or an empty string if the group is not marked."""
 
     def trust(self, group: GroupId) -> None:
-        """Remove that mark: the newest snapshot holds a right state, and its record is durable."""
+        """Remove the mark set by `distrust`. The newest snapshot must be correct, and its log record must be durable."""
 
     def delete_all(self, group: GroupId) -> None:
-        """The group's replica was deleted: remove all its snapshots, half-written ones too."""
+        """Delete all snapshots of a deleted replica, including partially written ones."""
 
 
 class File(Protocol):
-    """An open file. All offsets and sizes in bytes."""
+    """An open file. All offsets and sizes are in bytes."""
 
     def pwrite(self, buffers: Sequence[Payload], offset: int) -> None:
-        """Write all buffers one after the other. Raises `OSError` if not everything was written."""
+        """Write the buffers consecutively at `offset`. Raises `OSError` if not everything was written."""
 
     def pread(self, length: int, offset: int) -> bytes: ...
 
     def size(self) -> int: ...
 
     def preallocate(self, length: int) -> None:
-        """Allocate and fill with zeros up to `length`."""
+        """Allocate the first `length` bytes of the file and fill them with zeros."""
 
     def datasync(self) -> None: ...
 
@@ -210,7 +266,7 @@ class File(Protocol):
 
 
 class FileSystem(Protocol):
-    """The only way storage touches a disk: `storage/filesystem.py`, or a simulated one."""
+    """The file operations that storage uses. `filesystem.py` implements them for Linux, and `memory.py` simulates them."""
 
     def open(self, path: str, *, create: bool = False) -> File: ...
 
@@ -219,7 +275,7 @@ class FileSystem(Protocol):
     def listdir(self, path: str) -> list[str]: ...
 
     def mkdir(self, path: str) -> None:
-        """Create with parents; fine when it exists."""
+        """Create the directory and its parents. An existing directory is not an error."""
 
     def rename(self, source: str, target: str) -> None: ...
 
@@ -228,5 +284,7 @@ class FileSystem(Protocol):
     def sync_directory(self, path: str) -> None: ...
 
     def boot_id(self) -> str:
-        """Identifies this run of the machine. While it is the same, everything that was written is at least in the page
-        cache. "unknown": it can't be read."""
+        """Return an ID that changes whenever the machine reboots, or "unknown" if it cannot be read.
+
+        As long as the ID is unchanged, all written data is on disk or in the page cache.
+        """

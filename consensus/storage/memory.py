@@ -1,9 +1,14 @@
-"""A file system in memory for the simulator and tests. It can lose what was not synced, fail, and flip bits.
+"""Simulate a file system in memory, with injected crashes, I/O errors and bit flips. Tests and the simulator use it.
 
-Owns what is durable and what is only in the page cache. Invariants: after `crash` a file holds what was synced, and, if
-the crash was `torn`, any of the 512-byte sectors written since; names that were made, changed or removed without a sync
-of their folder may be as before, the latest changes first; after a failed sync a later one does not write the same
-pages again, as on Linux (bug: sync_retried); all randomness comes from the injected source. Must not know: formats.
+Each file has two versions: the durable content, and the content in the simulated page cache. The model follows these
+rules:
+
+* After `crash`, a file holds the data that was synced. After a `torn` crash, it may also hold any subset of the
+  512-byte sectors written since the last sync.
+* A crash can undo the creation, renaming or deletion of a file if its directory was not synced. The most recent changes
+  are undone first.
+* After a failed sync, a later sync does not write the affected pages. Linux behaves the same way (bug: sync_retried).
+* All randomness comes from a source that the caller passes in.
 """
 
 from __future__ import annotations
@@ -22,38 +27,48 @@ SECTOR_BYTES = 512
 
 
 class PowerLost(BaseException):
-    """The simulated machine stopped in the middle of an IO call. Not an `Exception`: no handler may go on from it."""
+    """The simulated machine lost power during an I/O call. This is not an `Exception`, so error handlers cannot catch
+    it.
+    """
 
 
 @dataclass(slots=True)
 class FaultPlan:
-    """Which calls fail, and how. `calls` counts IO calls from 1, except `exists`, `listdir`, `size`, `pread` and
-    `close`."""
+    """The faults to inject.
+
+    `calls` counts I/O calls, and the first call is number 1. `exists`, `listdir`, `size`, `pread` and `close` are not
+    counted.
+    """
 
     calls: int = 0
     fail_call: int = 0
-    """The call with this number raises `OSError(fail_errno)` (0: none); a failed sync has synced nothing."""
+    """The number of the call that raises `OSError(fail_errno)`, or 0 for none. A failed sync makes nothing durable."""
     fail_errno: int = errno.EIO
     stop_call: int = 0
-    """The machine loses power at the call with this number, which raises `PowerLost`. A write may be done in part, any
-    other call is not done."""
+    """The number of the call during which the machine loses power, or 0 for none.
+
+    That call raises `PowerLost`. A write may take partial effect, and any other call has no effect.
+    """
     fail_syncs: int = 0
-    """How many of the next `datasync` calls fail."""
+    """The number of upcoming `datasync` calls that fail."""
     descriptor_calls: int = 0
-    """How many calls have needed a file descriptor."""
+    """The number of calls so far that needed a file descriptor."""
     no_descriptor_call: int = 0
-    """Of these calls the one with this number, and the `no_descriptor_more` calls after it, get EMFILE and do
-    nothing."""
+    """The first call, as counted by `descriptor_calls`, that fails with EMFILE and has no effect.
+
+    The next `no_descriptor_more` such calls fail in the same way.
+    """
     no_descriptor_more: int = 0
     capacity_bytes: int = 1 << 62
-    """Total size of all files; a call that would exceed it gets ENOSPC."""
+    """The limit on the total size of all files. A call that would exceed it fails with ENOSPC."""
     copy_on_write: bool = False
-    """Overwriting needs as much free space as is written. A write that lacks it stores what fits, and gets ENOSPC."""
+    """Whether overwriting data needs free space. A write that lacks the space stores what fits and fails with ENOSPC.
+    """
     fired: bool = False
 
 
 def _put(content: bytearray, data: bytes | memoryview, offset: int) -> None:
-    """Write with one copy: an assignment to a slice of the bytearray itself would make two."""
+    """Write `data` into `content` with a single copy. Assigning to a slice of the bytearray would copy it twice."""
     if offset == len(content):
         content += data
         return
@@ -67,7 +82,7 @@ class _Inode:
     volatile: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
     dirty: list[tuple[int, int]] = field(default_factory=list)
-    """Ranges [start, end) written since the last sync, in order."""
+    """The byte ranges [start, end) written since the last sync, in write order."""
 
     def write(self, data: bytes, offset: int) -> None:
         _put(self.volatile, data, offset)
@@ -83,7 +98,7 @@ class _Inode:
         self.dirty.clear()
 
     def lose(self, random: Randomness, *, torn: bool) -> None:
-        """The machine lost power: some of the sectors that were not synced may be on the disk."""
+        """Simulate a power loss. If `torn` is set, a random part of the unsynced data reaches the disk."""
         for start, end in self.dirty if torn else ():
             fate = random.randrange(0, 4)
             if fate == 0:
@@ -100,7 +115,7 @@ class _Inode:
 
 
 class MemoryFile:
-    """An open file. After a crash or a kill it raises `OSError(EBADF)`: its process is gone."""
+    """An open file. After `crash` or `kill`, it raises `OSError(EBADF)`, because the process that opened it is gone."""
 
     def __init__(self, filesystem: MemoryFileSystem, path: str, inode: _Inode) -> None:
         self._filesystem = filesystem
@@ -156,7 +171,7 @@ class MemoryFile:
 
 
 class MemoryFileSystem:
-    """`FileSystem` in memory. Folders need no syncing; names in them do."""
+    """An in-memory `FileSystem`. A new directory is durable immediately, but a file name needs `sync_directory`."""
 
     def __init__(self) -> None:
         self.faults = FaultPlan()
@@ -233,11 +248,11 @@ class MemoryFileSystem:
     # --- faults --------------------------------------------------------------------------------------------------
 
     def kill(self) -> None:
-        """Only the process ends: nothing that was written is lost."""
+        """Simulate the death of the process. The page cache survives, so no written data is lost."""
         self.life += 1
 
     def crash(self, random: Randomness, torn: bool = True) -> None:
-        """The machine loses power: what was not synced is lost, or with `torn` partly there."""
+        """Simulate a power loss. Unsynced data is lost, except that a random part survives if `torn` is set."""
         self.life += 1
         self._boot += 1
         kept = random.randrange(0, len(self._unsynced) + 1) if torn else 0
@@ -249,32 +264,32 @@ class MemoryFileSystem:
         self._names = dict(self._durable_names)
 
     def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
-        """Flip a bit on the disk and in the cache."""
+        """Flip a bit both on the disk and in the page cache."""
         inode = self._names[posixpath.normpath(path)]
         inode.volatile[offset] ^= 1 << bit
         if offset < len(inode.durable):
             inode.durable[offset] ^= 1 << bit
 
     def read(self, path: str) -> bytes:
-        """A file's bytes as a process sees them, not counted as IO."""
+        """Return the file's bytes as a process would see them. This does not count as an I/O call."""
         return bytes(self._names[posixpath.normpath(path)].volatile)
 
     def read_durable(self, path: str) -> bytes:
-        """The bytes that survive any loss of power."""
+        """Return the bytes of the file that would survive any power loss."""
         return bytes(self._names[posixpath.normpath(path)].durable)
 
     def is_folder(self, path: str) -> bool:
         return posixpath.normpath(path) in self._folders
 
     def overwrite(self, path: str, data: bytes, offset: int = 0) -> None:
-        """Change bytes durably, without the process that uses the file."""
+        """Durably change bytes behind the back of the process that uses the file."""
         inode = self._names[posixpath.normpath(path)]
         inode.write(data, offset)
         inode.sync()
 
     @contextmanager
     def unhindered(self) -> Iterator[None]:
-        """For changes that a test makes to the disk: meanwhile no call fails or is counted."""
+        """Suspend fault injection and call counting, so that a test can modify the disk."""
         faults, self.faults = self.faults, FaultPlan()
         try:
             yield
@@ -285,7 +300,7 @@ class MemoryFileSystem:
         return sum(len(inode.volatile) for inode in self._names.values())
 
     def descriptor(self, path: str) -> None:
-        """A call needs a descriptor. Raises `OSError` when there is none."""
+        """Count a call that needs a file descriptor. Raises `OSError` if the fault plan denies it one."""
         faults = self.faults
         faults.descriptor_calls += 1
         if 0 <= faults.descriptor_calls - faults.no_descriptor_call <= faults.no_descriptor_more:
@@ -296,7 +311,10 @@ class MemoryFileSystem:
     # --- for MemoryFile ------------------------------------------------------------------------------------------
 
     def stops(self, what: str, path: str) -> bool:
-        """Count a call. True: the machine loses power during it. Raises `OSError` when it is the one to fail."""
+        """Count an I/O call, and return whether the machine loses power during it.
+
+        Raises `OSError` if the fault plan makes this call fail.
+        """
         faults = self.faults
         faults.calls += 1
         if faults.stop_call and faults.calls >= faults.stop_call:
@@ -313,7 +331,7 @@ class MemoryFileSystem:
 
     @property
     def dead(self) -> bool:
-        """The machine lost power at an earlier call."""
+        """Whether the machine lost power during an earlier call."""
         return 0 < self.faults.stop_call < self.faults.calls
 
     def check(self, what: str, path: str) -> None:

@@ -1,6 +1,7 @@
-"""Options of the log.
+"""Define the options of the write-ahead log.
 
-Owns `WalOptions`. Invariant: what `validate` accepts can be used as it is. Must not know: how segments are used.
+The log is a sequence of fixed-size files called segments. An entry is *live* as long as the log must keep it. A segment
+without live entries is *retired*, and its file can be recycled as a new segment.
 """
 
 from __future__ import annotations
@@ -12,47 +13,63 @@ from paramserver.consensus.storage.wal.batches import ALIGN_BYTES
 
 SEGMENT_BYTES_MIN = 4 * ALIGN_BYTES
 LOG_MULTIPLE, LOG_BYTES = 8, 512 << 20
-"""Between two snapshots a group writes this multiple of its state's size, but at most `LOG_BYTES` or the state's size,
-whichever is more. These are the runtime's defaults; here they only decide how many files are worth keeping."""
+"""The parameters for estimating how much log a group writes between two snapshots.
+
+The estimate is `LOG_MULTIPLE` times the size of the group's state, capped at the larger of `LOG_BYTES` and the state's
+size. The values match the runtime's defaults. Here, they only determine how many retired files are kept.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WalOptions:
-    """All sizes in bytes."""
+    """The options of the log. All sizes are in bytes."""
 
     segment_bytes: int = 64 << 20
-    """Size of a segment file. A batch that is larger gets a file of its own size."""
+    """The size of a segment file. A larger batch gets a file that is sized to fit."""
     flush_bytes_max: int = 8 << 20
-    """Records of one batch. More records make several batches; a larger record is a batch by itself."""
+    """The maximum size of the records in one batch. Larger writes are split, and a larger record gets its own batch."""
     spare_segments: int = 1
-    """Segment files kept ready, either new and filled with zeros or recycled; when nothing is written, one more. If
-    there is none when the log needs the next segment, the log waits until one is made."""
+    """The number of segment files to prepare in advance. One more is prepared while the log is idle.
+
+    A spare is either recycled or newly filled with zeros. If the log needs a segment and has no spare, the write waits
+    until a file is created.
+    """
     retired_segments_max: int = 8
-    """Files without live entries that are kept to be recycled; or as many as the log has needed before, if that is
-    more, unless the disk is full. The others are removed, and so are those beyond `retired_limit`."""
+    """The number of retired files to keep for recycling.
+
+    If the log has needed more files before and the disk is not full, that larger number is kept. `retired_limit` caps
+    both numbers. The remaining files are deleted.
+    """
     retired_bytes_min: int = 64 << 20
-    """Files of this total size may be kept for recycling however small the groups' states are."""
+    """The total size of retired files that may be kept even if the groups' states are very small."""
     held_segments_max: int = 8
-    """Live entries may be spread over this many segments more than they would fill. Beyond that, the live entries of
-    the segment that holds the least are written again, which frees it, if they take little space. Beyond two such
-    segments this is done already if they take next to nothing, because for each segment that is not free another one
-    must be made and filled with zeros while training begins."""
+    """The number of excess segments that the log tolerates, beyond those that its live entries would fill.
+
+    Above this number, the log frees its emptiest segment by copying the live entries, provided that they fill at most a
+    quarter of it. If they fill at most 1/64, it does so as soon as there are more than two excess segments. The reason
+    is that each excess segment forces the log to create and zero-fill another file, which slows the start of training.
+    """
     reserve_bytes: int = 4 << 20
-    """Size of a file that is kept for hard state, no-ops and configurations when the disk is full: 1024 batches."""
+    """The size of the file reserved for hard state, no-ops and configurations on a full disk.
+
+    The default holds 1024 batches.
+    """
     open_copy_bytes_max: int = 8 << 20
-    """A log with at most this much live payload is copied as a whole when it is opened."""
+    """If the live payloads total at most this size, opening the log copies all of them into a new segment."""
     recovered_bytes_max: int = 4 << 20
-    """Payload of each group's newest entries that is in memory after the log was opened. The rest is read when it is
-    needed."""
+    """The payload size of each group's newest entries that is loaded at startup. Older payloads are read on demand."""
 
     def retired_limit(self, snapshot_bytes: Iterable[int]) -> int:
-        """How many files are worth keeping for groups with snapshots of these sizes: twice the log that they write
-        between snapshots. The limit falls when a model is deleted, which returns the space."""
+        """Return the maximum number of retired files to keep, given the size of each group's snapshot.
+
+        The limit is twice the log that the groups write between snapshots. It drops when a model is deleted, which
+        frees the disk space.
+        """
         log_bytes = sum(min(LOG_MULTIPLE * size, max(LOG_BYTES, size)) for size in snapshot_bytes)
         return max(self.retired_bytes_min, 2 * log_bytes) // self.segment_bytes
 
     def validate(self) -> None:
-        """Raises `ValueError` that lists all problems."""
+        """Raise a `ValueError` that lists every invalid option, if there is any."""
         problems = []
         for name in ("segment_bytes", "reserve_bytes"):
             size = getattr(self, name)

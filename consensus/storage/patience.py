@@ -1,8 +1,10 @@
-"""A file system that waits when the process has no free file descriptor.
+"""Wrap a `FileSystem` so that calls wait when the process runs out of file descriptors.
 
-A call that gets no descriptor has done nothing, so it is tried again until there is one: such a shortage ends by
-itself, and is no failure of the disk. Used wherever a thread may wait. New segments of the log are made without it,
-because while there is no descriptor for one, votes still go into the reserve. Must not know: who waits.
+A shortage of descriptors is temporary and is not a disk failure. A call that fails for this reason has had no effect,
+so it is safe to retry until it succeeds.
+
+Storage uses this wrapper wherever a thread may block. The log does not use it to create new segments. It treats a
+shortage there like a full disk, so that votes can still be written to the reserve file, which is already open.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ PAUSE_S = 0.02
 
 
 class PatientFileSystem:
-    """`FileSystem` over another one."""
+    """A `FileSystem` that retries calls on another `FileSystem` until a file descriptor is available."""
 
     def __init__(self, filesystem: FileSystem) -> None:
         self._filesystem = filesystem

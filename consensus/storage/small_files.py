@@ -1,7 +1,6 @@
-"""Files of a few lines that are read and replaced as a whole.
+"""Read and atomically replace small files.
 
-Invariant: if the machine stops at any moment, the complete old file or the complete new one is there. Must not know:
-their content.
+If the machine crashes at any point during a replacement, either the complete old file or the complete new file remains.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ TEMPORARY = ".temporary"
 
 
 def read_small(filesystem: FileSystem, path: str, bytes_max: int) -> bytes:
-    """The file's content, at most `bytes_max` of it. Raises `OSError`."""
+    """Return the file's content, truncated to `bytes_max` bytes. Raises `OSError`."""
     file = patient(filesystem).open(path)
     try:
         return file.pread(min(file.size(), bytes_max), 0)
@@ -25,8 +24,10 @@ def read_small(filesystem: FileSystem, path: str, bytes_max: int) -> bytes:
 
 
 def replace_small(filesystem: FileSystem, folder: str, name: str, parts: Sequence[Payload]) -> None:
-    """Replace the file; the new one is durable when this returns. After an `OSError` the old file is still there,
-    unless the last step failed."""
+    """Atomically replace the file. The new content is durable when this returns.
+
+    After an `OSError`, the old file is still in place, unless only the final sync of the directory failed.
+    """
     filesystem = patient(filesystem)
     path = f"{folder}/{name}"
     temporary = path + TEMPORARY

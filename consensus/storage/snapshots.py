@@ -1,13 +1,20 @@
-"""Snapshot files of all groups of a node.
+"""Read and write the snapshot files of all groups of a node.
+
+Each group has its own directory:
 
     group-<group>/<snapshot id>.snapshot
-    group-<group>/distrusted        a text: why this node's snapshots of the group may hold a wrong state
-    chunk header | up to 1 MiB | chunk header | ... | manifest header | manifest
+    group-<group>/distrusted        exists if the snapshots may hold an incorrect state, and contains the reason
 
-Owns their format. Invariants: a file gets its final name only when it is complete and durable (temp file, fsync,
-rename, fsync of the folder); a state and the index up to which it goes are always in the same file (bug:
-applied_index_apart); a file is read only if the checksum of its manifest is right, and a chunk is handed out only if
-its own is. Must not know: what the content means, the log.
+A snapshot file is a sequence of checksummed chunks. It ends with a manifest, which holds the snapshot's metadata:
+
+    chunk header | up to 1 MiB | chunk header | ... | manifest header | manifest | length of header and manifest
+
+Invariants:
+
+* A file gets its final name only when it is complete and durable. It is written under a temporary name, synced and
+  renamed, and then its directory is synced.
+* A state and its last applied index are always stored in the same file (bug: applied_index_apart).
+* A file is read only if its manifest has a valid checksum. Each chunk is verified before it is returned.
 """
 
 from __future__ import annotations
@@ -29,11 +36,12 @@ from paramserver.consensus.storage.wal.tables import decode_meta, encode_meta
 MAGIC = b"PSSN"
 FORMAT_VERSION = 2
 CHUNK_BYTES = 1 << 20
-"""Content of every chunk but the last."""
+"""The content size of every chunk except the last."""
 SYNC_BYTES = 8 << 20
-"""A snapshot is synced whenever this much was written, so that no long sync at its end holds up those of the log."""
+"""A snapshot file is synced after every this many bytes. One long sync at the end would delay the log's syncs."""
 META_BYTES_MAX = 64 << 10
-HEADER = struct.Struct("<4sBBHIQQQII")  # magic, version, kind, zero, group, number, offset, content, payload CRC, CRC
+# The fields are magic, version, kind, zero, group, chunk number, content offset, length, payload CRC and header CRC.
+HEADER = struct.Struct("<4sBBHIQQQII")
 _LENGTH_AT_END = struct.Struct("<I")
 _CRC = struct.Struct("<I")
 _CHUNK, _MANIFEST = 1, 2
@@ -42,18 +50,21 @@ _DISTRUSTED = "distrusted"
 REASON_BYTES_MAX = 4096
 SUFFIX, _TEMPORARY, _RECEIVING = ".snapshot", ".temporary", ".receiving"
 HALF_WRITTEN = (_TEMPORARY, _RECEIVING)
-"""Endings of the names of files that are not complete snapshots yet."""
+"""The file name suffixes of incomplete snapshots."""
 
 
 def check_snapshot_id(snapshot_id: str) -> None:
-    """Ids come from other nodes and become file names. Raises `ValueError`."""
+    """Raise `ValueError` unless the ID is safe to use as a file name. IDs can come from other nodes."""
     if not _ID.fullmatch(snapshot_id):
         raise ValueError(f"snapshot id {snapshot_id!r}: 1 to 100 letters, digits, '.', '_' and '-' are possible")
 
 
 def snapshot_path(directory: str, group: GroupId, snapshot_id: str) -> str:
-    """Every snapshot has a name of its own, so that the record of an older snapshot never leads to a newer state (bug:
-    applied_index_apart)."""
+    """Return the path of a snapshot file.
+
+    Every snapshot has a unique name, so the log record of an older snapshot can never refer to a newer state (bug:
+    applied_index_apart).
+    """
     check_snapshot_id(snapshot_id)
     return f"{directory}/group-{group}/{snapshot_id}{SUFFIX}"
 
@@ -83,12 +94,14 @@ def _parse(raw: bytes, path: str) -> _Frame:
 
 
 class SnapshotFile:
-    """A `SnapshotFileWriter`: the content goes to a temporary file, and `commit` gives that its final name. After an
-    error the temporary file is removed, now or at the next start.
+    """A `SnapshotFileWriter` that writes to a temporary file, which `commit` renames.
 
-    `receiving`: a `SnapshotFileReceiver`. Its temporary file is kept over a restart, and the chunks in it whose
-    checksums are right count as received. They are written again, because they may be in the page cache only, after a
-    sync of an earlier process failed (W3 recovered-is-rewritten, bug: sync_retried)."""
+    After an error, the temporary file is deleted, either immediately or at the next start.
+
+    With `receiving`, this is a `SnapshotFileReceiver`. Its temporary file survives a restart, and the chunks with valid
+    checksums count as received. Those chunks are written again, because they may exist only in the page cache if a sync
+    failed in the previous process (W3 recovered-is-rewritten, bug: sync_retried).
+    """
 
     def __init__(
         self,
@@ -118,11 +131,11 @@ class SnapshotFile:
 
     @property
     def held_bytes(self) -> int:
-        """Bytes of content taken so far, also before a restart."""
+        """The number of content bytes accepted so far, including those from before a restart."""
         return self._content_bytes + len(self._pending)
 
     def write(self, chunk: Payload) -> None:
-        """Take the next piece of the content, of any size. Raises `StorageFull`, `StorageFailed`."""
+        """Append content of any size. Raises `StorageFull` or `StorageFailed`."""
         view = memoryview(chunk).cast("B")
         while len(view):
             room = self._chunk_bytes - len(self._pending)
@@ -142,14 +155,14 @@ class SnapshotFile:
         header = _header(_MANIFEST, self._group, self._chunks, self._content_bytes, len(manifest), crc32c(manifest))
         self._put([header, manifest, _LENGTH_AT_END.pack(HEADER.size + len(manifest))])
         if self._open_file().size() != self._end:
-            # The file that was found is longer than this snapshot.
+            # The partial file left by an earlier process is longer than this snapshot.
             self.abort()
             raise SnapshotDamaged(f"{self._temporary}: what an earlier life left does not belong to this snapshot")
         self._run(self._publish)
         return meta
 
     def leave(self) -> None:
-        """Close the file as it is, so that receiving can go on after a restart."""
+        """Close the file without deleting it, so that the transfer can resume after a restart."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -161,7 +174,7 @@ class SnapshotFile:
             try:
                 self._filesystem.unlink(self._temporary)
             except OSError:
-                return  # The next start removes it.
+                return  # The file is deleted after the next start.
 
     def _start(self) -> None:
         self._filesystem.mkdir(self._folder)
@@ -172,8 +185,10 @@ class SnapshotFile:
             self._take_over(self._file)
 
     def _take_over(self, file: File) -> None:
-        """Continue after the complete chunks that are in the file. The last chunk of the snapshot is always received
-        again, because it ends the transfer."""
+        """Rewrite the valid chunks that are already in the file, so that receiving resumes after them.
+
+        The snapshot's last chunk is always received again, because its arrival completes the transfer.
+        """
         while self._content_bytes + self._chunk_bytes < self._meta.size_bytes:
             raw = file.pread(HEADER.size + self._chunk_bytes, self._end)
             content = memoryview(raw)[HEADER.size :]
@@ -222,14 +237,20 @@ class SnapshotFile:
 
 
 class SnapshotFiles:
-    """A `SnapshotStore`. Making one removes temporary files from before the start, except those of snapshots that were
-    being received: `receive` continues with one of them, and `sweep` removes the others."""
+    """The `SnapshotStore` implementation.
+
+    The constructor deletes temporary files left by an earlier process, except for partially received snapshots.
+    `receive` can resume one of those, and `sweep` deletes the others.
+    """
 
     def __init__(
         self, filesystem: FileSystem, directory: str, *, read_only: bool = False, chunk_bytes: int = CHUNK_BYTES
     ) -> None:
-        """`read_only`: for reading a folder that a server may be using. `chunk_bytes`: simulations use smaller chunks,
-        because their states are small; all nodes must use the same."""
+        """Open the snapshot directory.
+
+        Set `read_only` to read a directory that a server may be using. Simulations reduce `chunk_bytes` because their
+        states are small. All nodes must use the same `chunk_bytes`.
+        """
         self._filesystem = filesystem = patient(filesystem)
         self._chunk_bytes = chunk_bytes
         self._directory = directory
@@ -255,7 +276,7 @@ class SnapshotFiles:
         )
 
     def sweep(self, group: GroupId, keep_snapshot_id: str) -> None:
-        """Remove the group's half-received snapshots, except that one."""
+        """Delete the group's partially received snapshots, except for `keep_snapshot_id`."""
         folder = f"{self._directory}/group-{group}"
         try:
             if not self._filesystem.exists(folder):
@@ -267,7 +288,7 @@ class SnapshotFiles:
             raise StorageFailed(f"removing half-received snapshots in {folder}: {error}") from error
 
     def meta(self, group: GroupId, snapshot_id: str) -> SnapshotMeta:
-        """The meta in the file's manifest. Raises `SnapshotDamaged`, also when there is no such file."""
+        """Return the metadata from the file's manifest. Raises `SnapshotDamaged` if the file is corrupt or missing."""
         file, path = self._open(group, snapshot_id)
         try:
             return self._manifest(file, path, group, snapshot_id)[0]
@@ -277,8 +298,7 @@ class SnapshotFiles:
             file.close()
 
     def read(self, group: GroupId, snapshot_id: str, offset: int = 0) -> Iterator[memoryview]:
-        """The content from `offset` on, chunk by chunk. Raises `SnapshotDamaged` at the first chunk whose checksum is
-        wrong."""
+        """Yield the content from `offset` onwards, chunk by chunk. Raises `SnapshotDamaged` at the first corrupt chunk."""
         file, path = self._open(group, snapshot_id)
         try:
             meta, chunks = self._manifest(file, path, group, snapshot_id)
@@ -294,7 +314,7 @@ class SnapshotFiles:
             file.close()
 
     def verify(self, group: GroupId, meta: SnapshotMeta) -> None:
-        """Read the whole file, and check that it is the snapshot that the log names. Raises `SnapshotDamaged`."""
+        """Read the whole file, and raise `SnapshotDamaged` if it is corrupt or does not match the log's `meta`."""
         said = self.meta(group, meta.snapshot_id)
         if (said.index, said.term) != (meta.index, meta.term):
             raise SnapshotDamaged(
@@ -305,9 +325,11 @@ class SnapshotFiles:
             pass
 
     def delete_older(self, group: GroupId, keep_snapshot_id: str) -> None:
-        """Remove the group's other snapshots, unless they go further than the one to keep. Unreadable ones go, too.
-        Call it when the record of the one to keep is durable in the log. Raises `SnapshotDamaged` if that one is
-        unreadable: then all of them stay."""
+        """Delete the group's other snapshots, except for readable ones with a higher index than `keep_snapshot_id`.
+
+        Call this only after the log record of the snapshot to keep is durable. If that snapshot is unreadable, this
+        raises `SnapshotDamaged` and deletes nothing.
+        """
         keep = self.meta(group, keep_snapshot_id)
         folder = f"{self._directory}/group-{group}"
         try:
@@ -319,10 +341,10 @@ class SnapshotFiles:
         except OSError as error:
             raise StorageFailed(f"removing older snapshots in {folder}: {error}") from error
 
-    # --- a state that is not to be trusted --------------------------------------------------------------------------
+    # --- marking a state as incorrect -------------------------------------------------------------------------------
 
     def distrust(self, group: GroupId, reason: str) -> None:
-        """Raises `StorageFull`, `StorageFailed`."""
+        """Durably mark the group's snapshots as possibly incorrect. Raises `StorageFull` or `StorageFailed`."""
         folder = f"{self._directory}/group-{group}"
         path = f"{folder}/{_DISTRUSTED}"
         try:
@@ -340,7 +362,10 @@ class SnapshotFiles:
             raise StorageFailed(f"writing {path}: {error}") from error
 
     def distrusted(self, group: GroupId) -> str:
-        """The reason in the mark; empty when there is no mark. A mark counts even if its reason is incomplete."""
+        """Return the reason given to `distrust`, or an empty string if the group is not marked.
+
+        The mark is valid even if a crash truncated the reason.
+        """
         path = f"{self._directory}/group-{group}/{_DISTRUSTED}"
         try:
             if not self._filesystem.exists(path):
@@ -363,7 +388,7 @@ class SnapshotFiles:
             raise StorageFailed(f"removing {folder}/{_DISTRUSTED}: {error}") from error
 
     def delete_all(self, group: GroupId) -> None:
-        """Remove every file of the group. Call it when the tombstone of its replica is durable."""
+        """Delete every file of the group. Call this only after the replica's deletion is durable in the log."""
         folder = f"{self._directory}/group-{group}"
         try:
             if self._filesystem.exists(folder):
@@ -373,7 +398,7 @@ class SnapshotFiles:
             raise StorageFailed(f"removing snapshots in {folder}: {error}") from error
 
     def _discard(self, path: str) -> None:
-        """Delete a file that is not needed. On a full copy-on-write file system that may fail; it is deleted later."""
+        """Delete an unneeded file. This can fail on a full copy-on-write file system, and a later cleanup then retries."""
         try:
             self._filesystem.unlink(path)
         except OSError as error:
@@ -381,7 +406,7 @@ class SnapshotFiles:
                 raise
 
     def _index(self, group: GroupId, snapshot_id: str) -> int:
-        """The index up to which the snapshot goes; -1 when it is unreadable."""
+        """Return the last index that the snapshot covers, or -1 if the snapshot is unreadable."""
         try:
             return self.meta(group, snapshot_id).index
         except SnapshotDamaged:

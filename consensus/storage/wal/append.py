@@ -1,8 +1,4 @@
-"""Turns appends into records and batches.
-
-Owns the order of records within an append (bug: hard_state_not_durable), and how many go into a batch. Must not know:
-segments, files.
-"""
+"""Convert `GroupAppend` requests into log records, and divide the records into batches for writing."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ from paramserver.consensus.storage.wal.tables import NO_MARKS, Mark, encode_crea
 
 
 def records_of(append: GroupAppend) -> Iterator[Record]:
-    """The records of one append, in the order in which they must become durable (bug: hard_state_not_durable)."""
+    """Yield the records of one append, in the order in which they must become durable (bug: hard_state_not_durable)."""
     group = append.group
     if append.tombstone:
         yield Record(kind=Kind.TOMBSTONE, group=group, index=append.tombstone)
@@ -45,7 +41,7 @@ def entry_record(kind: Kind, group: GroupId, entry: Entry) -> Record:
 
 
 def split(records: Sequence[Record], bytes_max: int) -> Iterator[PendingBatch]:
-    """Cut into batches of at most `bytes_max` bytes of records, or of one record that is larger."""
+    """Divide the records into batches of at most `bytes_max` bytes. A larger record gets its own batch."""
     part: list[Record] = []
     size = 0
     for record in records:
@@ -59,5 +55,9 @@ def split(records: Sequence[Record], bytes_max: int) -> Iterator[PendingBatch]:
 
 
 def plan_head(head: Record, copies: Sequence[Record] = ()) -> PendingBatch:
-    """The first batch of a segment. It holds the table twice, so that damage in one place does not lose it."""
+    """Plan the first batch of a segment.
+
+    The `head` record holds the state of all groups. It is stored twice, so that corruption in one place does not
+    destroy it.
+    """
     return plan_batch([head, *copies, head])

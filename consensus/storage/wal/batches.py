@@ -1,11 +1,18 @@
-"""Batches: the records of one flush, framed so that a reader can tell a complete batch from a torn one (W2
-tail-or-damage).
+"""Encode and verify batches. A batch holds the records of one write to the log.
+
+The framing lets a reader distinguish a complete batch from a *torn* one, whose write was interrupted by a crash (W2
+tail-or-damage):
 
     BATCH record | records ... | INDEX record | zeros up to the next multiple of 4096
 
-Owns the framing and its strict reader; `salvage.py` reads damaged batches. Invariants: a batch starts and ends at a
-multiple of 4096 bytes, so that writing one never touches a sector of an earlier one; `read_batch` returns a batch only
-if every byte is right, padding included, and otherwise raises `BadBatch`. Must not know: files, the state of groups.
+The INDEX record lists the records of the batch. The BATCH and INDEX records both hold the number of the last batch that
+was known to be durable at the time of writing. `recovery.py` has an example of how that number is used.
+
+Invariants:
+
+* A batch starts and ends at a multiple of 4096 bytes, so writing it never touches a sector of an earlier batch.
+* `read_batch` returns a batch only if every byte is valid, including the padding. Otherwise it raises `BadBatch`, and
+  `salvage.py` can recover the intact records.
 """
 
 from __future__ import annotations
@@ -31,20 +38,24 @@ from paramserver.consensus.storage.wal.records import (
 
 ALIGN_BYTES = 4096
 JOIN_BYTES_MAX = 16 << 10
-"""Payloads up to this size are copied next to their header; larger ones are written from where they are."""
-BATCH_BODY = struct.Struct("<QQQII")  # known durable batch, length, offset of the index in the batch, records, zero
-INDEX_BODY = struct.Struct("<QQII")  # known durable batch, length, records, rows
-ROW = struct.Struct("<IBBHQQQQQ")  # group, kind, detail, zero, first, last, term, offset, length
+"""Payloads up to this size are copied into one buffer with their headers. Larger ones are written without copying."""
+# The fields are last durable batch, batch length, offset of the INDEX record in the batch, record count and zero.
+BATCH_BODY = struct.Struct("<QQQII")
+INDEX_BODY = struct.Struct("<QQII")  # The fields are last durable batch, batch length, record count and row count.
+ROW = struct.Struct("<IBBHQQQQQ")  # The fields are those of `Row`, with a zero after `detail`.
 
 
 class BadBatch(Exception):
-    """There is no complete batch at this place; `args[0]` is the first problem found."""
+    """There is no complete, valid batch at this offset. The message describes the first problem found."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A run of adjacent records of one group, kind, detail and term with consecutive indexes. `offset` and `length` are
-    in bytes; `length` counts headers too; `offset` is from the start of the segment."""
+    """One row of an INDEX record.
+
+    A row describes adjacent records that have consecutive log indexes and the same group, kind, detail and term.
+    `offset` is in bytes from the start of the segment. `length` is in bytes and includes the record headers.
+    """
 
     group: int
     kind: Kind
@@ -58,7 +69,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class PendingBatch:
-    """Records that will be one batch, and its length in bytes, padding included."""
+    """The records of a batch that is not yet written. `length` is the size of the batch in bytes, including padding."""
 
     records: tuple[Record, ...]
     rows: tuple[Row, ...]
@@ -67,7 +78,7 @@ class PendingBatch:
 
 @dataclass(frozen=True, slots=True)
 class VerifiedBatch:
-    """A batch of which every byte is right. `end` is where the next one starts."""
+    """A batch that has passed all checks. `end` is the offset at which the next batch starts."""
 
     number: int
     durable: int
@@ -81,11 +92,14 @@ def aligned(length: int) -> int:
 
 
 RUNS = (Kind.ENTRY, Kind.COPY)
-"""Consecutive records of these kinds share a row."""
+"""Consecutive records of these kinds share one row of the INDEX record."""
 
 
 def rows_of(records: Sequence[Record | Header], lengths: Iterable[int], offset: int) -> tuple[Row, ...]:
-    """The index of records that lie one after the other from `offset`; `lengths` are those of their payloads."""
+    """Return the INDEX rows for records that are stored consecutively from `offset`.
+
+    `lengths` holds the payload length of each record.
+    """
     rows: list[Row] = []
     run: tuple[int, Kind, int, int] | None = None
     first = last = start = size = 0
@@ -109,7 +123,7 @@ def rows_of(records: Sequence[Record | Header], lengths: Iterable[int], offset: 
 
 
 def payload_offsets(records: Sequence[Record], offset: int) -> Iterator[int]:
-    """Where the payload of each record lies in a batch that begins at `offset` of its segment."""
+    """Yield the segment offset of each record's payload, for a batch that starts at `offset`."""
     at = offset + HEADER_BYTES + BATCH_BODY.size
     for record in records:
         at += HEADER_BYTES
@@ -126,8 +140,11 @@ def plan_batch(records: Sequence[Record]) -> PendingBatch:
 
 
 def encode_batch(plan: PendingBatch, *, segment: int, offset: int, batch: int, durable: int) -> list[Payload]:
-    """The buffers of one gathered write. Raises `InvariantViolated` when a payload does not match the CRC that came
-    with it: the CRC is checked here, and never computed anew (W1 verifiable-records)."""
+    """Encode the batch as a list of buffers for one vectored write.
+
+    Each payload keeps the CRC that it arrived with. That CRC is verified here and never replaced (W1
+    verifiable-records). Raises `InvariantViolated` if a payload does not match its CRC.
+    """
     body = sum(HEADER_BYTES + len(record.payload) for record in plan.records)
     index_at = HEADER_BYTES + BATCH_BODY.size + body
     length = index_at + HEADER_BYTES + INDEX_BODY.size + ROW.size * len(plan.rows)
@@ -172,7 +189,10 @@ def check_record(record: Record) -> None:
 
 
 def read_batch(data: bytes, offset: int, segment: int, expected: int | None) -> VerifiedBatch:
-    """The whole batch at `offset` of the segment's bytes, number `expected` (None: any). Raises `BadBatch`."""
+    """Read and verify the batch at `offset` in the segment's `data`. Raises `BadBatch` if it is invalid.
+
+    The batch must have the number `expected`, unless that is None.
+    """
     opening, body = read_body(data, offset, segment, Kind.BATCH)
     durable, length, index_at, count, _ = BATCH_BODY.unpack(body)
     if expected is not None and opening.batch != expected:
@@ -197,7 +217,7 @@ def read_batch(data: bytes, offset: int, segment: int, expected: int | None) -> 
 
 
 def read_body(data: bytes, offset: int, segment: int, kind: Kind) -> tuple[Header, memoryview]:
-    """A record of that kind at that place, with its payload. Raises `BadBatch`."""
+    """Return the header and payload of the record at `offset`. Raises `BadBatch` if it is invalid or of another kind."""
     header = decode_header(data, offset, segment)
     payload = payload_of(data, header) if header is not None else None
     if header is None or payload is None or header.kind is not kind:
@@ -209,7 +229,7 @@ def read_body(data: bytes, offset: int, segment: int, kind: Kind) -> tuple[Heade
 
 
 def read_rows(data: bytes, index: Header) -> tuple[int, tuple[Row, ...]]:
-    """The number of records and the rows in an INDEX record whose CRC is right. Raises `BadBatch`."""
+    """Return the record count and the rows of an INDEX record whose CRC has been verified. Raises `BadBatch`."""
     payload = memoryview(data)[index.payload_offset : index.end]
     _, _, records, count = INDEX_BODY.unpack_from(payload)
     if len(payload) != INDEX_BODY.size + ROW.size * count:
@@ -222,8 +242,13 @@ def read_rows(data: bytes, index: Header) -> tuple[int, tuple[Row, ...]]:
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """What the intact records from some place on say: the highest batch that was known to be durable when they were
-    written, the highest batch that they belong to, and where the last of them ends (bytes)."""
+    """A summary of the intact records in part of a segment.
+
+    Attributes:
+        durable: The highest batch number that any of the records reports as durable.
+        batch: The highest batch number that any of the records belongs to.
+        end: The offset at which the last record ends.
+    """
 
     durable: int = 0
     batch: int = 0
@@ -231,8 +256,10 @@ class Evidence:
 
 
 def gather_evidence(data: bytes, start: int, segment: int) -> Evidence:
-    """Look for records that were written after a bad batch. If one of them says that the batch was durable, it is
-    damaged; otherwise it is a torn tail (W2 tail-or-damage)."""
+    """Scan for intact records from `start` onwards, in order to classify an invalid batch (W2 tail-or-damage).
+
+    If a later record reports the batch as durable, the batch is corrupt. Otherwise, it is a torn write.
+    """
     durable = batch = end = 0
     for header in find_headers(data, start, segment):
         batch = max(batch, header.batch)
@@ -245,8 +272,10 @@ def gather_evidence(data: bytes, start: int, segment: int) -> Evidence:
 
 
 def rows_at(data: bytes, offset: int, segment: int, expected: int) -> tuple[tuple[Row, ...], int]:
-    """The rows of batch `expected` at `offset`, and where the next batch starts. The records themselves are not
-    checked. Raises `BadBatch`."""
+    """Return the INDEX rows of batch number `expected` at `offset`, and the offset of the next batch.
+
+    Only the BATCH and INDEX records are verified. Raises `BadBatch`.
+    """
     opening, body = read_body(data, offset, segment, Kind.BATCH)
     _, length, index_at, _, _ = BATCH_BODY.unpack(body)
     index, _ = read_body(data, offset + index_at, segment, Kind.INDEX)
@@ -256,8 +285,10 @@ def rows_at(data: bytes, offset: int, segment: int, expected: int) -> tuple[tupl
 
 
 def find_batch(data: bytes, start: int, segment: int, *, above: int) -> tuple[int, int]:
-    """Find the next batch with a higher number than `above` after a place that can't be read. Returns where it begins,
-    and its number; zeros when there is none."""
+    """Search from `start` for the first batch with a number greater than `above`, skipping unreadable data.
+
+    Returns the batch's offset and number, or (0, 0) if there is no such batch.
+    """
     for header in find_headers(data, start, segment):
         if header.kind is Kind.BATCH and header.batch > above:
             return header.offset, header.batch

@@ -1,12 +1,12 @@
-"""Reads entries of the running log back from disk: for members that are far behind, and after a start.
+"""Read entry payloads back from the log while it is being written.
 
-Owns the reading of payloads by (index, term). Invariants: a payload is returned only if it has the length and the CRC
-that its entry had when it was appended; if the check fails, the entry is looked up again, because it may have been
-superseded, released or moved meanwhile, and its segment recycled; if it is still at the same place, the log is damaged,
-and the process ends, so that the next start finds out what the replica has lost. Must not know: why entries are read,
-who waits for them.
+Payloads are read from disk for followers that are far behind, and for applying entries after a restart. This module is
+thread-safe.
 
-May be used from several threads at a time.
+A payload is returned only if it has the length and CRC that it had when it was appended. A mismatch does not always
+mean corruption, because the writer may have overwritten, released or moved the entry and recycled its segment in the
+meantime. The reader therefore looks the entry up again. If the location is unchanged, the log is corrupt. The process
+then exits, so that the next start can determine what the replica has lost.
 """
 
 from __future__ import annotations
@@ -24,18 +24,21 @@ from paramserver.consensus.storage.patience import patient
 from paramserver.consensus.storage.wal.segments import OpenSegment
 
 GAP_BYTES_MAX = 4096
-"""Payloads with at most this distance are read together. Small ones follow each other with only headers between."""
+"""Payloads separated by at most this many bytes are read in one call. Often only a record header separates them."""
 Place: TypeAlias = tuple[int, int]
-"""(segment, offset of the payload)."""
+"""The location of a payload, as (segment number, offset)."""
 Locate: TypeAlias = Callable[[GroupId, Sequence[Entry]], list[Place] | None]
 
 
 class _Unverified(Exception):
-    """The entry is not at that place."""
+    """The data at the location does not match the entry."""
 
 
 class EntryReader:
-    """`locate` returns the places of entries in the log, or None when one of them is not live any more."""
+    """A reader of entry payloads.
+
+    `locate` returns the current locations of the given entries, or None if any of them is no longer in the log.
+    """
 
     def __init__(self, filesystem: FileSystem, directory: str, locate: Locate) -> None:
         self._filesystem = patient(filesystem)
@@ -84,7 +87,7 @@ class EntryReader:
 
 
 def _spans(entries: Sequence[Entry], places: Sequence[Place]) -> Iterator[tuple[int, int]]:
-    """Ranges [first, last) of entries that are read together."""
+    """Yield the ranges [first, last) of entries that are close enough on disk to be read in one call."""
     if not places:
         return
     first = 0

@@ -1,9 +1,17 @@
-"""Which entries of a group are live, and in which segments they lie, while the log is written.
+"""Track in memory which entries of a group are live, and where they are stored.
 
-Owns the table from which it is known when a segment can be recycled, what the head of a segment lists, and where an
-entry is read back. Invariants: live entries are consecutive, and the place of each is known; entries are released only
-after a durable snapshot record covers them (bug: log_released_before_record); an append leaves no gap. Must not know:
-files.
+An entry is *live* until a conflicting entry overwrites it or it is released after a snapshot. The log uses this
+information to find segments that it can recycle, to write the table at the head of each segment, and to read payloads
+back. This module does no I/O.
+
+Invariants:
+
+* A group's live entries have consecutive indexes, and the location of each is known.
+* An entry is released only after a durable snapshot record covers it (bug: log_released_before_record).
+
+For example, entries 1 to 100 are live, and the record of a snapshot at index 80 is written but not yet synced.
+`release(81)` frees nothing, because a crash could still lose that record. After the sync, `durable_snapshot_index` is
+80, and the same call frees entries 1 to 80.
 """
 
 from __future__ import annotations
@@ -25,8 +33,10 @@ _first = attrgetter("first")
 
 @dataclass(frozen=True, slots=True)
 class EntryRun:
-    """Entries [first, last] of one term in one segment. `size_bytes`: what they take in the log, roughly if some were
-    superseded."""
+    """The entries from `first` to `last` inclusive, which share one term and one segment.
+
+    `size_bytes` is the space that they occupy in the log. It is an estimate after `cut`.
+    """
 
     first: int
     last: int
@@ -35,14 +45,14 @@ class EntryRun:
     size_bytes: int = 0
 
     def cut(self, first: int, last: int) -> EntryRun:
-        """The part [first, last] of it."""
+        """Return the part of this run from `first` to `last` inclusive."""
         share = (last - first + 1) / (self.last - self.first + 1)
         return EntryRun(first, last, self.term, self.segment, round(self.size_bytes * share))
 
 
 @dataclass(slots=True)
 class LiveLog:
-    """The state of one group after the last record that was written."""
+    """The state of one group as of the last written record."""
 
     group: GroupId
     hard_state: HardState = field(default_factory=HardState)
@@ -52,7 +62,7 @@ class LiveLog:
     create: Creation | None = None
     runs: list[EntryRun] = field(default_factory=list)
     offsets: array[int] = field(default_factory=lambda: array("Q"))
-    """Offset of each live entry's payload in its segment."""
+    """The segment offset of each live entry's payload, in index order."""
 
     @property
     def last_index(self) -> int:
@@ -61,21 +71,23 @@ class LiveLog:
         return self.snapshot.index if self.snapshot is not None else 0
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether the log has an entry of that index and term. The last entry that the snapshot covers counts, too."""
+        """Return whether the log has an entry with that index and term, or the snapshot ends with such an entry."""
         if self.snapshot is not None and (self.snapshot.index, self.snapshot.term) == (index, term):
             return True
         return any(run.first <= index <= run.last and run.term == term for run in self.runs)
 
     def place(self, index: int, term: int) -> tuple[int, int] | None:
-        """(segment, offset of the payload) of that entry; None when it is not live."""
+        """Return the segment number and payload offset of the entry, or None if it is not live."""
         at = bisect_right(self.runs, index, key=_first) - 1
         if at < 0 or index > self.runs[at].last or self.runs[at].term != term:
             return None
         return self.runs[at].segment, self.offsets[index - self.runs[0].first]
 
     def append(self, first: int, last: int, term: int, segment: int, size_bytes: int, offsets: Iterable[int]) -> None:
-        """A run of ENTRY records was written. It supersedes all entries at or above `first`. Raises `InvariantViolated`
-        on a gap."""
+        """Track consecutive ENTRY records, which replace all entries from index `first` onwards.
+
+        Raises `InvariantViolated` if they would leave a gap or overlap the snapshot.
+        """
         if first > self.last_index + 1:
             raise InvariantViolated(f"group {self.group}: entry {first} after {self.last_index} leaves a gap")
         if self.snapshot is not None and first <= self.snapshot.index:
@@ -89,7 +101,7 @@ class LiveLog:
         self.extend(first, last, term, segment, size_bytes, offsets)
 
     def extend(self, first: int, last: int, term: int, segment: int, size_bytes: int, offsets: Iterable[int]) -> None:
-        """The entries [first, last] follow the last one."""
+        """Add the entries from `first` to `last` inclusive, which must directly follow the existing entries."""
         self.offsets.extend(offsets)
         self._extend(first, last, term, segment, size_bytes)
 
@@ -101,11 +113,11 @@ class LiveLog:
             self.runs.append(EntryRun(first, last, term, segment, size_bytes))
 
     def lies_in(self, index: int, term: int, segment: int) -> bool:
-        """Whether that entry is live, and in that segment."""
+        """Return whether the entry is live and stored in that segment."""
         return any(run.first <= index <= run.last and (run.term, run.segment) == (term, segment) for run in self.runs)
 
     def move(self, index: int, segment: int, size_bytes: int, offset: int) -> None:
-        """A COPY of that live entry was written to another segment."""
+        """Update the location of a live entry that was copied to another segment."""
         self.offsets[index - self.runs[0].first] = offset
         runs, self.runs = self.runs, []
         for run in runs:
@@ -119,8 +131,10 @@ class LiveLog:
                 self.runs.append(run.cut(index + 1, run.last))
 
     def install(self, meta: SnapshotMeta) -> bool:
-        """A SNAPSHOT record is written. Returns whether the entries above it stay. It changes nothing if a newer
-        snapshot was recorded before."""
+        """Track a SNAPSHOT record, and return whether the entries after the snapshot are kept.
+
+        The record has no effect if a newer snapshot has already been recorded.
+        """
         if self.snapshot is not None and meta.index < self.snapshot.index:
             return True
         keeps = self.holds(meta.index, meta.term)
@@ -130,7 +144,7 @@ class LiveLog:
         return keeps
 
     def mark(self, marks: Mark) -> None:
-        """A MARK is written. The forgetful mark drops the log."""
+        """Track a MARK record. `Mark.FORGETFUL` discards the snapshot and all entries."""
         self.marks = marks
         if Mark.FORGETFUL in marks:
             self.snapshot = None
@@ -143,7 +157,7 @@ class LiveLog:
         del self.offsets[:]
 
     def release(self, below: int) -> None:
-        """Entries below that index are not live any more, except those that no durable snapshot covers."""
+        """Release the entries below that index, but only those that a durable snapshot record covers."""
         below = min(below, self.durable_snapshot_index + 1)
         if self.runs:
             del self.offsets[: max(0, below - self.runs[0].first)]

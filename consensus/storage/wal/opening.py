@@ -1,4 +1,9 @@
-"""Turns what recovery found into the state of a running log (W3 recovered-is-rewritten). Nothing is written here."""
+"""Convert the result of recovery into the in-memory state of an open log.
+
+This module also selects the entries that `Wal.open` must copy into a new segment. An entry that is readable after a
+restart may exist only in the page cache, so it is rewritten unless it is known to be durable (W3
+recovered-is-rewritten). This module itself writes nothing.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,10 @@ from paramserver.consensus.storage.wal.replay import GroupReplay, Position
 def entries_to_open(
     filesystem: FileSystem, directory: str, recovered: Recovered, options: WalOptions
 ) -> tuple[dict[GroupId, list[Entry]], list[Record]]:
-    """Return each group's entries, the newest with their payloads, and the copies that must be written again."""
+    """Return each group's entries, and the COPY records to write to the new segment.
+
+    Only the newest entries include their payloads.
+    """
     places = {number: group.prefix() for number, group in recovered.groups.items()}
     live_bytes = sum(place.length for group in places.values() for _, place in group)
     everything = live_bytes <= options.open_copy_bytes_max
@@ -38,7 +46,7 @@ def entries_to_open(
 
 
 def _newest(found: Sequence[tuple[int, Position]], bytes_max: int) -> int:
-    """The lowest index from which on the payloads take at most `bytes_max`."""
+    """Return the lowest index such that the payloads from that index onwards total at most `bytes_max`."""
     held = 0
     for index, place in reversed(found):
         held += place.length
@@ -48,11 +56,11 @@ def _newest(found: Sequence[tuple[int, Position]], bytes_max: int) -> int:
 
 
 def live_log(group: GroupReplay, copied: set[tuple[GroupId, int]], copy_segment: int) -> LiveLog:
-    """The table of a recovered group: its entries up to the first one that could not be read."""
+    """Build the `LiveLog` of a recovered group from its entries up to the first unreadable one."""
     live = LiveLog(group.group, group.hard_state, group.snapshot, marks=group.marks, create=group.create)
     live.durable_snapshot_index = group.snapshot.index if group.snapshot is not None else 0
     for index, place in group.prefix():
-        # The offset of a copy is set when it is written.
+        # The offset of a copied entry is corrected when the copy is written.
         segment = copy_segment if (group.group, index) in copied else place.segment
         live.extend(index, index, place.term, segment, HEADER_BYTES + place.length, (place.offset,))
     return live

@@ -1,8 +1,11 @@
-"""Records of the log: their 64-byte header, and how they are checked (W1 verifiable-records).
+"""Encode and verify log records. Each record is a 64-byte header followed by a payload (W1 verifiable-records).
 
-Owns the header's layout. Invariant: the checksum of a record is right only at the segment number and offset for which
-it was written. So neither an old record in a recycled segment nor one that the disk wrote to a wrong place is ever
-taken for a live one (bug: recycled_records_verify). Must not know: batches, segment files, what payloads mean.
+The header's checksum is seeded with the record's segment number and offset, so it is valid only at that location. A
+reader therefore never accepts a stale record in a recycled file, or a record that the disk wrote to the wrong place
+(bug: recycled_records_verify).
+
+For example, the file of segment 3 is recycled as segment 9 without being erased. Its old record at offset 4096 is still
+intact, but was checksummed for (3, 4096). The reader checks it against (9, 4096) and rejects it.
 """
 
 from __future__ import annotations
@@ -18,12 +21,13 @@ from paramserver.consensus.storage.errors import UnknownFormat
 
 MAGIC = b"PSWL"
 FORMAT_VERSION = 2
-# magic, version, kind, detail, zero | group, length | term, index, segment, offset, batch | payload CRC, header CRC
+# The fields are magic, version, kind, detail, zero, group, payload length, term, index, segment, offset, batch, payload
+# CRC and header CRC.
 HEADER = struct.Struct("<4sBBBBIIQQQQQII")
 HEADER_BYTES = HEADER.size
 _PLACE = struct.Struct("<QQ")
 _PLACED = struct.Struct("<QQ4sBBBBIIQQQQQI")
-"""The place, and a header without its own CRC."""
+"""The input of the header's CRC: the segment number and offset, followed by the header without that CRC."""
 _PLACE_AT = 32
 _CRC = struct.Struct("<I")
 PAYLOAD_BYTES_MAX = 2**32 - 1
@@ -31,24 +35,29 @@ PAYLOAD_BYTES_MAX = 2**32 - 1
 
 class Kind(IntEnum):
     BATCH = 1
-    """Opens a batch: its number, the last batch known to be durable, lengths."""
+    """The first record of a batch. It holds the batch's size and the number of the last batch known to be durable."""
     HEAD = 2
-    """Table at the head of a segment."""
+    """The table of all groups' state at the start of a segment."""
     SNAPSHOT = 3
-    """A durable snapshot. `detail` 1: the log held the last entry that it covers, so entries above it stay."""
+    """The metadata of a durable snapshot file.
+
+    `detail` is 1 if the log contained the snapshot's last entry, in which case the later entries are kept.
+    """
     HARD_STATE = 4
     ENTRY = 5
-    """Supersedes all earlier records of its group at or above its index. `detail` is the entry's kind."""
+    """A log entry. It replaces the group's earlier entries at or above its index. `detail` is the `EntryKind`."""
     COPY = 6
-    """An entry written again. It supersedes nothing but its own earlier record."""
+    """A copy of an existing entry at a new location. Unlike ENTRY, it does not affect entries with a higher index."""
     INDEX = 7
-    """Closes a batch: lists its records."""
+    """The last record of a batch. It lists the batch's records."""
     CREATE = 8
-    """Group 0 ordered a replica here: `index` is its id, and the payload also holds its first configuration."""
+    """The creation of a replica. `index` is the replica's ID, and the payload holds that ID and the initial
+    configuration.
+    """
     TOMBSTONE = 9
-    """The replica whose id is `index` was deleted, with everything else of its group."""
+    """The deletion of the replica whose ID is `index`. All data of that replica is discarded."""
     MARK = 10
-    """The group's marks are `detail` from now on. If FORGETFUL is one of them, its snapshot and entries are dropped."""
+    """Sets the group's `Mark` flags to `detail`. If they include FORGETFUL, the snapshot and entries are discarded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +75,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """A header whose checksum is right. `offset`: that of the header, in bytes from the start of the segment."""
+    """A record header with a valid checksum. `offset` is the header's position in the segment, in bytes."""
 
     kind: Kind
     detail: int
@@ -89,12 +98,12 @@ class Header:
 
 
 def seed(segment: int, offset: int) -> int:
-    """The start value for the CRC of the header at (`segment`, `offset`)."""
+    """Return the initial CRC value for a header at that segment and offset."""
     return crc32c(_PLACE.pack(segment, offset))
 
 
 def in_place(data: bytes, offset: int, segment: int, *, base: int = 0) -> bool:
-    """Whether the header at `offset` itself says that it belongs to this segment and offset."""
+    """Return whether the segment number and offset stored in the header match its actual location."""
     at = offset - base + _PLACE_AT
     return data[at : at + _PLACE.size] == _PLACE.pack(segment, offset)
 
@@ -102,15 +111,17 @@ def in_place(data: bytes, offset: int, segment: int, *, base: int = 0) -> bool:
 def encode_header(record: Record, *, segment: int, offset: int, batch: int) -> bytes:
     opening = (MAGIC, FORMAT_VERSION, record.kind, record.detail, 0, record.group, len(record.payload))
     ending = (record.term, record.index, segment, offset, batch, record.crc)
-    # The place comes before the header, so that one pass over both gives the CRC that starts from the place.
+    # Prepending the location is equivalent to seeding the CRC with it, and needs only one CRC call.
     placed = _PLACED.pack(segment, offset, *opening, *ending)
     return placed[_PLACE.size :] + _CRC.pack(crc32c(placed))
 
 
 def decode_header(data: bytes, offset: int, segment: int, *, base: int = 0) -> Header | None:
-    """The header at `offset` of the segment, or None when there is no intact one. `data` holds the segment's bytes from
-    `base` on. Raises `UnknownFormat` for an intact header of another version: that is the log of a newer build, not
-    damage."""
+    """Return the header at `offset` in the segment, or None if there is no intact header there.
+
+    `data` holds the segment's bytes starting at offset `base`. Raises `UnknownFormat` for an intact header with an
+    unknown version or kind, because that indicates a newer build and not corruption.
+    """
     at = offset - base
     if not 0 <= at <= len(data) - HEADER_BYTES or data[at : at + 4] != MAGIC:
         return None
@@ -129,7 +140,7 @@ def decode_header(data: bytes, offset: int, segment: int, *, base: int = 0) -> H
 
 
 def payload_of(data: bytes, header: Header) -> memoryview | None:
-    """The record's payload; None if it is not complete or its CRC is wrong."""
+    """Return the record's payload, or None if it is truncated or fails its CRC check."""
     if header.end > len(data):
         return None
     payload = memoryview(data)[header.payload_offset : header.end]
@@ -137,7 +148,7 @@ def payload_of(data: bytes, header: Header) -> memoryview | None:
 
 
 def find_headers(data: bytes, start: int, segment: int) -> Iterator[Header]:
-    """Every intact header from `start` on, at any offset. With this a reader finds where to continue after damage."""
+    """Yield every intact header from `start` onwards, at any offset. Readers use this to skip past corruption."""
     at = data.find(MAGIC, start)
     while at >= 0:
         header = decode_header(data, at, segment)

@@ -1,8 +1,24 @@
-"""Reads the log at a start: which segments belong to it, where it ends, and what was lost (W2 tail-or-damage).
+"""Read the log at startup, and determine which segment files belong to it, where it ends, and what was lost.
 
-Invariants: nothing is written or removed here. If a batch is bad, but a later record says that it was durable, it is
-damaged, and the loss is reported: for the groups that the batch's index names, or for every group if the index can't be
-read either. Any other bad batch is a torn tail, and the log ends before it. Must not know: what is written after that.
+This module never writes or deletes anything.
+
+The log is a sequence of numbered batches, and each batch stores the number of the last batch that was durable when it
+was written. That number decides how an invalid batch is treated (W2 tail-or-damage):
+
+* If a later record reports the batch as durable, the batch is *corrupt*, and its contents may have been acknowledged.
+  The loss is reported for the groups that had records in the batch, or for every group if those are unknown.
+* Otherwise, the batch is a *torn tail*, a write that a crash interrupted before it was synced. The log ends before that
+  batch.
+
+For example, suppose that batch 8 fails its checksum and batch 9 is intact.
+
+* If batch 9 says "durable up to 7", no sync is known to have completed between the two writes. The disk may have stored
+  batch 9 and only part of batch 8 before it lost power. Recovery discards both batches.
+* If batch 9 says "durable up to 8", batch 8 was once complete on disk and was corrupted later. Truncating the log would
+  silently drop acknowledged data, so recovery keeps the intact records and reports the rest as lost.
+
+Each segment starts with a *head*, which is a table of all groups' state and of the older segments still in use. An
+entry is *live* until it is overwritten or released after a snapshot.
 """
 
 from __future__ import annotations
@@ -47,14 +63,19 @@ from paramserver.consensus.storage.wal.tables import (
 )
 
 HEAD_OFFSET = HEADER_BYTES + BATCH_BODY.size
-"""Offset of the HEAD record, which is the first record of a segment's first batch. The last record of that batch is the
-same, so that damage in one place does not lose the table."""
+"""The offset of the HEAD record in a segment, which directly follows the first BATCH record.
+
+A second copy of the HEAD record is at the end of the same batch, in case this one is corrupt.
+"""
 
 
 @dataclass(slots=True)
 class Recovered:
-    """What the log folder holds. `next_batch` and `next_segment` are higher than every number seen, also in discarded
-    parts. `unused`: segment files that do not belong to the log."""
+    """The contents of the log directory.
+
+    `next_batch` and `next_segment` are higher than every number found, including those in discarded data. `unused`
+    lists the segment files that are not part of the log.
+    """
 
     groups: dict[GroupId, GroupReplay] = field(default_factory=dict)
     segments: list[SegmentRow] = field(default_factory=list)
@@ -66,24 +87,26 @@ class Recovered:
     next_segment: int = 1
     discarded_tail_bytes: int = 0
     head: Head | None = None
-    """The table of the newest segment."""
+    """The head of the newest segment."""
     damage: str = ""
-    """Not empty if batches were lost of which not even the groups are known. They may have held records of groups that
-    no later table lists."""
+    """A description of lost batches whose groups are unknown, or an empty string.
+
+    Such batches may have held records of groups that appear nowhere else in the log.
+    """
     damage_known: bool = False
-    """An earlier start found that damage already, and wrote it into its table."""
+    """Whether an earlier start already found `damage` and recorded it in a segment head."""
     warnings: list[str] = field(default_factory=list)
     damaged: set[int] = field(default_factory=set)
-    """Segments with damage. Their live entries are copied to a new one."""
+    """The numbers of the segments that contain corruption. `Wal.open` copies their live entries to a new segment."""
 
     def durable(self, place: Position) -> bool:
-        """Whether the entry is in a batch that was known to be durable when the process that wrote it ended."""
+        """Return whether the entry's batch was known to be durable when the process that wrote it exited."""
         return any(row.number == place.segment and place.batch <= row.durable_batch for row in self.segments)
 
 
 @dataclass(frozen=True, slots=True)
 class _Newest:
-    """A segment with an intact head, and the number of its first batch."""
+    """A segment with an intact head, which is a candidate for the newest segment. `batch` is its first batch number."""
 
     number: int
     batch: int
@@ -92,7 +115,7 @@ class _Newest:
 
 
 class Reader:
-    """Reads one log folder once."""
+    """A single-use reader of one log directory."""
 
     def __init__(self, filesystem: FileSystem, directory: str, identity: Identity | None) -> None:
         self._filesystem = filesystem
@@ -101,10 +124,10 @@ class Reader:
         self._out = Recovered()
         self._stray = Evidence()
         self._scanned: dict[int, Evidence] = {}
-        """The evidence in files that were searched for a head without success, so that they are read only once."""
+        """The scan results of files that have no head, cached so that each file is read only once."""
         self._node = 0
         self._lost_at = ""
-        """Place of the last unreadable batch, if no table was read since."""
+        """The location of the last unreadable batch. It is cleared when a later head is read."""
 
     def read(self) -> Recovered:
         out = self._out
@@ -113,7 +136,7 @@ class Reader:
         heads = [head for head in map(self._head, numbers) if head is not None]
         newest = self._newest(heads)
         listed = newest.head.segments if newest is not None else ()
-        # A segment that was begun before the newest one holds no evidence about later batches.
+        # Skip segments that were started before the newest one, because they cannot report later batches as durable.
         older = {head.number for head in heads if newest is not None and head.batch <= newest.batch}
         self._gather(set(numbers) - {row.number for row in listed} - older)
         if newest is None:
@@ -137,12 +160,14 @@ class Reader:
     # --- finding the newest segment ------------------------------------------------------------------------------
 
     def _newest(self, heads: list[_Newest]) -> _Newest | None:
-        """The segment whose first batch has the highest number, among those with a valid first batch. The numbers of
-        the files don't tell, because a spare file may be used after one with a higher number."""
+        """Return the segment with the highest first batch number, ignoring segments whose first batch is torn.
+
+        Segment numbers do not give the order, because a spare file may be used after a file with a higher number.
+        """
         for found in sorted(heads, key=lambda head: head.batch, reverse=True):
             data = self._load(found.number)
             whole = isinstance(self._next(data, 0, found.number, found.batch), VerifiedBatch)
-            # If the first batch is incomplete and was not durable, it was torn, and the segment was never in use.
+            # An invalid first batch that was never durable is a torn write, so that segment was never in use.
             if whole or gather_evidence(data, 0, found.number).durable >= found.batch:
                 return replace(found, data=data)
         return None
@@ -180,8 +205,7 @@ class Reader:
             )
 
     def _gather(self, numbers: set[int]) -> None:
-        """Look for evidence of durable batches in files that do not belong to the log: spares, recycled and torn
-        ones."""
+        """Scan the files outside the log (spare, recycled or torn segments) for records that report durable batches."""
         for number in sorted(numbers):
             evidence = self._scanned.get(number) or gather_evidence(self._load(number), 0, number)
             self._stray = Evidence(
@@ -190,8 +214,10 @@ class Reader:
         self._out.next_batch = max(self._out.next_batch, self._stray.batch + 1)
 
     def _judge_headless(self) -> None:
-        """No segment has an intact head. Then the folder is new, unless a record in it says that a batch was
-        durable."""
+        """Handle a directory in which no segment has an intact head.
+
+        If any record reports a durable batch, this raises `LogLost`. Otherwise, the log is new.
+        """
         if self._stray.durable:
             raise LogLost(
                 f"the log in {self._directory!r} is lost: no segment has a head that verifies, though batch "
@@ -202,7 +228,7 @@ class Reader:
     # --- reading segments ----------------------------------------------------------------------------------------
 
     def _read_older(self, row: SegmentRow) -> None:
-        """Read a segment whose end is in the table of a later one."""
+        """Read an older segment, whose extent is recorded in the head of the newest segment."""
         data = self._load(row.number)
         self._out.capacities[row.number] = len(data)
         offset, expected = 0, row.first_batch
@@ -211,7 +237,9 @@ class Reader:
                 batch = read_batch(data, offset, row.number, expected)
             except BadBatch as error:
                 if expected > row.durable_batch:
-                    break  # It was not known to be durable. The next start copied what was intact.
+                    # This is a torn tail from an earlier crash. The start after that crash already copied the intact
+                    # entries.
+                    break
                 offset, expected = self._damaged(data, offset, row.number, expected, str(error), end=row.end)
                 if not expected:
                     break
@@ -257,8 +285,10 @@ class Reader:
     def _damaged(
         self, data: bytes, offset: int, number: int, expected: int, problem: str, *, end: int
     ) -> tuple[int, int]:
-        """A durable batch is damaged: apply what is left of it, and note what is lost. Returns the offset and number of
-        the next batch; number 0 when nothing more of the segment can be read."""
+        """Replay the intact records of a corrupt batch that was durable, and record what is lost.
+
+        Returns the offset and number of the next batch. The number is 0 if nothing more of the segment is readable.
+        """
         where = f"segment {number} offset {offset}: batch {expected}: {problem}"
         self._out.warnings.append(where)
         self._out.damaged.add(number)
@@ -277,8 +307,11 @@ class Reader:
     # --- replaying -----------------------------------------------------------------------------------------------
 
     def _group(self, group: GroupId, *, begins: bool = False) -> GroupReplay:
-        """The state of a group. If it is first seen after an unreadable batch, its first records, with a term and a
-        vote, may have been in that batch, unless it `begins` with this record."""
+        """Return the replay state of a group, creating it if necessary.
+
+        A group that first appears after an unreadable batch may have lost its term and vote in that batch. This does
+        not apply if `begins` is set, which means that the current record creates the replica.
+        """
         found = self._out.groups.get(group)
         if found is None:
             found = self._out.groups[group] = GroupReplay(group)
@@ -311,8 +344,7 @@ class Reader:
                 self._group(item.group).apply_entry(item)
 
     def _table(self, head: Head, where: str) -> None:
-        """Apply the table of a segment. It lists all groups at the time when it was written, with everything that must
-        not be lost."""
+        """Apply a segment head. It lists every group that existed when it was written, with its essential state."""
         self._out.incarnation = max(self._out.incarnation, head.incarnation)
         self._out.tombstones = set(head.tombstones)
         self._lost_at = ""
@@ -344,8 +376,10 @@ def _is_head(data: bytes, header: Header) -> bool:
 
 
 def read_log(filesystem: FileSystem, directory: str, identity: Identity | None) -> Recovered:
-    """Read the whole log. `identity`: the owner that it must have, or None. Raises `IdentityMismatch`, `UnknownFormat`,
-    `LogLost`, `StorageFailed`."""
+    """Read the whole log. Unless `identity` is None, check that the log belongs to that node.
+
+    Raises `IdentityMismatch`, `UnknownFormat`, `LogLost` or `StorageFailed`.
+    """
     try:
         return Reader(filesystem, directory, identity).read()
     except OSError as error:
@@ -355,8 +389,11 @@ def read_log(filesystem: FileSystem, directory: str, identity: Identity | None) 
 def load_entries(
     filesystem: FileSystem, directory: str, places: list[tuple[int, Position]], wanted: Container[int]
 ) -> list[Entry]:
-    """The second pass over the log: read and check the payloads of the live entries in `wanted`. It exists so that the
-    first pass need not keep segments in memory. The payloads of other commands stay in the log."""
+    """Build the entries at `places`, reading and verifying the payloads for the indexes in `wanted`.
+
+    The payloads of other commands stay on disk. This is a second pass over the log, so that the first pass does not
+    have to keep the segments in memory.
+    """
     entries: list[Entry] = []
     segments = OpenSegment(filesystem, directory)
     try:

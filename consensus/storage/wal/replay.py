@@ -1,15 +1,17 @@
-"""The state of a group, computed from its records in the order in which they were written (W7 forgetful-replicas).
+"""Rebuild the state of one group by replaying its log records in write order. This module does no I/O.
 
-Owns which records supersede which, and what is left after a loss. Invariants:
+The rules:
 
-* an ENTRY supersedes all entries at or above its index; a COPY only fills its own place;
-* a SNAPSHOT supersedes all entries up to its index. Unless its record says that the log held the last entry it covers,
-  it supersedes all later entries, too;
-* a lost record leaves a hole until a later record supersedes it;
-* a group with a hole is marked, and keeps a state that its log once had: the snapshot, and the entries up to the first
-  hole.
+* An ENTRY record replaces all entries at or above its index. A COPY record affects only its own index.
+* A SNAPSHOT record replaces all entries up to its index. It also discards the later entries, unless it states that the
+  log contained the snapshot's last entry.
+* A lost entry leaves a *hole*, until a later record replaces that entry.
+* A group that still has a hole at the end keeps its snapshot and the entries before the first hole. It is marked
+  *forgetful*, so that it does not vote until a leader has resynchronized it (W7 forgetful-replicas).
 
-Must not know: files, batches.
+For example, a group has a snapshot at index 10 and entries 11 to 20, and entry 15 is corrupt. The group keeps entries
+11 to 14 and is marked forgetful. If the log also has a later SNAPSHOT record for index 18, that snapshot covers the
+hole. The group then keeps entries 19 and 20 and is not marked.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ REPLACE = "its replica must be replaced (paramserver node replace, or paramserve
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """Where an entry's payload is. `batch`: the number of the batch that holds it."""
+    """The location and description of an entry's payload. `batch` is the number of the batch that contains it."""
 
     term: int
     kind: EntryKind
@@ -41,14 +43,14 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class Hole:
-    """A durable entry that can't be read, and where it was."""
+    """A placeholder for a durable entry that is unreadable. `where` describes its location."""
 
     where: str
 
 
 @dataclass(slots=True)
 class GroupReplay:
-    """One group's state while the log is read."""
+    """The state of one group during replay."""
 
     group: GroupId
     hard_state: HardState = field(default_factory=HardState)
@@ -61,17 +63,18 @@ class GroupReplay:
     lost_snapshot: str = ""
     lost_create: str = ""
     lost_replica: int = 0
-    """The replica that the lost CREATE record was for; the index of its batch tells."""
+    """The replica ID from a lost CREATE record, as recovered from the INDEX record of its batch."""
     uncertain: str = ""
-    """Place of a batch in which records of any kind may have been lost: later entries can't be joined to earlier
-    ones."""
+    """The location of a lost batch with unknown contents, or an empty string. Entries after that batch become holes."""
     damage: str = ""
-    """Set by `finish`: one line that says what is missing, or empty."""
+    """A one-line description of what is missing, or an empty string. `finish` sets it."""
     hit: bool = False
-    """The damage was found now, not by an earlier start."""
+    """Whether this start discovered the loss, as opposed to an earlier start."""
 
     def apply_table(self, row: GroupRow, where: str) -> None:
-        """Apply the group's row in the table of a later segment. Entries that it does not list are not live."""
+        """Apply the group's row from the table at the head of a segment. Entries that the row does not list are
+        dropped.
+        """
         self.hard_state, self.snapshot, self.marks = row.hard_state, row.snapshot, row.marks
         self.create, self.lost_replica = row.create, 0
         self.lost_hard_state = self.lost_snapshot = self.lost_create = self.uncertain = ""
@@ -99,7 +102,7 @@ class GroupReplay:
             header.batch,
         )
         if self.uncertain:
-            # A lost record may have superseded the entries before this one, so it can't be joined to them.
+            # A lost record may have replaced the preceding entries, so this entry cannot safely be appended to them.
             place = Hole(self.uncertain)
         if header.kind is Kind.ENTRY:
             self._drop_from(header.index)
@@ -120,7 +123,7 @@ class GroupReplay:
 
     def apply_snapshot(self, meta: SnapshotMeta, *, keeps_above: bool) -> None:
         if self.snapshot is not None and meta.index < self.snapshot.index:
-            return  # A newer snapshot was recorded before.
+            return  # A newer snapshot has already been recorded.
         self.snapshot, self.lost_snapshot = meta, ""
         if keeps_above and not self.uncertain:
             self._drop_below(meta.index + 1)
@@ -131,7 +134,7 @@ class GroupReplay:
         self.last = max(self.last, meta.index)
 
     def apply_loss(self, lost: LostRange) -> None:
-        """A durable record of this group can't be read, but the index of its batch tells which one it was."""
+        """Account for unreadable records whose kind and indexes are known."""
         where = f"segment {lost.segment} offset {lost.offset}"
         if lost.kind is Kind.HARD_STATE:
             self.lost_hard_state = where
@@ -153,18 +156,22 @@ class GroupReplay:
                 self._put(index, Hole(where))
 
     def apply_unknown_loss(self, where: str) -> None:
-        """A durable batch can't be read at all. Any record of this group may have been in it."""
+        """Account for a durable batch that is completely unreadable and may have held any record of this group."""
         self.uncertain = self.lost_hard_state = where
 
     @property
     def replica(self) -> int:
-        """The replica that this log belongs to, if a CREATE record, readable or not, names it. 0: the bootstrap's, or
-        hidden by damage."""
+        """The ID of the replica that owns this log, according to its CREATE record.
+
+        It is 0 if the replica was created with the cluster, or if corruption has hidden that record.
+        """
         return self.create.replica if self.create is not None else self.lost_replica
 
     def finish(self) -> None:
-        """All records were applied. Drop entries that the snapshot covers. If something is missing, mark the group, and
-        keep the entries before the first hole."""
+        """Complete the replay by dropping the entries that the snapshot covers.
+
+        If anything is missing, mark the group as forgetful and keep only the entries before the first hole.
+        """
         if self.snapshot is not None:
             self._drop_below(self.snapshot.index + 1)
         problems = self._problems()
@@ -186,8 +193,12 @@ class GroupReplay:
         self.damage = f"group {self.group}: " + "; ".join(problems) if problems else ""
 
     def mark_forgetful(self, why: str) -> None:
-        """Mark the group, because acknowledged entries may be missing at the end of its log without a trace. Call it
-        after `finish`. Term and vote are intact. A group without a term has acknowledged nothing, and is not marked."""
+        """Mark the group as forgetful, because acknowledged entries may be missing undetectably from the end of its
+        log.
+
+        Call this after `finish`. The term and vote are assumed to be intact. A group in term 0 has never acknowledged
+        anything, so it is not marked.
+        """
         if not self.hard_state.term or Mark.FORGETFUL in self.marks:
             return
         self.hit = True
@@ -218,7 +229,7 @@ class GroupReplay:
         return problems
 
     def prefix(self) -> list[tuple[int, Position]]:
-        """The entries after the snapshot, or from the beginning of the log, up to the first gap."""
+        """Return the consecutive readable entries that follow the snapshot, or that start at index 1 if there is none."""
         found: list[tuple[int, Position]] = []
         index = self.snapshot.index + 1 if self.snapshot is not None else 1
         while isinstance(place := self.log.get(index), Position):
@@ -227,7 +238,7 @@ class GroupReplay:
         return found
 
     def _gap(self) -> int:
-        """The index of the first entry after a gap; 0 when there is no gap."""
+        """Return the index of the first entry after a gap, or 0 if there is no gap."""
         expected = self.snapshot.index + 1 if self.snapshot is not None else 1
         for index in sorted(self.log):
             if index != expected:

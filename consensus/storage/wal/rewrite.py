@@ -1,12 +1,15 @@
-"""Frees old segments with few live entries: these are written again, so that one idle group never keeps the log from
-being recycled (W4 segment-heads).
+"""Select nearly empty log segments and read their live entries, so that `Wal` can copy them and recycle the files.
 
-Owns which segment is next, and the entries that were read from it. Invariants: all live entries of a segment are read
-and checked before any of them is written again; a segment with damage is not touched, so that the next start can find
-out what is lost; entries are written again only if they take at most a quarter of a segment, so that the log does not
-grow. Must not know: how copies are written, when segments are free.
+An entry is *live* until it is overwritten or released after a snapshot. All groups share the log's segment files.
+Without copying, a few live entries of an idle group could keep a whole segment in use indefinitely (W4 segment-heads).
 
-`gather` may run on another thread than the rest.
+Invariants:
+
+* All live entries of a segment are read and verified before any of them is copied.
+* A corrupt segment is left untouched, so that the next start can determine what was lost.
+* Entries are copied only if they fill at most a quarter of a segment, so that copying does not grow the log.
+
+`gather` may run on a different thread from the other methods.
 """
 
 from __future__ import annotations
@@ -25,18 +28,20 @@ from paramserver.consensus.storage.wal.segments import segment_path
 from paramserver.consensus.storage.wal.tables import SegmentRow
 
 LIVE_SHARE = 4
-"""Live entries are written again if they take at most 1/4 of a segment."""
+"""A segment is eligible if its live entries fill at most 1/4 of it."""
 LITTLE_SHARE = 64
-"""If they take at most 1/64, that costs next to nothing, and is done before there are many such segments: each of them
-is one more file to make and to fill with zeros."""
+"""A segment whose live entries fill at most 1/64 of it is very cheap to free.
+
+Such segments are freed before many accumulate, because each one forces the log to create and zero-fill another file.
+"""
 HELD_IN_VAIN_MAX = 2
 READ_BYTES = 64 << 10
-"""Bytes read at a time, because small entries are mostly next to each other."""
+"""The minimum size of a read. Small entries are usually adjacent, so one read covers many of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class RewriteCandidate:
-    """A segment, and the entries that were live in it when it was chosen: (group, index, offset of the payload)."""
+    """A segment to free, with the (group, index, payload offset) of each entry that was live when it was chosen."""
 
     segment: int
     entries: tuple[tuple[GroupId, int, int], ...]
@@ -49,7 +54,7 @@ class LiveRecords:
 
 
 class SegmentRewriter:
-    """Frees one segment at a time."""
+    """The state of the rewrite, which handles one segment at a time."""
 
     def __init__(self, filesystem: FileSystem, directory: str, *, held_max: int, segment_bytes: int) -> None:
         self._filesystem = patient(filesystem)
@@ -63,19 +68,20 @@ class SegmentRewriter:
 
     @property
     def segment(self) -> int:
-        """The segment that is being read, or was read and is not written again yet. It must not be recycled. 0:
-        none."""
+        """The number of the segment being rewritten, or 0 if there is none. That segment must not be recycled."""
         wanted, gathered = self._wanted, self._gathered
         return wanted.segment if wanted is not None else gathered.segment if gathered is not None else 0
 
     @property
     def unread(self) -> bool:
-        """Whether `gather` has something to do."""
+        """Whether `gather` has a segment to read."""
         return self._wanted is not None
 
     def choose(self, segments: Sequence[SegmentRow], groups: Mapping[GroupId, LiveLog]) -> None:
-        """Choose the segment with the fewest live bytes, if there are too many segments for the live entries. A log
-        that is long because it holds many live entries is not written again."""
+        """Select the segment with the fewest live bytes, if the log has many more segments than its live entries need.
+
+        A log that is long only because it has many live entries is not rewritten.
+        """
         if len(segments) <= min(self._held_max, HELD_IN_VAIN_MAX) or self.segment:
             return
         live_bytes = dict.fromkeys((row.number for row in segments), 0)
@@ -103,7 +109,7 @@ class SegmentRewriter:
             self._wanted, self._gathered = None, gathered
 
     def _read(self, wanted: RewriteCandidate) -> LiveRecords | None:
-        """Read the live entries and a little around them, because most of the segment is not live."""
+        """Read only the regions that contain live entries. Return None if any entry is unreadable."""
         try:
             file = self._filesystem.open(segment_path(self._directory, wanted.segment))
             try:
@@ -115,7 +121,7 @@ class SegmentRewriter:
             return None
 
     def take(self) -> LiveRecords | None:
-        """The entries that were read, to be written again; each is returned once."""
+        """Return the entries that `gather` has read, or None if there are none. Each result is returned only once."""
         with self._lock:
             gathered, self._gathered = self._gathered, None
             return gathered
@@ -132,7 +138,7 @@ def _live_in(segment: int, groups: Mapping[GroupId, LiveLog]) -> Iterable[tuple[
 
 
 def _entries_of(file: File, wanted: RewriteCandidate) -> Iterator[tuple[GroupId, Entry]]:
-    """The entries in the order of their offsets. Raises `_Unverified`."""
+    """Yield the candidate's entries in file order. Raises `_Unverified` if an entry fails verification."""
     segment, base, data = wanted.segment, 0, b""
     for group, index, offset in sorted(wanted.entries, key=lambda entry: entry[2]):
         at = offset - HEADER_BYTES
@@ -150,4 +156,4 @@ def _entries_of(file: File, wanted: RewriteCandidate) -> Iterator[tuple[GroupId,
 
 
 class _Unverified(Exception):
-    """The entry is damaged, or not at that place."""
+    """The entry is corrupt or is not at the expected location."""

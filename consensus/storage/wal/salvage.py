@@ -1,7 +1,8 @@
-"""Reads what is left of a damaged batch, and finds out which records are lost.
+"""Recover the intact records of a corrupt batch, and identify the lost ones.
 
-Invariant: for every lost record the group is known; otherwise the result is `None`, which means that any group may have
-lost something. Must not know: what the records mean for a group.
+A batch is the unit in which the log is written. It starts with a BATCH record and ends with an INDEX record, which
+lists the records in between. A lost record is identified from that list or from its own header. If that is impossible,
+the result is None, and the caller must assume that any group may have lost data.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from paramserver.consensus.storage.wal.records import (
 
 @dataclass(frozen=True, slots=True)
 class LostRange:
-    """Records [first, last] of a group that were durable and are damaged now."""
+    """The records of a group with indexes from `first` to `last` inclusive, which were durable but are now corrupt."""
 
     group: int
     kind: Kind
@@ -41,14 +42,14 @@ class LostRange:
 
 @dataclass(frozen=True, slots=True)
 class Salvage:
-    """A damaged batch's records in their order, and where the next batch starts (bytes)."""
+    """The intact and lost records of a corrupt batch, in order. `end` is the offset at which the next batch starts."""
 
     items: tuple[Header | LostRange, ...]
     end: int
 
 
 def salvage_batch(data: bytes, offset: int, segment: int, batch: int) -> Salvage | None:
-    """Read what is left of batch `batch`, which should start at `offset`."""
+    """Recover what remains of batch number `batch` at `offset`. Return None if the lost records cannot be identified."""
     length, index_at, count = _opening(data, offset, segment, batch)
     index = _index(data, offset, segment, batch, index_at)
     if index is not None:
@@ -64,7 +65,7 @@ def salvage_batch(data: bytes, offset: int, segment: int, batch: int) -> Salvage
 
 
 def _opening(data: bytes, offset: int, segment: int, batch: int) -> tuple[int, int, int]:
-    """Length, place of the index and number of records from the BATCH record; zeros when it is bad."""
+    """Return the batch's length, INDEX offset and record count from its BATCH record, or zeros if that is invalid."""
     try:
         opening, body = read_body(data, offset, segment, Kind.BATCH)
     except BadBatch:
@@ -88,8 +89,10 @@ def _index(data: bytes, offset: int, segment: int, batch: int, index_at: int) ->
 
 
 def _walk(data: bytes, segment: int, batch: int, row: Row) -> list[Header | LostRange]:
-    """The records of one row. After a bad header the next records can't be found, so the rest of the row counts as
-    lost."""
+    """Return the records that one row of the INDEX record describes.
+
+    The records after a corrupt header cannot be located, so the rest of the row counts as lost.
+    """
     items: list[Header | LostRange] = []
     at = row.offset
     for index in range(row.first, row.last + 1):

@@ -1,10 +1,19 @@
-"""Segment files: their names, spare files that are made ready in advance, and recycling (W4 segment-heads).
+"""Create, recycle and delete the log's segment files (W4 segment-heads).
 
-Owns every file of the log folder that does not belong to the log at the moment. Invariants: a segment number is never
-used twice; a file with a new name is used only after its folder was synced; `take` returns a file whose space is fully
-allocated, or raises `StorageFull` and changes nothing. Must not know: records, groups.
+`SegmentPool` manages the files that are not currently part of the log:
 
-`prepare` may run on another thread than the rest: a lock guards the lists, and the slow work is done outside it.
+* A *spare* file is fully allocated and ready to become the next segment.
+* A *retired* file is a former segment. Renaming it to a new segment number makes it a spare.
+* The *reserve* is a small file for votes and other urgent records when the disk is full.
+
+Invariants:
+
+* A segment number is never reused.
+* A new or renamed file is used only after its directory has been synced.
+* `take` either returns a fully allocated file, or raises `StorageFull` and changes nothing.
+
+`prepare` may run on a different thread from the other methods. A lock protects the lists of files, and slow I/O happens
+outside that lock.
 """
 
 from __future__ import annotations
@@ -21,10 +30,9 @@ from paramserver.consensus.storage.patience import patient
 from paramserver.consensus.storage.wal.batches import aligned
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-"""No space on the disk, in a quota, or under a limit on the size of files. Nothing was lost, and space may come
-back."""
+"""The errors for a full disk, an exceeded quota and a file size limit. They lose no data and may be temporary."""
 NO_ROOM = (*NO_SPACE, *NO_DESCRIPTOR)
-"""The same, or no file descriptor is free."""
+"""The errors in `NO_SPACE`, and those for running out of file descriptors."""
 _NAME = re.compile(r"([0-9a-f]{16})\.wal")
 
 
@@ -37,15 +45,14 @@ def is_segment(name: str) -> bool:
 
 
 def segment_numbers(filesystem: FileSystem, directory: str) -> list[int]:
-    """Numbers of all segment files of the folder, spares included, in rising order."""
+    """Return the numbers of all segment files in the directory, including spares, in ascending order."""
     matches = [_NAME.fullmatch(name) for name in filesystem.listdir(directory)]
     return sorted(int(match.group(1), 16) for match in matches if match)
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """A file that is ready to become a segment. `capacity` in bytes. `reserve`: it is small, and only for records that
-    must be written even when the disk is full."""
+    """A file that is ready to become a segment. `capacity` is in bytes, and `reserve` is set for the reserve file."""
 
     number: int
     file: File
@@ -54,9 +61,13 @@ class Prepared:
 
 
 class SegmentPool:
-    """Keeps `spares_wanted` files of `segment_bytes`, one more after a `rest`, and one of `reserve_bytes` ready. Of the
-    files that the log does not need any more, it keeps up to `retired_max` to recycle them; or up to `retired_useful`,
-    if that is more and the disk is not full; but never more than `retired_limit`. The others are deleted."""
+    """The spare, retired and reserve files of a log.
+
+    The pool keeps one reserve file and `spares_wanted` spares, plus one extra spare while the log is idle.
+
+    It keeps up to `retired_max` retired files, or up to `retired_useful` if that is higher and the disk is not full.
+    `retired_limit` caps both numbers. The remaining retired files are deleted.
+    """
 
     def __init__(
         self,
@@ -77,10 +88,12 @@ class SegmentPool:
         self._spares_wanted = spares_wanted
         self._retired_max = retired_max
         self.retired_useful = 0
-        """How many retired files the log will need again if it grows as it did before; set by the log. A long log
-        releases all its segments at once, and making new ones filled with zeros costs as much as writing the log."""
+        """The number of retired files that the log will need if it grows to its previous length. The log sets this.
+
+        A long log releases all its segments at once. Zero-filling new ones would cost as much as writing the log.
+        """
         self.retired_limit = retired_max
-        """How many retired files the present size of the groups' states justifies; set by the log."""
+        """The maximum number of retired files, based on the current size of the groups' states. The log sets this."""
         self._lock = threading.Lock()
         self._preparing = threading.Lock()
         self._next_number = next_number
@@ -89,21 +102,21 @@ class SegmentPool:
         self._reserve: Prepared | None = None
         self._closed = False
         self.full = False
-        """There was no space for the last new file. `prepare` resets this when there is some again."""
+        """Whether the last attempt to create a file ran out of space. `prepare` clears this when space is available."""
         self.unprepared = True
-        """A file was taken or given back since `prepare` last looked."""
+        """Whether the pool has changed since `prepare` last ran."""
         self._quiet = False
-        """Nothing was written when `rest` was called, nor was a file taken since."""
+        """Whether the log is idle, meaning that `rest` has been called and no file has been taken since."""
         for number in unused:
             self.retire(number, _size(patient(filesystem), segment_path(directory, number)))
 
     @property
     def next_number(self) -> int:
-        """Higher than every number used so far."""
+        """The next segment number, which is higher than every number used so far."""
         return self._next_number
 
     def take(self, needed_bytes: int, *, urgent: bool) -> Prepared:
-        """A file of at least that capacity. On a full disk an `urgent` use gets the reserve."""
+        """Return a file with at least that capacity. On a full disk, an `urgent` request gets the reserve file."""
         self.unprepared, self._quiet = True, False
         with self._lock:
             if self._spares and needed_bytes <= self._spares[0].capacity:
@@ -119,7 +132,7 @@ class SegmentPool:
                 return reserve
 
     def give_back(self, prepared: Prepared) -> None:
-        """Undo a `take`; nothing was written to the file."""
+        """Undo a `take`. The caller must not have written to the file."""
         with self._lock:
             if prepared.reserve:
                 self._reserve = prepared
@@ -127,13 +140,13 @@ class SegmentPool:
                 self._spares.insert(0, prepared)
 
     def retire(self, number: int, capacity: int) -> None:
-        """The log does not need this segment any more. Its file can be used again under another number."""
+        """Accept a segment that the log no longer needs, so that its file can be recycled under a new number."""
         with self._lock:
             self._retired.append((number, capacity))
         self.unprepared = True
 
     def free_space(self) -> bool:
-        """The disk is full: delete one retired or spare file. False if there is none, or it cannot be deleted."""
+        """Delete one retired or spare file because the disk is full. Return False if no file could be deleted."""
         with self._lock:
             self.full = self.unprepared = True
             if self._retired:
@@ -147,14 +160,20 @@ class SegmentPool:
         return self._delete(number, capacity)
 
     def rest(self) -> None:
-        """Nothing is written at the moment, so `prepare` makes one spare more. When the next burst takes it, no other
-        has to be filled with zeros at once, which would take half of the disk from the burst."""
+        """Note that the log is idle, so that `prepare` creates one extra spare.
+
+        When the next burst of writes takes a spare, no replacement then has to be zero-filled immediately. Zero-filling
+        would take half of the disk's bandwidth away from the burst.
+        """
         if not self._quiet:
             self._quiet = self.unprepared = True
 
     def prepare(self) -> None:
-        """Make the files that are missing. A full disk is no error here: it sets `full`, and `take` raises if a file is
-        needed. On a full disk files that are not needed are deleted, and it is tried once more."""
+        """Create any missing spare and reserve files, and delete surplus retired files.
+
+        A full disk sets `full` instead of raising an error. If deleting surplus files may have freed space, creation is
+        tried once more.
+        """
         with self._preparing:
             self.unprepared = False
             for _ in range(2):
@@ -176,7 +195,7 @@ class SegmentPool:
             try:
                 self._keep(self._make(self._segment_bytes))
             except StorageFull:
-                self.full = False  # the log can do without this one
+                self.full = False  # The extra spare is optional.
 
     def _keep(self, prepared: Prepared) -> None:
         with self._lock:
@@ -212,7 +231,8 @@ class SegmentPool:
                     file.close()
                     self.retire(number, capacity)
                     raise StorageFull(f"no file can be opened in {self._directory}: {error}") from error
-                if error.errno in NO_SPACE:  # The file gets another name before it is used, so no sync is repeated.
+                # The file is renamed again before its next use, so nothing relies on a retry of the failed sync.
+                if error.errno in NO_SPACE:
                     file.close()
                     self.retire(number, capacity)
                     raise StorageFull(f"no space to sync {self._directory}: {error}") from error
@@ -268,8 +288,7 @@ class SegmentPool:
             raise StorageFull(f"no space for a segment of {capacity} bytes in {self._directory}: {error}") from error
 
     def _trim(self, keep: int) -> bool:
-        """Delete retired files that have another size than `segment_bytes`, and those beyond `keep`. Returns whether
-        any was deleted."""
+        """Delete all retired files except for up to `keep` files of the standard size. Return whether any was deleted."""
         with self._lock:
             wanted = [entry for entry in self._retired if entry[1] == self._segment_bytes][:keep]
             surplus = [entry for entry in self._retired if entry not in wanted]
@@ -277,7 +296,10 @@ class SegmentPool:
         return sum(self._delete(number, capacity) for number, capacity in surplus) > 0
 
     def _delete(self, number: int, capacity: int) -> bool:
-        """False if deleting needs space too, as it may on a copy-on-write file system. The file stays retired then."""
+        """Delete a file, and return whether that succeeded.
+
+        On a full copy-on-write file system, even deleting can fail for lack of space. The file then remains retired.
+        """
         try:
             self._filesystem.unlink(segment_path(self._directory, number))
         except OSError as error:
@@ -297,8 +319,11 @@ def _size(filesystem: FileSystem, path: str) -> int:
 
 
 class OpenSegment:
-    """Opens segments for reading, one at a time, so that no thread waits for a file descriptor while it holds
-    another."""
+    """A cache of one segment file that is open for reading.
+
+    It closes each file before opening the next, so that a thread never waits for a file descriptor while holding
+    another.
+    """
 
     def __init__(self, filesystem: FileSystem, directory: str) -> None:
         self._filesystem = filesystem
@@ -307,7 +332,7 @@ class OpenSegment:
         self._file: File | None = None
 
     def file(self, number: int) -> File:
-        """Raises `OSError`."""
+        """Return the open file of that segment. Raises `OSError`."""
         if self._file is None or number != self._number:
             self.close()
             self._file, self._number = self._filesystem.open(segment_path(self._directory, number)), number

@@ -1,8 +1,10 @@
-"""Payloads of the log's own records: snapshot metadata, hard state, creations, and the table at the beginning of a
-segment (W4 segment-heads).
+"""Encode and decode the payloads of the log's bookkeeping records.
 
-Owns their encoding. Invariants: every variable part is counted and bounded; a payload that does not decode exactly to
-its end raises `ValueError`. Must not know: offsets, files.
+These payloads are the hard state (term, vote and commit index), snapshot metadata, the creation of a replica, and the
+*head*. The head is a table of all groups' state at the start of each segment file (W4 segment-heads).
+
+Every variable-length field has a stored length and a size limit. Decoding raises `ValueError` if a payload is too short
+or has trailing bytes.
 """
 
 from __future__ import annotations
@@ -18,23 +20,26 @@ from paramserver.consensus.storage.interface import Creation
 
 HEAD_VERSION = 2
 SNAPSHOT_ID_BYTES_MAX = 200
-_META = struct.Struct("<QQQHHI")  # index, term, size; bytes of id, zero, bytes of configuration
+# The fields are index, term, snapshot size, length of the ID, zero, and length of the configuration.
+_META = struct.Struct("<QQQHHI")
 _REPLICA = struct.Struct("<Q")
 _HARD_STATE = struct.Struct("<QQQ")
 _HEAD = struct.Struct("<HHI16s16sQQHHIII")
 _SEGMENT = struct.Struct("<QQQQQ")
 _PEER = struct.Struct("<I16s")
-_GROUP = struct.Struct("<IIQQQQQQII")  # group, marks, hard state, live entries, bytes of snapshot and creation
+# The fields are group, marks, term, vote, commit, first index, last index, last term, and the lengths of the encoded
+# snapshot metadata and creation.
+_GROUP = struct.Struct("<IIQQQQQQII")
 _TOMBSTONE = struct.Struct("<IQ")
 
 
 class Mark(IntFlag):
-    """Durable marks of a group."""
+    """Durable flags that record what a replica may have lost."""
 
     FORGETFUL = 1
     """The replica may have lost entries that it acknowledged."""
     HARD_STATE_LOST = 4
-    """The replica may have lost its term and vote, or its identity, and must never run again under its id."""
+    """The replica may have lost its term, vote or identity. It must never run again under the same ID."""
 
 
 NO_MARKS = Mark(0)
@@ -42,8 +47,7 @@ NO_MARKS = Mark(0)
 
 class HeadFlag(IntFlag):
     UNKNOWN_LOST = 1
-    """Batches were lost of which nothing can be read. They may have held records of groups that the table does not
-    list."""
+    """Some batches are completely unreadable. They may have held records of groups that the head does not list."""
 
 
 NO_FLAGS = HeadFlag(0)
@@ -51,9 +55,11 @@ NO_FLAGS = HeadFlag(0)
 
 @dataclass(frozen=True, slots=True)
 class SegmentRow:
-    """An older segment that holds live entries: its `end` in bytes, its first and last batch, and the last batch that
-    was known to be durable when the process that wrote it ended (`last_batch`, if the log went on in another
-    segment)."""
+    """The head's description of an older segment that is still in use.
+
+    `end` is the offset at which its data ends. `durable_batch` is the last batch that was known to be durable when the
+    writing process exited. It equals `last_batch` if that process had moved on to another segment.
+    """
 
     number: int
     end: int
@@ -64,8 +70,10 @@ class SegmentRow:
 
 @dataclass(frozen=True, slots=True)
 class GroupRow:
-    """The state of a group when the head was written. Its live entries are [first_index, last_index]; there are none if
-    first_index > last_index."""
+    """The state of a group at the time when the head was written.
+
+    The log holds the entries from `first_index` to `last_index` inclusive, and none if `last_index` is lower.
+    """
 
     group: GroupId
     marks: Mark
@@ -79,8 +87,11 @@ class GroupRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Head:
-    """The table at the beginning of a segment. It holds everything that is needed from earlier segments that were
-    recycled because they held no live entries."""
+    """The table at the start of a segment.
+
+    It repeats all state other than log entries, so that an older segment can be recycled as soon as its entries are no
+    longer needed.
+    """
 
     cluster: bytes
     node: int
@@ -126,7 +137,7 @@ def decode_hard_state(data: Payload) -> HardState:
 
 
 def encode_meta(meta: SnapshotMeta) -> bytes:
-    """Raises `ValueError` for an id that is too long, and for an invalid configuration."""
+    """Encode snapshot metadata. Raises `ValueError` if the ID is too long or the configuration is invalid."""
     name = meta.snapshot_id.encode()
     if len(name) > SNAPSHOT_ID_BYTES_MAX:
         raise ValueError(f"snapshot id of {len(name)} bytes is over the limit of {SNAPSHOT_ID_BYTES_MAX}")
@@ -171,7 +182,7 @@ def encode_head(head: Head) -> bytes:
 
 
 def decode_head(data: Payload) -> Head:
-    """Raises `ValueError` for a version or a length that does not fit."""
+    """Decode a head. Raises `ValueError` if its version is unknown or its length is wrong."""
     reader = _Reader(data)
     version, flags, node, cluster, node_uuid, incarnation, next_segment, *counts = _HEAD.unpack(
         reader.bytes(_HEAD.size)

@@ -1,17 +1,24 @@
-"""The log of a node, shared by its groups: one write and one sync make the appends of all groups durable.
+"""Write the log that all groups of a node share, so that one write and one sync serve many groups.
 
-Owns the order in which everything becomes durable. Invariants:
+The log is a sequence of preallocated files called *segments*. Each write adds a *batch* of records to the active
+segment. Each segment starts with a *head*, which is a table of all groups' state. An entry is *live* until it is
+overwritten or released after a snapshot.
 
-* snapshot records, hard state and entries form one ordered stream (bug: hard_state_not_durable);
-* when `sync` returns, everything written is durable; after the first failed write or sync every call raises
-  `StorageFailed` (bug: sync_retried);
-* a write that finds no space, as on a copy-on-write file system, has not failed: it is repeated with the same bytes at
-  the same place, and until then nothing else is written, released or recycled;
-* after a start the log never continues in an old segment: recovered records that may be in the page cache only are
-  written to a new one and synced before `open` returns (W3 recovered-is-rewritten);
-* a segment's file is used again only when it holds no live entry and a later table is durable.
+Invariants:
 
-Must not know: threads, messages, what entries mean.
+* Snapshot records, hard state and entries are written as one ordered stream (bug: hard_state_not_durable).
+* When `sync` returns, everything written so far is durable.
+* After the first failed write or sync, every further call raises `StorageFailed` (bug: sync_retried).
+* Running out of space during a write, which can happen on a copy-on-write file system, is not a failure. The log
+  becomes *blocked* and later retries the same bytes at the same offset. Until then, it writes, releases and recycles
+  nothing else.
+* After a restart, the log always starts a new segment. Recovered records that may exist only in the page cache are
+  copied there and synced before `open` returns (W3 recovered-is-rewritten).
+* A segment is recycled only when it has no live entries and the head of a later segment is durable.
+
+For example, segment 1 holds group A's vote and A's entries 1 to 50, and the log has moved on to segment 2. The head of
+segment 2 repeats the vote. Group A then records a snapshot at index 60 and releases its entries. Once that record and
+the head are durable, segment 1 holds nothing that recovery needs, so its file is recycled.
 """
 
 from __future__ import annotations
@@ -52,12 +59,15 @@ from paramserver.consensus.storage.wal.tables import (
 )
 
 HEAD_GROWTH_BYTES = 80
-"""Most bytes that a segment, group or tombstone takes in a head, without the snapshot and creation of a group."""
+"""An upper limit on the bytes that one segment, group or tombstone adds to a head.
+
+It excludes a group's snapshot metadata and creation record.
+"""
 
 
 @dataclass(slots=True)
 class _Active:
-    """The segment that is being written. `end` in bytes."""
+    """The segment that is being written. `end` is the offset of the next batch."""
 
     prepared: Prepared
     first_batch: int
@@ -66,19 +76,19 @@ class _Active:
 
 @dataclass(frozen=True, slots=True)
 class _Encoded:
-    """The next batch of the active segment, until it is written."""
+    """An encoded batch that has not yet been written to the active segment."""
 
     plan: PendingBatch
     buffers: list[Payload]
 
 
 class Wal:
-    """`LogStore`. Driven by one caller at a time, `prepare` and `load` excepted."""
+    """The `LogStore` implementation. It is not thread-safe, except that any thread may call `prepare` and `load`."""
 
     def __init__(
         self, filesystem: FileSystem, directory: str, identity: Identity, options: WalOptions, recovered: Recovered
     ) -> None:
-        """Use `Wal.open`."""
+        """Initialize the in-memory state. Callers should use `Wal.open` instead."""
         self._filesystem = filesystem
         self._directory = directory
         self._identity = identity
@@ -88,7 +98,7 @@ class Wal:
         self._flags = HeadFlag.UNKNOWN_LOST if recovered.damage else NO_FLAGS
         self._groups: dict[GroupId, LiveLog] = {}
         self._placing = threading.Lock()
-        """Held while the places of entries change, until the entries are written there."""
+        """The lock on entry locations. It is held from a change of location until the entries are written there."""
         self._reader = EntryReader(filesystem, directory, self._places)
         self._segments = list(recovered.segments)
         self._capacities = dict(recovered.capacities)
@@ -98,21 +108,22 @@ class Wal:
         self._last_real = 0
         self._retire_due = True
         self._longest = 0
-        """The most segments that held live entries at a time since the start."""
+        """The highest number of segments that have been in use at the same time since the log was opened."""
         self._new_snapshots: set[GroupId] = set()
         self._active: _Active | None = None
         self._failed = ""
         self._room = 0
-        """Bytes left for commands in the active segment."""
+        """The number of bytes in the active segment that are still available for commands."""
         self._encoded: _Encoded | None = None
         self._queued: deque[PendingBatch | Prepared] = deque()
-        """The batches and changes of segment that follow `_encoded`."""
+        """The batches to write after `_encoded`. A `Prepared` item means switching to that segment."""
         self._blocked = False
-        """`_encoded` found no space. The tables of the groups are ahead of the disk until it is written."""
+        """Whether writing `_encoded` ran out of space. Until it is written, `_groups` is ahead of the disk."""
         self._accepted: list[GroupAppend] = []
-        """Appends of a `write` that was blocked. The caller passes them again, and they are skipped then."""
+        """The appends of a blocked `write`. They are already queued, so they are skipped when the caller retries them.
+        """
         self._releases: dict[GroupId, int] = {}
-        """Releases that wait until the log is not blocked."""
+        """The releases that are postponed while the log is blocked."""
         self._rewriter = SegmentRewriter(
             filesystem, directory, held_max=options.held_segments_max, segment_bytes=options.segment_bytes
         )
@@ -137,9 +148,14 @@ class Wal:
         *,
         forgotten: str = "",
     ) -> tuple[Wal, Recovery]:
-        """Read the log, mark groups that lost something, and make everything durable again. `forgotten`: why any group
-        may have lost entries that it acknowledged; empty if none has. Raises `IdentityMismatch`, `UnknownFormat`,
-        `LogLost`, `StorageFull` (no space for the new segment), `StorageFailed`."""
+        """Read the log, mark the groups that lost data, and make the recovered state durable.
+
+        `forgotten` is the reason why all groups may have lost acknowledged entries, or an empty string if there is
+        none.
+
+        Raises `StorageFull` if there is no space for a new segment. May also raise `IdentityMismatch`, `UnknownFormat`,
+        `LogLost` or `StorageFailed`.
+        """
         options = options or WalOptions()
         options.validate()
         try:
@@ -179,12 +195,16 @@ class Wal:
             warnings=tuple(recovered.warnings),
         )
 
-    # --- what the host calls -------------------------------------------------------------------------------------
+    # --- public methods ------------------------------------------------------------------------------------------
 
     def write(self, appends: Sequence[GroupAppend]) -> None:
-        """Write all appends, as one batch or, above `flush_bytes_max`, as several; `sync` makes them durable. Raises
-        `StorageFull` (pass the same append objects again later), `StorageFailed`; `InvariantViolated` for a gap in a
-        group's entries or a payload that does not match its CRC."""
+        """Write the appends as one batch, or as several if they exceed `flush_bytes_max`. `sync` makes them durable.
+
+        Raises:
+            StorageFull: There is no space. Pass the same append objects again later.
+            StorageFailed: The write failed.
+            InvariantViolated: A group's entries have a gap, or a payload does not match its CRC.
+        """
         self._resume()
         accepted = set(map(id, self._accepted))
         new = [append for append in appends if id(append) not in accepted]
@@ -211,8 +231,7 @@ class Wal:
         self._retire()
 
     def release(self, group: GroupId, below_index: int) -> None:
-        """The group does not need its entries below that index any more. Those that no durable snapshot record covers
-        are kept all the same."""
+        """Release the group's entries below that index, but only those that a durable snapshot record covers."""
         self._usable()
         if self._blocked:
             self._releases[group] = max(below_index, self._releases.get(group, 0))
@@ -228,7 +247,7 @@ class Wal:
         return self._reader.load(group, entries)
 
     def _places(self, group: GroupId, entries: Sequence[Entry]) -> list[Place] | None:
-        """Where the entries are in the log; None if one is not live any more. May be called from any thread."""
+        """Return the locations of the entries, or None if any of them is no longer live. Any thread may call this."""
         with self._placing:
             log = self._groups.get(group)
             if log is None:
@@ -243,13 +262,13 @@ class Wal:
         return self._pool.unprepared or self._rewriter.unread
 
     def prepare(self) -> None:
-        """Make spare segments ready, and read entries that will be written again; see `LogStore.prepare`."""
+        """Create spare segments, and read the entries that `rewrite.py` will move. See `LogStore.prepare`."""
         if not self._failed:
             self._rewriter.gather()
             self._prepare()
 
     def idle(self) -> None:
-        """See `LogStore.idle`. Slow work is left to `prepare`, because an append may come at any moment."""
+        """See `LogStore.idle`. This leaves slow work to `prepare`, because an append may arrive at any moment."""
         self._usable()
         try:
             self._resume()
@@ -260,7 +279,7 @@ class Wal:
         self._pool.rest()
 
     def close(self) -> None:
-        """Record that the last real batch is durable, and close the files; after a failure only close the files."""
+        """Record that the last non-empty batch is durable, and close the files. After a failure, only close the files."""
         if not self._failed:
             self._cover()
             self._failed = "closed"
@@ -274,18 +293,20 @@ class Wal:
 
     @property
     def full(self) -> bool:
-        """There is no space for another segment, so new commands should be refused before they are appended. `prepare`
-        looks for space again."""
+        """Whether there is no space for another segment, in which case callers should reject new commands.
+
+        `prepare` checks for space again.
+        """
         return self._pool.full or self._blocked
 
     @property
     def exhausted(self) -> bool:
-        """The disk is full, and the rest of the current segment is kept for entries that were appended before."""
+        """Whether the disk is full and the rest of the active segment is needed for entries that were already accepted."""
         return self._blocked or (self._pool.full and self._room < self._options.segment_bytes // 2)
 
     @property
     def segment_count(self) -> int:
-        """Segments that hold live entries, the one being written included."""
+        """The number of segments in use, including the active one."""
         return len(self._segments) + 1
 
     # --- writing -------------------------------------------------------------------------------------------------
@@ -306,7 +327,7 @@ class Wal:
                 self._append(step)
 
     def _resume(self) -> None:
-        """Finish a write that found no space, if there is one. Raises `StorageFull`."""
+        """Retry the blocked write, if there is one. Raises `StorageFull` if there is still no space."""
         if not self._blocked:
             return
         with self._placing:
@@ -318,8 +339,10 @@ class Wal:
             self.release(group, below_index)
 
     def _acquire(self, active: _Active, plans: list[PendingBatch], *, urgent: bool) -> list[Prepared | None]:
-        """The new segment for each batch that needs one. All are taken before the first byte is written, so that
-        nothing is written if there is no space."""
+        """Return, for each batch, the new segment that it needs, or None if it fits after the previous batch.
+
+        All files are acquired before the first byte is written, so that a lack of space leaves the log unchanged.
+        """
         room = active.prepared.capacity - active.end if urgent or not active.prepared.reserve else 0
         places: list[Prepared | None] = []
         for plan in plans:
@@ -343,7 +366,7 @@ class Wal:
         return places
 
     def _head_bytes_max(self, plans: list[PendingBatch]) -> int:
-        """The most bytes that the head of a segment begun between these batches may take, with framing and padding."""
+        """Return an upper limit on the size of a head written between these batches, including framing and padding."""
         now = plan_head(self._head_record()).length
         records = [record for plan in plans for record in plan.records]
         in_rows = [len(record.payload) for record in records if record.kind in (Kind.SNAPSHOT, Kind.CREATE)]
@@ -352,7 +375,7 @@ class Wal:
         return now + plan_batch([Record(kind=Kind.HEAD, payload=bytes(2 * growth))]).length
 
     def _rotate(self, prepared: Prepared) -> None:
-        """Continue in a new segment. The old one is synced first, so that a head lists only durable segments."""
+        """Switch to a new segment. The old segment is synced first, so that a head lists only durable segments."""
         active = self._usable()
         if self._written != self._durable:
             self._sync()
@@ -389,8 +412,11 @@ class Wal:
         self._put()
 
     def _put(self) -> None:
-        """Write the encoded batch. If overwriting needs new space and there is none, unused files are deleted to make
-        some. Raises `StorageFull` if that does not help."""
+        """Write the encoded batch.
+
+        If the write runs out of space, delete unused files and retry. Raises `StorageFull` if no more files can be
+        deleted.
+        """
         active, encoded = self._usable(), self._encoded
         assert encoded is not None
         prepared, plan = active.prepared, encoded.plan
@@ -411,7 +437,8 @@ class Wal:
                 self._blocked = True
                 if not self._pool.free_space():
                     raise
-        if _only_copies(plan):  # Not before, because entries are read back from where the tables say.
+        # Update the locations of copied entries only after the write, because readers use those locations.
+        if _only_copies(plan):
             self._track_all(plan, prepared.number, active.end)
         self._encoded, self._blocked = None, False
         active.end += plan.length
@@ -420,8 +447,10 @@ class Wal:
         self._covered = self._durable
 
     def _track_all(self, plan: PendingBatch, segment: int, offset: int) -> list[Record] | None:
-        """Apply the records of a batch to the tables of their groups. Returns new records if one of them must be
-        changed before it is written."""
+        """Apply the records of a batch to the in-memory state of their groups.
+
+        Returns the updated list of records if `_track` changed any of them, and otherwise None.
+        """
         noted: list[Record] | None = None
         places = payload_offsets(plan.records, offset)
         position = 0
@@ -447,8 +476,10 @@ class Wal:
         return self._groups.setdefault(number, LiveLog(number))
 
     def _track(self, record: Record) -> Record:
-        """Apply a record that is no entry. The record of a snapshot is returned with the information whether the log
-        held the snapshot's last entry."""
+        """Apply a record other than an entry to the in-memory state, and return the record to write.
+
+        For a SNAPSHOT record, this sets `detail` to whether the log contains the snapshot's last entry.
+        """
         if record.kind is Kind.TOMBSTONE:
             self._delete(record.group, record.index)
             self._tombstones.add((record.group, record.index))
@@ -469,9 +500,11 @@ class Wal:
         return record
 
     def _delete(self, group: GroupId, replica: ReplicaId) -> None:
-        """A replica was deleted: drop its log. The log of another replica of the group stays. A log without a recorded
-        owner counts as that of the bootstrap replica, whose id is the node's, even though damage may have hidden
-        another owner."""
+        """Drop the group's log if it belongs to the deleted replica.
+
+        A log without a CREATE record is attributed to the replica that was created with the cluster, whose ID is the
+        node's ID. This applies even if corruption may have hidden the CREATE record of another replica.
+        """
         log = self._groups.get(group)
         if log is not None and replica == (log.create.replica if log.create is not None else self._identity.node):
             del self._groups[group]
@@ -490,20 +523,25 @@ class Wal:
         self._datasync()
         self._durable = self._written
         if self._blocked:
-            return  # The records of the new snapshots may not be written yet.
+            return  # The new snapshot records may be part of the blocked write, so they cannot count as durable yet.
         for number in self._new_snapshots:
             group = self._groups[number]
             group.durable_snapshot_index = group.snapshot.index if group.snapshot is not None else 0
         self._new_snapshots.clear()
 
     def _datasync(self) -> None:
-        """Sync once, and never again after a failure: the kernel drops the pages then, and a second sync would succeed
-        without having written them."""
+        """Sync the active segment, without ever retrying.
+
+        After a failed sync, the kernel discards the dirty pages. A second sync would succeed without writing them.
+        """
         self._io("syncing the log", self._usable().prepared.file.datasync)
 
     def _cover(self) -> None:
-        """Write an empty batch, which records that the last real one is durable. A bad byte in that one then counts as
-        damage, not as a torn tail."""
+        """Write an empty batch, which records that the last non-empty batch is durable.
+
+        Recovery then treats an invalid byte in that batch as corruption, and does not discard it as an incomplete
+        write.
+        """
         if self._written != self._durable:
             self._sync()
         if self._blocked or self._last_real <= self._covered or self._usable().prepared.reserve:
@@ -516,7 +554,7 @@ class Wal:
         self._retire()
 
     def _retire(self) -> None:
-        """Release segments without live entries, once a later table is durable."""
+        """Hand the segments without live entries to the pool for recycling, provided that the newest head is durable."""
         active = self._usable()
         if self._blocked or not self._retire_due or active.first_batch > self._durable:
             return
@@ -533,7 +571,9 @@ class Wal:
         self._rewriter.choose(self._segments, self._groups)
 
     def _rewrite(self) -> None:
-        """Write the live entries of an old segment again, which frees it. Not done on a full disk."""
+        """Copy the live entries of an old segment to the end of the log, to free that segment. Skip this on a full
+        disk.
+        """
         gathered = self._rewriter.take()
         if gathered is None:
             return
@@ -572,16 +612,22 @@ class Wal:
     # --- opening -------------------------------------------------------------------------------------------------
 
     def _begin(self, recovered: Recovered) -> dict[GroupId, list[Entry]]:
-        """Write recovered entries that may be in the page cache only into a new segment, because what can be read need
-        not be durable (W3 recovered-is-rewritten). A small log is copied as a whole, which frees its old segments, and
-        so is everything that is left in damaged segments. The marks of groups that lost something are in the same
-        batch. Returns the groups' entries; the newest of them have their payload."""
+        """Start a new segment, and return each group's entries. Only the newest entries include their payloads.
+
+        The first batch holds the head, with the marks of the groups that lost data. It also holds copies of these
+        entries:
+
+        * Entries that are not known to be durable, because they may exist only in the page cache (W3
+          recovered-is-rewritten).
+        * The remaining entries of corrupt segments.
+        * All entries if the log is small, which frees its old segments.
+        """
         entries, copies = entries_to_open(patient(self._filesystem), self._directory, recovered, self._options)
         copied = {(record.group, record.index) for record in copies}
         for number, group in recovered.groups.items():
             self._groups[number] = live_log(group, copied, self._pool.next_number)
         needed = plan_head(self._head_record(), copies).length
-        self._pool.prepare()  # Before `take`, so that a start on a full disk can use the reserve.
+        self._pool.prepare()  # Create the reserve file before `take`, so that a start on a full disk can use it.
         prepared = self._pool.take(needed, urgent=True)
         for number, group in recovered.groups.items():
             self._groups[number] = live_log(group, copied, prepared.number)
@@ -590,7 +636,7 @@ class Wal:
         self._last_real = self._written
         self._sync()
         self._retire()
-        # The length of the log before the start says nothing about the one from now on.
+        # The length of the log before the restart does not predict its future length.
         self._longest, self._pool.retired_useful = len(self._segments), 0
         self._pool.prepare()
         return entries
@@ -610,7 +656,7 @@ class Wal:
         return self._active
 
     def _io(self, what: str, call: Callable[[], None]) -> None:
-        """Run an IO call. After the first error the log does nothing more (bug: sync_retried)."""
+        """Run an I/O call. After the first error, the log rejects all further calls (bug: sync_retried)."""
         try:
             call()
         except OSError as error:
