@@ -109,7 +109,7 @@ class AdminRequests:
         self.memberships.add(change, done, led_term=led_term, term=term, index=index)
 
     def transfer(self, core: Core, to: ReplicaId, done: TransferDone) -> None:
-        """Transfer leadership to replica `to`. If that is rejected immediately, `done` is called before this returns."""
+        """Transfer leadership to replica `to`. An immediate rejection calls `done` before this returns."""
         status = core.status()
         if status.role is Role.LEADER and to == self._replica:
             done(Transferred(self._replica, status.term))

@@ -35,13 +35,13 @@ def problem_of_disk(recovered: RecoveredGroup | None, *, damage: str) -> str:
 def owner_unknown(recovered: RecoveredGroup) -> bool:
     """Return whether corruption makes it impossible to tell which replica the log belongs to.
 
-    It could be the replica that was created with the cluster, or one created later. Neither may run with this log.
+    The owner could be the replica that was created with the cluster, or a later one. Neither may run with this log.
     """
     return recovered.create is None and recovered.hard_state_lost
 
 
 def without_log(recovered: RecoveredGroup, *, damage: str) -> RecoveredGroup:
-    """Return the starting state of a replica whose snapshot is unreadable, which keeps only the term and vote.
+    """Return the state that a replica starts with if its snapshot is unreadable. Only the term and vote are kept.
 
     The caller must durably record the loss with `GroupAppend.forget` before starting the replica.
     """

@@ -16,7 +16,8 @@ from collections.abc import Callable
 class Doorbell:
     """The `wake` function of one `Mailbox`.
 
-    The pipe cannot fill up, because the mailbox calls this at most about once per thread between two reads.
+    The pipe cannot fill up, because the mailbox does not call this again until the loop has read the pipe. Threads that
+    post at the same moment add at most one byte each.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:

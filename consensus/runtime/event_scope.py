@@ -54,8 +54,8 @@ class EventScope:
 class ReplicaEventScope:
     """An event scope for one replica, which wraps the scope of its node.
 
-    Entering it calls `mark`, so that the node processes this replica's pending work on exit. It returns False if either
-    the node or the replica has stopped.
+    Entering the scope calls `mark`, so that the node processes this replica's pending work on exit. Entering returns
+    False if either the node or the replica has stopped.
     """
 
     __slots__ = ("_mark", "_stopped", "_whole")

@@ -45,7 +45,7 @@ class FlushQueue:
         self._flush_bytes_max = flush_bytes_max
         self._queue: deque[Waiting] = deque()
         self._ahead: deque[Waiting] = deque()
-        """Appends with hard state that go ahead of `_queue`. Their groups had nothing in `_queue` when they arrived."""
+        """Appends with hard state that skip the queue. An append may skip only if its group has nothing in `_queue`."""
         self._queued: Counter[GroupId] = Counter()
         """The number of appends that each group has in `_queue`."""
 
@@ -88,7 +88,7 @@ class FlushQueue:
         return batch
 
     def put_back(self, batch: Sequence[Waiting]) -> None:
-        """Return the appends of a flush that could not be written to the front of the queue."""
+        """Put the appends of a failed flush back at the front of the queue."""
         for waiting in reversed(batch):
             self._queue.appendleft(waiting)
             self._queued[waiting[0].group] += 1

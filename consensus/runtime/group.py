@@ -154,8 +154,9 @@ class GroupHandle:
         self._served_term = 0
         self._leader: tuple[ReplicaId, int] = (0, 0)
         self.asleep: tuple[bool, ReplicaId, int, int] | None = None
-        """(is leader, leader, term, commit index) while the group is quiescent (idle, without heartbeats), or else
-        None.
+        """The tuple (is leader, leader, term, commit index) while the group is quiescent, and otherwise None.
+
+        A quiescent group is idle and sends no heartbeats.
         """
         self._observed_state: tuple[object, ...] = ()
         """The value of `Core.observable_state` when changes were last reported to the owner."""
@@ -314,10 +315,11 @@ class GroupHandle:
                 self._notes.send_report(core, replica, content)
 
     def hold_snapshots(self, *, held: bool) -> None:
-        """Pause or resume sending snapshots to lagging followers, and releasing the log.
+        """Pause or resume both the sending of snapshots to lagging followers and the compaction of the log.
 
-        Pause while the replicas' states differ and it is unknown which is correct. A follower that copied this
-        replica's state would appear to confirm it. Keeping the log lets such followers compute the state independently.
+        Pause while the replicas' states differ and it is unknown which state is correct. A follower that copied this
+        replica's state would appear to confirm that state. Keeping the log lets such a follower compute the state
+        independently.
         """
         with self._services.input() as running:
             if running and self._snapshots is not None:
@@ -521,7 +523,8 @@ class GroupHandle:
         leader = (self.replica if leads else status.leader, status.term)
         if leader != self._leader:
             if status.term != self._leader[1] and self._snapshots is not None:
-                self._snapshots.sender.stop()  # A Paxos acceptor sends a snapshot only in the ballot that it promised.
+                # Under Paxos, an acceptor may send a snapshot only during the ballot that it has promised.
+                self._snapshots.sender.stop()
             self._leader = leader
             self._listener.leader_changed(*leader)
         self._members.follow(status)
@@ -581,16 +584,14 @@ class GroupHandle:
     # --- applying ---------------------------------------------------------------------------------------------------
 
     def _tell_fit(self) -> None:
-        """Tell the core about the conditions that make this replica unfit to lead: a stalled disk or an incorrect
-        state.
-        """
+        """Tell the core whether this replica is unfit to lead because of a stalled disk or an incorrect state."""
         if self._core is not None:
             self._core.storage(stalled=self._disk_stalled)
             self._core.distrust(distrusted=bool(self.distrusted))
             self._mark()
 
     def _apply(self, entries: tuple[Entry, ...] = ()) -> None:
-        """Apply the entries in one job on the apply thread. With no entries, resume applying those that were postponed."""
+        """Apply the entries in one job on the apply thread. A call without entries resumes postponed entries."""
         self._backlog.add(entries)
         self._services.run(APPLY_THREAD, lambda: self._machine.apply(entries), self._applied)
 

@@ -15,11 +15,12 @@ For example, node 1 leads 1,000 sleeping groups that have followers on node 2:
 
 Invariants:
 
-* Each heartbeat is complete. If a group is in neither its rows nor its hash, it is not asleep with the sender as its
-  leader.
+* Each heartbeat accounts for every shared group that is asleep on the sender and has its leader there. The receiver can
+  therefore wake any group that the heartbeat omits.
 * A sleeping group wakes if the two nodes disagree about it, or if the other node is silent for too long.
 * A node heartbeat alone never counts as contact between the replicas of a group.
-* Silence is measured in ticks. A pause of this process counts only if nothing has arrived from the node since then.
+* Silence is measured in ticks. If this process was paused, the pause counts as another node's silence only if nothing
+  has arrived from that node since the pause.
 """
 
 from __future__ import annotations
@@ -301,7 +302,7 @@ class Heartbeats:
         )
 
     def handle_answer(self, node: NodeId, answer: NodeHeartbeatAnswer) -> None:
-        """Handle the response to a node heartbeat. The caller must already have delivered its rows to the awake groups."""
+        """Handle the response to a node heartbeat. The caller must first deliver its rows to the awake groups."""
         pair = self._pair_of_incarnation(node, answer.incarnation)
         pair.replicas.hear()
         if answer.differs:

@@ -75,7 +75,10 @@ class GroupListener(Protocol):
     """The callbacks of the server code that uses a group. They all run on the event loop thread."""
 
     def leading(self, term: int) -> None:
-        """Called when this replica is the leader and has applied its term's no-op. It may now handle writes and reads."""
+        """Called when this replica is the leader and has applied the no-op entry that starts its term.
+
+        The listener may now handle writes and reads.
+        """
 
     def deposed(self, term: int) -> None:
         """Called when this replica loses leadership, even if `leading` was never called for that term."""
@@ -89,10 +92,11 @@ class GroupListener(Protocol):
         """Called after a snapshot has replaced the state machine's state."""
 
     def handing_over(self, to: ReplicaId) -> None:
-        """Called when this leader starts a transfer to replica `to`. Accept no new work, but propose completed work.
+        """Called when this leader starts to transfer leadership to replica `to`.
 
-        If the transfer succeeds, `deposed` follows. If it is abandoned, this is called again with `to` set to 0, and
-        the replica remains the leader.
+        The listener must stop accepting new work, and should propose the work that it has already completed. If the
+        transfer succeeds, `deposed` follows. If the transfer is abandoned, this method is called again with `to` set to
+        0, and the replica remains the leader.
         """
 
     def drained(self) -> bool:
@@ -174,7 +178,10 @@ class Transferred:
 
 
 TransferOutcome: TypeAlias = Transferred | Refused
-"""The outcome of a transfer. Each gets exactly one. `Refused` means that it was abandoned or another replica won."""
+"""The outcome of a leadership transfer. Each request gets exactly one.
+
+`Refused` means that the transfer was abandoned, or that another replica won the election.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +216,7 @@ class Clock(Protocol):
 
 
 class LogWriter(Protocol):
-    """The writer of the node's log. One sync can serve many groups, and each group's appends stay in submission order."""
+    """The writer of the node's log. One sync can serve many groups. Each group's appends keep their order."""
 
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
         """Queue an append. `done` is called on the event loop thread when the append is durable.

@@ -66,8 +66,8 @@ class Capture:
 class Unreadable:
     """The reason why a snapshot cannot be restored.
 
-    `damaged` is true if the file fails a checksum. Otherwise, the state machine cannot parse the content because of a
-    version difference or a bug, and a new copy from the leader would not help.
+    `damaged` is true if the file fails a checksum. If `damaged` is false, the file is intact but cannot be parsed,
+    because of a version difference or a bug. A new copy from the leader would not help in that case.
     """
 
     problem: str

@@ -57,7 +57,10 @@ class ReplicaLocations:
         return [replica for replica, home in self._known.items() if home == node]
 
     def check_sender(self, replica: ReplicaId, node: NodeId) -> bool:
-        """Return whether that node may send messages for that replica. An unknown replica is recorded as being there."""
+        """Return whether `node` may send messages for `replica`.
+
+        If the replica is unknown, this accepts the message and records `node` as the replica's location.
+        """
         known = self._known.get(replica)
         if known is not None:
             return known == node
@@ -73,7 +76,7 @@ class ReplicaLocations:
 
 
 class Members:
-    """The group's current configuration. `on_configuration` is called when it changes, and again when it is committed."""
+    """The group's current configuration. `on_configuration` is called when it changes and when it commits."""
 
     __slots__ = ("_in_force", "_locations", "_on_configuration", "configuration")
 

@@ -395,7 +395,10 @@ class NodeRuntime:
     # --- starting and stopping --------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the replicas. With a new data directory, call this only after all members have stored its UUID."""
+        """Start the replicas.
+
+        If the data directory is new, call this only after all members have stored the directory's UUID.
+        """
         with self.input():
             self._running = True
             self._ticked_ms = self._clock.now_ms()
@@ -544,7 +547,7 @@ class NodeRuntime:
             handle.wake()
 
     def _follow_sleep(self, group: GroupId, handle: GroupHandle) -> None:
-        """Register a sleeping group with `heartbeats`, or unregister an awake group, and update whether it gets ticks."""
+        """Bring `heartbeats` and the set of ticking groups up to date with whether this group is asleep."""
         if self._groups.get(group) is not handle:
             return
         if handle.needs_ticks:

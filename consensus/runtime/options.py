@@ -85,10 +85,10 @@ class RuntimeOptions:
     snapshot_log_bytes_min: int = 8 * MIB
     """A lower limit on the threshold from `snapshot_log_multiple`."""
     snapshot_log_bytes_max: int = 512 * MIB
-    """An upper limit on the threshold from `snapshot_log_multiple`, which limits disk usage and startup time.
+    """An upper limit on the threshold from `snapshot_log_multiple`. It limits disk usage and startup time.
 
-    If the state is larger than this, its size is the limit instead. That keeps snapshots from writing more data than
-    the log does.
+    For a larger state, the size of the state is the upper limit instead. Otherwise, snapshots would write more data
+    than the log does.
     """
     snapshot_entries_bytes: int = 16 * MIB
     """A snapshot is also due when the entries since the last snapshot use this much memory, excluding payloads.
@@ -97,9 +97,9 @@ class RuntimeOptions:
     could accumulate in the log of a large state.
     """
     snapshot_shrink_bytes: int = 8 * MIB
-    """A snapshot is also due when the state has shrunk since the last one by both this many bytes and 40%.
+    """A snapshot is also due when the state has shrunk by more than this many bytes and by more than 40%.
 
-    This frees the disk space of deleted data.
+    The shrinkage is measured from the last snapshot. The new snapshot frees the disk space of the deleted data.
     """
     snapshot_retry_ms: int = 10_000
     """The delay before retrying a snapshot that ran out of disk space or made no progress."""
@@ -109,7 +109,7 @@ class RuntimeOptions:
     At this limit, the group stops applying entries until the snapshot writer catches up.
     """
     snapshot_wait_ms: int = 2000
-    """A snapshot is abandoned if it blocks the applying of entries for this long without making progress."""
+    """A snapshot is abandoned if it makes no progress for this long while entries are waiting to be applied."""
     snapshot_piece_bytes: int = MIB
     """Snapshots are written in pieces of this size, so that other file operations can run in between."""
     snapshot_bytes_per_s: int = 0
@@ -117,19 +117,19 @@ class RuntimeOptions:
     snapshot_yield_ms: int = 20
     """The maximum time that each snapshot piece waits for pending log writes to finish.
 
-    Pieces do not wait while the snapshot is blocking the applying of entries.
+    Pieces do not wait if the snapshot is keeping entries from being applied.
     """
     keep_bytes_max: int = 16 * MIB
-    """The amount of log to keep although a snapshot covers it, so that slightly lagging followers can catch up."""
+    """The amount of log that is kept behind a new snapshot, so that slightly lagging followers can catch up."""
     transfer_keep_bytes_max: int = 256 * MIB
     """The amount of log to keep for a follower that is receiving a snapshot.
 
     A follower that needs more gets another snapshot.
     """
     keep_transfer_multiple: int = 2
-    """Raises `transfer_keep_bytes_max` to at least this multiple of the snapshot's size.
+    """For a large snapshot, `transfer_keep_bytes_max` is raised to this multiple of the snapshot's size.
 
-    Many new entries arrive while a large snapshot is being sent.
+    The reason is that many new entries arrive while a large snapshot is being sent.
     """
     transfers_max: int = 2
     """The maximum number of snapshots that a node sends concurrently. Further transfers wait."""
@@ -140,7 +140,7 @@ class RuntimeOptions:
     transfer_bytes_per_s: int = 0
     """The rate limit for sending a snapshot to one peer, or 0 for no limit."""
     transfer_resume_ms: int = 30_000
-    """How long the snapshot and the log after it are kept after an interrupted transfer, so that it can resume."""
+    """How long an interrupted transfer can be resumed. Its snapshot and the later log entries are kept this long."""
     transfer_timeout_ms: int = 10_000
     """A snapshot transfer that makes no progress for this long is aborted and retried."""
     install_timeout_ms: int = 60_000
@@ -170,14 +170,14 @@ class RuntimeOptions:
         return log_bytes > self.snapshot_due_bytes(state_bytes) or entries * ENTRY_MEMORY_BYTES > entries_bytes_max
 
     def has_shrunk(self, before_bytes: int, state_bytes: int) -> bool:
-        """Return whether the state has shrunk enough, from `before_bytes` to `state_bytes`, to justify a new snapshot."""
+        """Return whether shrinking from `before_bytes` to `state_bytes` justifies a new snapshot."""
         return before_bytes - state_bytes > max(self.snapshot_shrink_bytes, before_bytes * 2 // 5)
 
     def snapshot_due_bytes(self, state_bytes: int) -> int:
-        """Return the log size since the last snapshot above which the next snapshot is due.
+        """Return how many bytes of log must follow a snapshot before the next snapshot is due.
 
-        With the defaults, that is 8 MiB for a state of 100 KiB, 80 MiB for 10 MiB, 512 MiB for 100 MiB, and 2 GiB for 2
-        GiB.
+        With the defaults, a state of 100 KiB gives 8 MiB, and a state of 10 MiB gives 80 MiB. A state of 100 MiB gives
+        512 MiB, and a state of 2 GiB gives 2 GiB.
         """
         most = max(self.snapshot_log_bytes_max, state_bytes)
         return max(min(self.snapshot_log_multiple * state_bytes, most), self.snapshot_log_bytes_min)

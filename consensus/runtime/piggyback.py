@@ -1,7 +1,7 @@
-"""Exchange small, opaque messages between the listeners of a group's replicas, outside the log.
+"""Exchange small, opaque messages between a group's replicas, outside the log.
 
-There are two kinds. A *note* is attached to a response that a follower sends to its leader anyway. A *report* is a
-separate message.
+The server code that uses the group (its `GroupListener`) creates and receives these messages. There are two kinds. A
+*note* is attached to a response that a follower sends to its leader anyway. A *report* is a separate message.
 
 Both kinds pass only between a leader and its followers, and are dropped if the term has changed. Their size is limited,
 and delivery is not guaranteed.
@@ -49,9 +49,7 @@ class PiggybackedNotes:
             self._listener.noted(message.sender, note)
 
     def handle_report(self, core: Core, report: Report) -> None:
-        """Deliver a report to the listener, if it comes from this replica's current leader or from one of its
-        followers.
-        """
+        """Deliver a report to the listener, if its sender is this replica's current leader or follower."""
         status = core.status()
         known = status.role is Role.LEADER and report.sender in status.match
         if report.to == self._replica and report.term == status.term and (known or report.sender == status.leader):

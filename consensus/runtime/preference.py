@@ -34,8 +34,7 @@ class _Watched:
     committed: int
     failures: int = 0
     applying: bool = False
-    """Whether the preferred voter has a backlog of entries to apply. As leader, it could not serve until it caught up.
-    """
+    """Whether the preferred voter has a backlog of entries to apply, which would delay it from serving as leader."""
 
 
 class Preference:
@@ -71,7 +70,7 @@ class Preference:
                 return
 
     def _look(self, handle: GroupHandle, now_ms: int) -> bool:
-        """Update the status of one group. Return whether this node leads it although another leader is preferred."""
+        """Update the status of one group. Return whether this node leads the group but is not its preferred leader."""
         core, preferred = handle.core, handle.prefers
         if core is None or not preferred:
             # Return before querying the core, because a node may have many groups and most of them are idle.

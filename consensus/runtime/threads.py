@@ -110,8 +110,7 @@ class ThreadLogWriter:
         self._inbox: queue.SimpleQueue[Waiting | _Release | None] = queue.SimpleQueue()
         """The requests that the writer thread has not taken yet. A None item only wakes the thread."""
         self._queue = FlushQueue(flush_bytes_max)
-        """The appends that the writer thread has taken. Only that thread modifies this queue and the retry state below.
-        """
+        """The appends that the writer thread has taken. Only that thread modifies them and the retry state below."""
         self._turned_away = False
         """Whether a queued append has failed because the disk is full. It is retried at time `_retry_s`."""
         self._retry_s = 0.0
@@ -269,7 +268,10 @@ class ThreadLogWriter:
         return bool(len(self._queue) or self._releases)
 
     def _write(self, batch: list[Waiting], *, everything: bool) -> list[Waiting]:
-        """Write the batch, and return the appends that were written. On a full disk, only those without commands are."""
+        """Write the batch, and return the appends that were written.
+
+        On a full disk, only appends without commands are written.
+        """
         try:
             self._wal.write([append for append, _ in batch])
             self._turned_away = self._turned_away and not everything

@@ -101,8 +101,8 @@ def accept_loss(
         raise LossRefused(
             f"group {group}'s replica in this directory has entries up to index {found.last_index}, not {keep_up_to}"
         )
-    # Open the log as a server start does. Other groups may have lost entries in the same crash. Opening marks them
-    # durably before it resets the file that records the crash.
+    # Open the log in the same way as a starting server, because other groups may have lost entries in the same crash.
+    # `open_log` durably marks those groups before it erases the evidence of the crash.
     wal, recovery = clean_shutdown.open_log(filesystem, folder, identity, options)
     with contextlib.closing(wal):
         now = recovery.groups[group]

@@ -40,8 +40,9 @@ class DirectFile(OsFile):
     def __init__(self, descriptor: int, path: str) -> None:
         super().__init__(descriptor, path)
         self._direct = False
-        """Whether `O_DIRECT` is currently set. Toggling the flag avoids a second descriptor, which might be
-        unavailable.
+        """Whether `O_DIRECT` is currently set.
+
+        Toggling this flag avoids opening a second file descriptor, which could fail.
         """
         self._refused = False
         self._cached = False

@@ -106,7 +106,7 @@ class NodeIdentity:
 
     @property
     def listed(self) -> ClusterListing:
-        """The listing from the most recent start whose addresses the cluster has recorded."""
+        """The newest listing whose addresses the cluster has recorded."""
         return self._listed
 
     @_alone
@@ -283,9 +283,9 @@ def load_or_create(
 ) -> NodeIdentity:
     """Load the identity of a data directory, or durably create one if the directory is new.
 
-    `listed` is the cluster listing of the current start. A change of addresses may have changed the cluster ID. A
-    directory with a different cluster ID is therefore still accepted if it has the same `listed.terms`, or if its ID
-    equals `formerly`.
+    `listed` is the cluster listing of the current start. The cluster ID may differ from the stored ID after a change of
+    addresses. The directory is still accepted if its stored `terms` equal `listed.terms`, or if its stored ID equals
+    `formerly`.
 
     Raises:
         IdentityMismatch: The directory belongs to another cluster or node, or the identity file is corrupt, or the file

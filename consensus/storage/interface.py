@@ -115,9 +115,11 @@ class Recovery:
     damage: str = ""
     """A description of lost records whose groups are unknown, or an empty string.
 
-    The loss may have been found by an earlier start. It is not reported if a later segment head lists the state of all
-    groups. `groups` shows the effect on each known group. A replica that was created with the cluster but is missing
-    from `groups` must not run either, because the lost records may have held its vote.
+    The loss may have been found by an earlier start. A loss is not reported if a later log segment begins with an
+    intact table of all groups' state.
+
+    `groups` shows the effect on each known group. If this field is set, even an initial replica that is missing from
+    `groups` must not run, because the lost records may have held its vote.
     """
     discarded_tail_bytes: int = 0
     tombstones: tuple[tuple[GroupId, ReplicaId], ...] = ()
@@ -188,11 +190,10 @@ class LogStore(Protocol):
         """
 
     def idle(self) -> None:
-        """Write an empty batch, which records that the preceding batch is durable. Call this after 100 ms without
-        appends.
+        """Write an empty batch, which records that the preceding batch is durable.
 
-        Without this record, recovery would mistake corruption in the last batch for an incomplete write, and discard
-        it.
+        Call this after 100 ms without appends. Without this record, recovery would mistake corruption in the last batch
+        for an incomplete write, and would discard the batch.
         """
 
     def close(self) -> None: ...
@@ -224,7 +225,7 @@ class SnapshotStore(Protocol):
     def create(self, group: GroupId, meta: SnapshotMeta) -> SnapshotFileWriter: ...
 
     def receive(self, group: GroupId, meta: SnapshotMeta) -> SnapshotFileReceiver:
-        """Like `create`, but resume from the data already received for this snapshot, even before a restart."""
+        """Like `create`, but keep any data that was already received for this snapshot, even across a restart."""
 
     def sweep(self, group: GroupId, keep_snapshot_id: str) -> None:
         """Delete the group's partially received files, except the one for `keep_snapshot_id` (which may be empty)."""
@@ -235,13 +236,13 @@ class SnapshotStore(Protocol):
     def delete_older(self, group: GroupId, keep_snapshot_id: str) -> None: ...
 
     def distrust(self, group: GroupId, reason: str) -> None:
-        """Durably mark this node's snapshots of the group as distrusted, meaning that they may hold an incorrect state."""
+        """Durably mark the group's snapshots on this node as distrusted, because their state may be incorrect."""
 
     def distrusted(self, group: GroupId) -> str:
         """Return the reason that was passed to `distrust`, or an empty string if the group is not marked."""
 
     def trust(self, group: GroupId) -> None:
-        """Remove the mark set by `distrust`. The newest snapshot must be correct, and its log record must be durable."""
+        """Remove the mark set by `distrust`. Call this only after a correct snapshot is durably recorded in the log."""
 
     def delete_all(self, group: GroupId) -> None:
         """Delete all snapshots of a deleted replica, including partially written ones."""
@@ -266,7 +267,7 @@ class File(Protocol):
 
 
 class FileSystem(Protocol):
-    """The file operations that storage uses. `filesystem.py` implements them for Linux, and `memory.py` simulates them."""
+    """The file operations that storage uses. See `filesystem.py` for Linux and `memory.py` for the simulation."""
 
     def open(self, path: str, *, create: bool = False) -> File: ...
 

@@ -27,8 +27,9 @@ SECTOR_BYTES = 512
 
 
 class PowerLost(BaseException):
-    """The simulated machine lost power during an I/O call. This is not an `Exception`, so error handlers cannot catch
-    it.
+    """The simulated machine lost power during an I/O call.
+
+    This is not an `Exception`, so that error handlers cannot catch it.
     """
 
 
@@ -62,8 +63,7 @@ class FaultPlan:
     capacity_bytes: int = 1 << 62
     """The limit on the total size of all files. A call that would exceed it fails with ENOSPC."""
     copy_on_write: bool = False
-    """Whether overwriting data needs free space. A write that lacks the space stores what fits and fails with ENOSPC.
-    """
+    """Whether overwriting data needs free space. If space runs out, a write stores what fits and raises ENOSPC."""
     fired: bool = False
 
 
@@ -282,7 +282,7 @@ class MemoryFileSystem:
         return posixpath.normpath(path) in self._folders
 
     def overwrite(self, path: str, data: bytes, offset: int = 0) -> None:
-        """Durably change bytes behind the back of the process that uses the file."""
+        """Durably overwrite bytes, as if another program had modified the file."""
         inode = self._names[posixpath.normpath(path)]
         inode.write(data, offset)
         inode.sync()

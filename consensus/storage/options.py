@@ -37,17 +37,20 @@ class WalOptions:
     retired_segments_max: int = 8
     """The number of retired files to keep for recycling.
 
-    If the log has needed more files before and the disk is not full, that larger number is kept. `retired_limit` caps
-    both numbers. The remaining files are deleted.
+    More are kept if the log has needed more files in the past and the disk is not full. The number never exceeds
+    `retired_limit`. The remaining files are deleted.
     """
     retired_bytes_min: int = 64 << 20
     """The total size of retired files that may be kept even if the groups' states are very small."""
     held_segments_max: int = 8
-    """The number of excess segments that the log tolerates, beyond those that its live entries would fill.
+    """The number of excess segments that the log tolerates.
 
-    Above this number, the log frees its emptiest segment by copying the live entries, provided that they fill at most a
-    quarter of it. If they fill at most 1/64, it does so as soon as there are more than two excess segments. The reason
-    is that each excess segment forces the log to create and zero-fill another file, which slows the start of training.
+    Excess segments are those beyond the number that the live entries would fill if they were packed together. When
+    there are more excess segments than this, the log frees its emptiest segment by copying the live entries out of it.
+    That segment must be at most one quarter full.
+
+    A segment that is at most 1/64 full is freed earlier, as soon as there are more than two excess segments. Each
+    excess segment forces the log to create and zero-fill another file, which slows the start of training.
     """
     reserve_bytes: int = 4 << 20
     """The size of the file reserved for hard state, no-ops and configurations on a full disk.
@@ -57,7 +60,10 @@ class WalOptions:
     open_copy_bytes_max: int = 8 << 20
     """If the live payloads total at most this size, opening the log copies all of them into a new segment."""
     recovered_bytes_max: int = 4 << 20
-    """The payload size of each group's newest entries that is loaded at startup. Older payloads are read on demand."""
+    """At startup, each group loads the payloads of its newest entries, up to this total size.
+
+    Older payloads are read on demand.
+    """
 
     def retired_limit(self, snapshot_bytes: Iterable[int]) -> int:
         """Return the maximum number of retired files to keep, given the size of each group's snapshot.

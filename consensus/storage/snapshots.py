@@ -38,7 +38,7 @@ FORMAT_VERSION = 2
 CHUNK_BYTES = 1 << 20
 """The content size of every chunk except the last."""
 SYNC_BYTES = 8 << 20
-"""A snapshot file is synced after every this many bytes. One long sync at the end would delay the log's syncs."""
+"""A snapshot file is synced each time it grows by this much. One long sync at the end would delay the log's syncs."""
 META_BYTES_MAX = 64 << 10
 # The fields are magic, version, kind, zero, group, chunk number, content offset, length, payload CRC and header CRC.
 HEADER = struct.Struct("<4sBBHIQQQII")
@@ -298,7 +298,7 @@ class SnapshotFiles:
             file.close()
 
     def read(self, group: GroupId, snapshot_id: str, offset: int = 0) -> Iterator[memoryview]:
-        """Yield the content from `offset` onwards, chunk by chunk. Raises `SnapshotDamaged` at the first corrupt chunk."""
+        """Yield the content from `offset` onwards in chunks. Raises `SnapshotDamaged` at the first corrupt chunk."""
         file, path = self._open(group, snapshot_id)
         try:
             meta, chunks = self._manifest(file, path, group, snapshot_id)
@@ -398,7 +398,10 @@ class SnapshotFiles:
             raise StorageFailed(f"removing snapshots in {folder}: {error}") from error
 
     def _discard(self, path: str) -> None:
-        """Delete an unneeded file. This can fail on a full copy-on-write file system, and a later cleanup then retries."""
+        """Delete an unneeded file.
+
+        Deleting can fail on a full copy-on-write file system. A later cleanup then retries.
+        """
         try:
             self._filesystem.unlink(path)
         except OSError as error:

@@ -204,8 +204,8 @@ class SnapshotManager:
     def _say_held(self, chunk: SnapshotChunk, *, installed: bool) -> None:
         """Tell the sender that this replica needs no more chunks of the snapshot.
 
-        Until `installed` is true, the sender keeps the file and the log after it, because this replica may still need
-        them.
+        Until `installed` is true, the sender keeps the snapshot file and the later log entries, because this replica
+        may still need them.
         """
         answer = SnapshotAnswer(
             sender=self._replica,

@@ -6,11 +6,14 @@ The limit holds on average over any period longer than `BURST_MS`.
 from __future__ import annotations
 
 BURST_MS = 100
-"""The maximum idle time that a later burst may make up for."""
+"""After an idle period, the limiter allows a burst of at most this many milliseconds' worth of data."""
 
 
 class Pace:
-    """A rate limiter. Call `may` before processing a piece of data, and `took` afterwards. A rate of 0 means no limit."""
+    """A rate limiter. Call `may` before processing a piece of data, and `took` afterwards.
+
+    A rate of 0 means no limit.
+    """
 
     __slots__ = ("_bytes_per_s", "_free_at_ms")
 

@@ -4,9 +4,10 @@ A state is *distrusted* when its digest shows that it has diverged from the othe
 correct. The rebuild has these steps:
 
 1. The replica stops applying entries. It writes a mark to disk, so that the state remains distrusted after a restart.
-2. If the replica is the leader, it transfers leadership. It starts an election only if the group needs its log (X4
-   sound-log-is-usable).
-3. It asks the leader for a snapshot at or after its own applied index, and accepts it even though its log is complete.
+2. If the replica is the leader, it transfers leadership. Afterwards, it runs for election only if the group cannot
+   elect a leader without this replica's log (X4 sound-log-is-usable).
+3. It asks the leader for a snapshot at or after its own applied index. It accepts that snapshot even though its own log
+   is complete.
 4. It loads the snapshot, and applies the later entries from its own log.
 
 Invariants:
@@ -72,12 +73,12 @@ class StateRebuild:
         self.reason = ""
         """The reason why the state is distrusted, or an empty string."""
         self._at_least: int | None = None
-        """The minimum index of an acceptable snapshot. It is None until the apply thread has reported where it stopped.
-        """
+        """The minimum index of an acceptable snapshot, or None until the apply thread has reported where it stopped."""
         self._asked_ms: int | None = None
         self._arrived: SnapshotMeta | None = None
-        """A received snapshot that will be loaded once the consensus core has delivered the committed entries up to its
-        index.
+        """A received snapshot that is waiting to be loaded.
+
+        It is loaded once the consensus core has delivered the committed entries up to the snapshot's index.
         """
         self._loading = False
         self._handed_out = handed_out
@@ -127,7 +128,7 @@ class StateRebuild:
         self._load_when_possible()
 
     def wants(self, meta: SnapshotMeta) -> bool:
-        """Return whether the rebuild needs this snapshot, even if the log already has all the entries that it covers."""
+        """Return whether the rebuild needs this snapshot, regardless of which entries the log already has."""
         return bool(self.reason) and self._arrived is None and meta.index >= (self._at_least or 0)
 
     @property
@@ -164,8 +165,9 @@ class StateRebuild:
     def _hand_over(self) -> None:
         """Transfer leadership to any eligible voter, trying the most up-to-date voter first.
 
-        The core's automatic transfer for a stalled disk is not enough here. It keeps the leader if the group has no
-        quorum without it, but a distrusted replica still votes and so remains part of the quorum.
+        The core transfers leadership automatically when the disk stalls, but that rule does not fit here. Under that
+        rule, the leader stays if the other replicas have no quorum without it. A distrusted replica still votes, so it
+        can give up leadership even then.
         """
         status = self._core.status()
         if status.transferee:
@@ -221,8 +223,8 @@ class StateRebuild:
         """Handle a snapshot that was installed in the usual way. Its log record is durable, and it has been loaded."""
         self._handed_out = max(self._handed_out, meta.index)
         if self.reason and self._at_least is not None:
-            # If `_at_least` were still None, the snapshot would have been loaded before applying was suspended, and it
-            # could not end the rebuild.
+            # While `_at_least` is None, applying has not been suspended yet. A snapshot that was loaded that early
+            # cannot end the rebuild.
             self._arrived = None
             self._end()
             self.recorded()

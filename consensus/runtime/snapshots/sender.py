@@ -1,13 +1,13 @@
-"""Send snapshots to peers that need entries that have been compacted, or that request a snapshot.
+"""Send a snapshot to a peer that needs compacted log entries, or that has requested a snapshot.
 
 There is at most one transfer per peer. Chunks are read at a limited rate on the worker thread for files
 (`FILES_THREAD`), and stay in memory until the peer acknowledges them. Unacknowledged chunks are resent, and a transfer
-without progress is eventually aborted. Its snapshot and offset are remembered for a while, so that it can resume (bug:
-transfer_starts_over).
+without progress is eventually aborted. The snapshot and offset of an aborted transfer are remembered for a while, so
+that the transfer can resume (bug: transfer_starts_over).
 
-The peer decides where a transfer continues, because each response states how many bytes it has. For example, a peer
-restarts after receiving 60 MiB of a 100 MiB snapshot, and finds that 56 MiB reached its disk. It responds to the next
-chunk with offset 56 MiB, and the sender continues from there.
+The peer decides where a transfer continues, because each response states how many bytes the peer has. For example, a
+peer restarts after receiving 60 MiB of a 100 MiB snapshot, and finds that 56 MiB reached its disk. It responds to the
+next chunk with offset 56 MiB, and the sender continues from there.
 
 A peer may also restart after receiving everything but before installing the snapshot, and it would not report that. The
 sender therefore periodically resends the end of the snapshot until the peer confirms the installation.
@@ -132,7 +132,7 @@ class SnapshotSender:
         return bool(self._transfers or self._broken_off)
 
     def kept_for(self) -> int | None:
-        """Return the lowest log index that a peer will need after installing its snapshot, or None without transfers."""
+        """Return the lowest log index that any peer will need after its snapshot, or None if there is no transfer."""
         sent = [transfer.meta.index for transfer in self._transfers.values()]
         broken_off = [each.meta.index for each in self._broken_off.values()]
         return min((index + 1 for index in (*sent, *broken_off)), default=None)
@@ -224,8 +224,9 @@ class SnapshotSender:
         )
 
         def work() -> _Piece | None:
-            """Read the next piece, or return None if the file is corrupt or truncated. An empty snapshot has one empty
-            piece.
+            """Read the next piece, or return None if the file is corrupt or truncated.
+
+            An empty snapshot has one empty piece.
             """
             try:
                 data = next(chunks, None)

@@ -95,8 +95,7 @@ class SnapshotWriter:
         self._since_bytes = self._since_entries = 0
         """The size and number of the entries applied since the last snapshot."""
         self._state_bytes = self._stored_bytes = self._captured_bytes = newest_bytes
-        """The size of the current state, of the state in the newest snapshot, and of the most recently captured state.
-        """
+        """The sizes of the current state, the state in the newest snapshot, and the most recently captured state."""
         self._largest_bytes = newest_bytes
         """The largest size that the state has had since the newest snapshot was started."""
         self._wanted = False
@@ -227,7 +226,10 @@ class SnapshotWriter:
             self._next(work)
 
     def _hold_up(self, *, progress: bool) -> None:
-        """Note that applying is paused for the writer. `progress` is whether any entry was applied since the last call."""
+        """Note that entries cannot be applied until this writer makes progress.
+
+        `progress` is true if any entry was applied since the last call.
+        """
         now_ms = self._services.clock.now_ms()
         if progress or not self._waits_since_ms:
             self._waits_since_ms = now_ms
@@ -287,7 +289,10 @@ class SnapshotWriter:
         self.record(meta, lambda: self._was_recorded(work.number))
 
     def record(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
-        """Record a snapshot in the log, and then release the entries that it covers. Its file must already be durable."""
+        """Record a snapshot in the log, and then release the entries that it covers.
+
+        The snapshot's file must already be durable.
+        """
 
         def recorded() -> None:
             with self._services.input() as running:
@@ -366,7 +371,7 @@ class SnapshotWriter:
         self._since_bytes = self._since_entries = 0
 
     def stop(self) -> None:
-        """Cancel any snapshot in progress without resuming applying, because the replica is stopping."""
+        """Cancel any snapshot in progress because the replica is stopping. Postponed entries are not applied."""
         self._applying_waits = False
         self.cancel()
 

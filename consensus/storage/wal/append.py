@@ -55,7 +55,7 @@ def split(records: Sequence[Record], bytes_max: int) -> Iterator[PendingBatch]:
 
 
 def plan_head(head: Record, copies: Sequence[Record] = ()) -> PendingBatch:
-    """Plan the first batch of a segment.
+    """Plan the first batch of a segment (a log file).
 
     The `head` record holds the state of all groups. It is stored twice, so that corruption in one place does not
     destroy it.

@@ -217,7 +217,10 @@ def read_batch(data: bytes, offset: int, segment: int, expected: int | None) -> 
 
 
 def read_body(data: bytes, offset: int, segment: int, kind: Kind) -> tuple[Header, memoryview]:
-    """Return the header and payload of the record at `offset`. Raises `BadBatch` if it is invalid or of another kind."""
+    """Return the header and payload of the record at `offset`.
+
+    Raises `BadBatch` if the record is invalid or is not of the given kind.
+    """
     header = decode_header(data, offset, segment)
     payload = payload_of(data, header) if header is not None else None
     if header is None or payload is None or header.kind is not kind:

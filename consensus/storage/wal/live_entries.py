@@ -1,8 +1,8 @@
 """Track in memory which entries of a group are live, and where they are stored.
 
 An entry is *live* until a conflicting entry overwrites it or it is released after a snapshot. The log uses this
-information to find segments that it can recycle, to write the table at the head of each segment, and to read payloads
-back. This module does no I/O.
+information to find segments (log files) that it can recycle, and to read payloads back. The information also goes into
+the table at the start of each segment. This module does no I/O.
 
 Invariants:
 

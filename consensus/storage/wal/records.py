@@ -51,9 +51,7 @@ class Kind(IntEnum):
     INDEX = 7
     """The last record of a batch. It lists the batch's records."""
     CREATE = 8
-    """The creation of a replica. `index` is the replica's ID, and the payload holds that ID and the initial
-    configuration.
-    """
+    """The creation of a replica whose ID is `index`. The payload holds that ID and the initial configuration."""
     TOMBSTONE = 9
     """The deletion of the replica whose ID is `index`. All data of that replica is discarded."""
     MARK = 10

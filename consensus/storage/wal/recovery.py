@@ -205,7 +205,10 @@ class Reader:
             )
 
     def _gather(self, numbers: set[int]) -> None:
-        """Scan the files outside the log (spare, recycled or torn segments) for records that report durable batches."""
+        """Scan the files that are not part of the log for records that prove a batch was durable.
+
+        These files are spare, recycled or torn segments.
+        """
         for number in sorted(numbers):
             evidence = self._scanned.get(number) or gather_evidence(self._load(number), 0, number)
             self._stray = Evidence(

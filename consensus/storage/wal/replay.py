@@ -72,9 +72,7 @@ class GroupReplay:
     """Whether this start discovered the loss, as opposed to an earlier start."""
 
     def apply_table(self, row: GroupRow, where: str) -> None:
-        """Apply the group's row from the table at the head of a segment. Entries that the row does not list are
-        dropped.
-        """
+        """Apply the group's row from the table at the start of a segment. Drop entries that the row does not list."""
         self.hard_state, self.snapshot, self.marks = row.hard_state, row.snapshot, row.marks
         self.create, self.lost_replica = row.create, 0
         self.lost_hard_state = self.lost_snapshot = self.lost_create = self.uncertain = ""
@@ -193,8 +191,7 @@ class GroupReplay:
         self.damage = f"group {self.group}: " + "; ".join(problems) if problems else ""
 
     def mark_forgetful(self, why: str) -> None:
-        """Mark the group as forgetful, because acknowledged entries may be missing undetectably from the end of its
-        log.
+        """Mark the group as forgetful, because its log may have lost its last entries without leaving any trace.
 
         Call this after `finish`. The term and vote are assumed to be intact. A group in term 0 has never acknowledged
         anything, so it is not marked.
@@ -229,7 +226,7 @@ class GroupReplay:
         return problems
 
     def prefix(self) -> list[tuple[int, Position]]:
-        """Return the consecutive readable entries that follow the snapshot, or that start at index 1 if there is none."""
+        """Return the consecutive readable entries after the snapshot. Without a snapshot, they start at index 1."""
         found: list[tuple[int, Position]] = []
         index = self.snapshot.index + 1 if self.snapshot is not None else 1
         while isinstance(place := self.log.get(index), Position):

@@ -49,7 +49,10 @@ class Salvage:
 
 
 def salvage_batch(data: bytes, offset: int, segment: int, batch: int) -> Salvage | None:
-    """Recover what remains of batch number `batch` at `offset`. Return None if the lost records cannot be identified."""
+    """Recover what remains of batch number `batch` at `offset`.
+
+    Returns None if the lost records cannot be identified.
+    """
     length, index_at, count = _opening(data, offset, segment, batch)
     index = _index(data, offset, segment, batch, index_at)
     if index is not None:

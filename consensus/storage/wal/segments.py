@@ -65,8 +65,8 @@ class SegmentPool:
 
     The pool keeps one reserve file and `spares_wanted` spares, plus one extra spare while the log is idle.
 
-    It keeps up to `retired_max` retired files, or up to `retired_useful` if that is higher and the disk is not full.
-    `retired_limit` caps both numbers. The remaining retired files are deleted.
+    The pool also keeps up to `retired_max` retired files. If the disk is not full and `retired_useful` is higher, it
+    keeps that many instead. It never keeps more than `retired_limit`, and it deletes the remaining retired files.
     """
 
     def __init__(
@@ -162,8 +162,8 @@ class SegmentPool:
     def rest(self) -> None:
         """Note that the log is idle, so that `prepare` creates one extra spare.
 
-        When the next burst of writes takes a spare, no replacement then has to be zero-filled immediately. Zero-filling
-        would take half of the disk's bandwidth away from the burst.
+        With the extra spare, the next burst of writes can take a file without triggering the zero-filling of a
+        replacement. Zero-filling would take half of the disk's bandwidth away from the burst.
         """
         if not self._quiet:
             self._quiet = self.unprepared = True
@@ -288,7 +288,7 @@ class SegmentPool:
             raise StorageFull(f"no space for a segment of {capacity} bytes in {self._directory}: {error}") from error
 
     def _trim(self, keep: int) -> bool:
-        """Delete all retired files except for up to `keep` files of the standard size. Return whether any was deleted."""
+        """Keep up to `keep` retired files of the standard size and delete the rest. Return whether any was deleted."""
         with self._lock:
             wanted = [entry for entry in self._retired if entry[1] == self._segment_bytes][:keep]
             surplus = [entry for entry in self._retired if entry not in wanted]

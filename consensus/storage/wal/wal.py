@@ -98,7 +98,10 @@ class Wal:
         self._flags = HeadFlag.UNKNOWN_LOST if recovered.damage else NO_FLAGS
         self._groups: dict[GroupId, LiveLog] = {}
         self._placing = threading.Lock()
-        """The lock on entry locations. It is held from a change of location until the entries are written there."""
+        """The lock that protects entry locations.
+
+        The writer holds it from the moment that it records a new location until the entry has been written there.
+        """
         self._reader = EntryReader(filesystem, directory, self._places)
         self._segments = list(recovered.segments)
         self._capacities = dict(recovered.capacities)
@@ -120,8 +123,7 @@ class Wal:
         self._blocked = False
         """Whether writing `_encoded` ran out of space. Until it is written, `_groups` is ahead of the disk."""
         self._accepted: list[GroupAppend] = []
-        """The appends of a blocked `write`. They are already queued, so they are skipped when the caller retries them.
-        """
+        """The appends of a blocked `write`. They are already queued, so the caller's retry must skip them."""
         self._releases: dict[GroupId, int] = {}
         """The releases that are postponed while the log is blocked."""
         self._rewriter = SegmentRewriter(
@@ -279,7 +281,10 @@ class Wal:
         self._pool.rest()
 
     def close(self) -> None:
-        """Record that the last non-empty batch is durable, and close the files. After a failure, only close the files."""
+        """Record that the last non-empty batch is durable, and close the files.
+
+        After a failure, this only closes the files.
+        """
         if not self._failed:
             self._cover()
             self._failed = "closed"
@@ -301,7 +306,7 @@ class Wal:
 
     @property
     def exhausted(self) -> bool:
-        """Whether the disk is full and the rest of the active segment is needed for entries that were already accepted."""
+        """Whether the disk is full and the active segment's remaining space is needed for accepted entries."""
         return self._blocked or (self._pool.full and self._room < self._options.segment_bytes // 2)
 
     @property
@@ -554,7 +559,7 @@ class Wal:
         self._retire()
 
     def _retire(self) -> None:
-        """Hand the segments without live entries to the pool for recycling, provided that the newest head is durable."""
+        """Pass the segments without live entries to the pool for recycling, if the newest head is durable."""
         active = self._usable()
         if self._blocked or not self._retire_due or active.first_batch > self._durable:
             return
@@ -571,9 +576,7 @@ class Wal:
         self._rewriter.choose(self._segments, self._groups)
 
     def _rewrite(self) -> None:
-        """Copy the live entries of an old segment to the end of the log, to free that segment. Skip this on a full
-        disk.
-        """
+        """Free an old segment by copying its live entries to the end of the log. This is skipped on a full disk."""
         gathered = self._rewriter.take()
         if gathered is None:
             return

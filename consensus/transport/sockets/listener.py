@@ -44,14 +44,16 @@ READ_BYTES = 16 << 10
 It does not exceed one TLS record, because longer reads wait for the threads that decrypt blocks.
 """
 ACCEPT_PAUSE_S = 1.0
-"""Pause after a failed accept (no file descriptor is free)."""
-
-
-# Splits the byte stream of a control connection into frames. Each frame's length is checked before its body is
-# buffered. Payloads are views into the received bytes, which are never modified.
+"""The pause after `accept` fails, which happens when no file descriptor is free."""
 
 
 class Frames:
+    """A parser that splits the byte stream of a control connection into frames.
+
+    Each frame's length is checked before its body is buffered. Payloads are views into the received bytes, which are
+    never modified.
+    """
+
     def __init__(self, *, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._pieces: list[bytes] = []
