@@ -54,7 +54,7 @@ class IntroduceRequest(google.protobuf.message.Message):
     """A durable count of the node's starts."""
     to_node: builtins.int
     protocol: builtins.int
-    """2 in a Raft cluster, 3 in a Paxos cluster"""
+    """2 in a Raft cluster, and 3 in a Paxos cluster."""
     activated: builtins.bool
     """Every member has confirmed the sender's data directory before."""
     life: builtins.bytes
@@ -134,10 +134,10 @@ class IntroduceResponse(google.protobuf.message.Message):
     """The port on the same host that receives frames (docs/formats.md)."""
     durability: builtins.str
     address: builtins.str
-    """as in the request"""
+    """As in the request."""
     @property
     def known_answers(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.bytes]:
-        """as in the request"""
+        """As in the request."""
 
     def __init__(
         self,
@@ -348,7 +348,7 @@ class Prepare(google.protobuf.message.Message):
 
     TRANSFER_FIELD_NUMBER: builtins.int
     transfer: builtins.bool
-    """as in VoteRequest"""
+    """As in VoteRequest."""
     def __init__(
         self,
         *,
@@ -517,7 +517,7 @@ class HeartbeatResponse(google.protobuf.message.Message):
     match_index: builtins.int
     forgetful: builtins.bool
     unapplied: builtins.int
-    """entries up to match_index that the sender has not applied yet; older servers send 0"""
+    """The number of entries up to match_index that the sender has not applied yet. Older servers send 0."""
     def __init__(
         self,
         *,
@@ -794,7 +794,7 @@ class SnapshotMeta(google.protobuf.message.Message):
     snapshot_id: builtins.str
     size_bytes: builtins.int
     configuration: builtins.bytes
-    """encoded as in the log (docs/formats.md, Configuration)"""
+    """Encoded as in the log (docs/formats.md, Configuration)."""
     def __init__(
         self,
         *,
@@ -820,7 +820,7 @@ class SnapshotChunk(google.protobuf.message.Message):
     offset: builtins.int
     length: builtins.int
     crc: builtins.int
-    """CRC32C of this chunk"""
+    """The CRC32C of this chunk."""
     last: builtins.bool
     @property
     def meta(self) -> global___SnapshotMeta: ...

@@ -255,7 +255,7 @@ global___BlockStatus = BlockStatus
 
 @typing.final
 class ErrorDetail(google.protobuf.message.Message):
-    """---- errors: in the trailing metadata `paramserver-error-bin` of every failed call"""
+    """The details of an error. Every failed call carries them in the trailing metadata `paramserver-error-bin`."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -275,7 +275,7 @@ class ErrorDetail(google.protobuf.message.Message):
     EPOCH_FIELD_NUMBER: builtins.int
     RANK_FIELD_NUMBER: builtins.int
     reason: builtins.str
-    """NOT_LEADER, NOT_READY, UNCONFIRMED, VIEW_CHANGED, RANK_TAKEN, GONE, SPEC_MISMATCH, NOT_OPEN, ... (common/errors.py)"""
+    """A name such as NOT_LEADER or VIEW_CHANGED. common/errors.py lists all names."""
     field: builtins.str
     expected: builtins.str
     received: builtins.str
@@ -327,14 +327,14 @@ class TensorSpec(google.protobuf.message.Message):
     name: builtins.str
     dtype: global___DType.ValueType
     group: builtins.int
-    """index into the parameter groups, if the model has any"""
+    """The index of the tensor's parameter group, if the model has parameter groups."""
     buffer: builtins.bool
-    """not trained: a push replaces its values. Buffers follow all other tensors"""
+    """A buffer is not trained. A push replaces its values. Buffers are listed after all other tensors."""
     @property
     def shape(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     @property
     def aliases(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """further names of a tied tensor, for exported weights"""
+        """The other names of a tied tensor, which are used when weights are exported."""
 
     def __init__(
         self,
@@ -564,16 +564,16 @@ class ModelSpec(google.protobuf.message.Message):
     reduction: global___Reduction.ValueType
     non_finite: global___NonFinitePolicy.ValueType
     block_bytes: builtins.int
-    """multiple of 4096; 1 MiB by default"""
+    """A multiple of 4096. The default is 1 MiB."""
     log_codec: global___Codec.ValueType
     """The encoding of the sums in the log. Every replica applies the decoded values."""
     mode: global___Mode.ValueType
     min_workers: builtins.int
     """The minimum number of workers for a step. Not used in FIXED mode."""
     grace_ms: builtins.int
-    """ROUNDS: how long a round waits for more workers once min_workers are ready."""
+    """In ROUNDS mode, how long a round waits for more workers once `min_workers` are ready."""
     staleness: builtins.int
-    """SSP: how many steps a rank may be ahead of the slowest"""
+    """In SSP mode, how many steps a rank may be ahead of the slowest rank."""
     @property
     def tensors(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TensorSpec]: ...
     @property
@@ -601,8 +601,8 @@ global___ModelSpec = ModelSpec
 
 @typing.final
 class Shard(google.protobuf.message.Message):
-    """A group's blocks of a model. With `stride` 0 they are adjacent. In a striped model they are first_block,
-    first_block + stride, and so on.
+    """The blocks of a model that one group stores. If `stride` is 0, the blocks are adjacent. In a striped model they are
+    first_block, first_block + stride, and so on.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -638,11 +638,11 @@ class RankState(google.protobuf.message.Message):
     CLIENT_FIELD_NUMBER: builtins.int
     rank: builtins.int
     lease_epoch: builtins.int
-    """0: never taken"""
+    """0 if the rank has never been claimed."""
     held: builtins.bool
     session: builtins.int
     client: builtins.str
-    """in Admin/Status: the name of the session that holds the rank, or held it last"""
+    """The name of the session that holds the rank or held it last. Only Admin/Status sets this."""
     def __init__(
         self,
         *,
@@ -668,11 +668,13 @@ class View(google.protobuf.message.Message):
     first_step: builtins.int
     @property
     def lease_epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """By rank. 0 means that the rank is unclaimed or, outside FIXED mode, not in the view."""
+        """The lease epoch of each rank. 0 means that the rank is unclaimed. Outside FIXED mode, 0 can also mean that the rank
+        is not in the view.
+        """
 
     @property
     def weights(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """ROUNDS: the weight of each rank. The view lists the workers of round `first_step`."""
+        """In ROUNDS mode, the weight of each rank. The view then lists the workers of round `first_step`."""
 
     def __init__(
         self,
@@ -704,13 +706,13 @@ class ModelDescription(google.protobuf.message.Message):
     NEWEST_FIELD_NUMBER: builtins.int
     ROLLBACKS_FIELD_NUMBER: builtins.int
     model: builtins.int
-    """id, never reused"""
+    """The model's ID, which is never reused."""
     generation: builtins.int
     placement_epoch: builtins.int
     open: builtins.bool
     initialization_epoch: builtins.int
     rollbacks: builtins.int
-    """PUBLISHED: how often this model, or another part of the same publication, was rolled back."""
+    """In PUBLISHED mode, how often this model or another part of the same publication was rolled back."""
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -725,11 +727,13 @@ class ModelDescription(google.protobuf.message.Message):
 
     @property
     def published(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PublishedVersion]:
-        """PUBLISHED: the retained versions, in ascending order."""
+        """In PUBLISHED mode, the retained versions in ascending order."""
 
     @property
     def newest(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelDescription]:
-        """If the request set `hold` and a name: the newest version's models, which are also held."""
+        """The models that store the newest version. This is set if the request had a name and `hold`, and the server then
+        also retains these models.
+        """
 
     def __init__(
         self,
@@ -817,7 +821,7 @@ class NodeDescription(google.protobuf.message.Message):
     address: builtins.str
     node_uuid: builtins.bytes
     state: global___NodeState.ValueType
-    """unspecified: active"""
+    """An unspecified state means NODE_ACTIVE."""
     then_remove: builtins.bool
     """Remove this draining node once it has no replicas."""
     def __init__(
@@ -845,7 +849,7 @@ class GroupMember(google.protobuf.message.Message):
     replica: builtins.int
     node: builtins.int
     role: global___MemberRole.ValueType
-    """unspecified: voter"""
+    """An unspecified role means VOTER."""
     match_index: builtins.int
     """Reported only by the leader. Other nodes report 0."""
     node_uuid: builtins.bytes
@@ -965,7 +969,8 @@ global___OpenSessionResponse = OpenSessionResponse
 @typing.final
 class CreateModelRequest(google.protobuf.message.Message):
     """Group 0 applies a command exactly once per (session, sequence). `stripes` means that the client understands
-    `Shard.stride`. Without it, a new model is not striped and a striped one is rejected.
+    `Shard.stride`. Without it, a new model is not striped, and a request for an existing striped model is rejected.
+    `shifts` means that the client supports shifted tables, which let the server spread small tables over the groups.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -1180,7 +1185,7 @@ class PublishVersion(google.protobuf.message.Message):
     version: builtins.int
     digest: builtins.bytes
     layout: builtins.bytes
-    """digest of the tensors' names, shapes and types"""
+    """A digest of the tensors' names, shapes and types."""
     size: builtins.int
     keep: builtins.int
     """The number of full versions to retain, including this one."""
@@ -1190,17 +1195,19 @@ class PublishVersion(google.protobuf.message.Message):
     delta_size: builtins.int
     keep_deltas: builtins.int
     held: builtins.bytes
-    """Set by the leader: the IDs of the weights being read, 8 little-endian bytes each."""
+    """The IDs of the weights that clients are reading, as 8 little-endian bytes each. The leader sets this."""
     keep_bytes: builtins.int
     """The size limit of all full versions and deltas, or 0 for none. The newest version is always retained."""
     later_whole: builtins.int
-    """The model with a full copy of `later_version`, which was published as a delta, or 0."""
+    """The model with a full copy of `later_version`, which was first published as a delta. 0 if there is none."""
     later_epoch: builtins.int
     later_version: builtins.int
     parts: builtins.int
     """The number of parts that hold this version, or 0 if it is not split into parts."""
     of_whole: builtins.bool
-    """Set by the leader: `model` is a part, and retains the versions that readers see of the combined model."""
+    """The leader sets this if `model` is one part of a combined model. The part then retains the versions of the combined
+    model that readers can see.
+    """
     def __init__(
         self,
         *,
@@ -1498,7 +1505,7 @@ class ReadyResponse(google.protobuf.message.Message):
     CLOSES_IN_MS_FIELD_NUMBER: builtins.int
     BEGIN_WITH_FIELD_NUMBER: builtins.int
     closes_in_ms: builtins.int
-    """The time until the round continues without them, or 0 if too few members are ready."""
+    """The time until the round continues without the missing members, or 0 if too few members are ready."""
     begin_with: builtins.int
     """The version from which a late worker rejoins the others, or 0 for any newer version."""
     @property
@@ -1507,7 +1514,7 @@ class ReadyResponse(google.protobuf.message.Message):
 
     @property
     def missing(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """If there is no roster yet: the members that are not ready."""
+        """The members that are not ready. Set only while the round has no roster."""
 
     def __init__(
         self,
@@ -1600,7 +1607,7 @@ global___RoundRecord = RoundRecord
 
 @typing.final
 class ListRoundsRequest(google.protobuf.message.Message):
-    """Lists the rounds after that view in order, as many as fit in a response."""
+    """Lists the rounds that follow `after_view` in order, as many as fit in a response."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -1971,7 +1978,7 @@ global___ListModelsResponse = ListModelsResponse
 
 @typing.final
 class SetLearningRateResponse(google.protobuf.message.Message):
-    """Later than requested if training had already passed that step."""
+    """`from_step` is later than the requested step if training had already passed that step."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -1989,7 +1996,7 @@ global___SetLearningRateResponse = SetLearningRateResponse
 @typing.final
 class PushHello(google.protobuf.message.Message):
     """---- the hot path
-    first frame of a PushPull or Initialize stream
+    The first frame of a PushPull or Initialize stream.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -2020,19 +2027,21 @@ class PushHello(google.protobuf.message.Message):
     lease_epoch: builtins.int
     want_weights: builtins.bool
     initialization_epoch: builtins.int
-    """Initialize only"""
+    """Used only by Initialize."""
     protocol: builtins.int
-    """1"""
+    """Must be 1."""
     weights_codec: global___Codec.ValueType
-    """of the weights in the replies"""
+    """The encoding of the weights that the server returns on this stream."""
     lane: builtins.int
-    """The newest data connection (lane) version that the client supports. 0 uses only this stream."""
+    """The newest data connection (lane) version that the client supports. With 0, all frames use this gRPC stream."""
     resumed_step: builtins.int
-    """the step at which a restarted rank resumed"""
+    """The step at which a restarted rank resumed."""
     want_sums: builtins.bool
-    """SUMMED carries each sum, and acknowledgments carry what a local update needs"""
+    """The rank updates its own copy of the model. SUMMED frames then carry each sum, and acknowledgments carry the digest
+    of each new version.
+    """
     resends: builtins.bool
-    """the client answers RESEND with REWIND, so a new view need not end the stream"""
+    """The client responds to RESEND with REWIND, so the stream can stay open when the view changes."""
     def __init__(
         self,
         *,
@@ -2089,7 +2098,7 @@ global___LaneOffer = LaneOffer
 
 @typing.final
 class StepPlan(google.protobuf.message.Message):
-    """What all ranks must agree on for one step. The leader compares the serialized bytes."""
+    """The settings that all ranks must agree on for one step. The leader compares the serialized bytes."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -2098,16 +2107,18 @@ class StepPlan(google.protobuf.message.Message):
     TRACKED_FIELD_NUMBER: builtins.int
     TABLE_RATES_FIELD_NUMBER: builtins.int
     max_grad_norm: builtins.float
-    """0: no clipping"""
+    """0 disables gradient clipping."""
     tracked: builtins.str
-    """the names of the objects whose state each rank stores"""
+    """The names of the objects whose state each rank stores with the step."""
     @property
     def hyperparameters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
-        """of each parameter group in turn, in the order of the optimizer's parameters"""
+        """The hyperparameters of each parameter group in turn. Within a group, they have the order of the optimizer's
+        parameters.
+        """
 
     @property
     def table_rates(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
-        """none, or the learning rate of each table; -1: it follows the model's rate"""
+        """Empty, or the learning rate of each table. A table with the value -1 uses the model's rate."""
 
     def __init__(
         self,
@@ -2147,32 +2158,32 @@ class PushHeader(google.protobuf.message.Message):
     kind: global___PushKind.ValueType
     codec: global___Codec.ValueType
     crc: builtins.int
-    """CRC32C of the payload"""
+    """The CRC32C of the payload."""
     want_weights: builtins.bool
-    """the reply carries the updated block"""
+    """Requests the updated block in the response."""
     part: builtins.int
-    """INITIAL, when loading a checkpoint: 0 for the weights, n for the optimizer's n-th array."""
+    """In an INITIAL frame from a checkpoint, 0 selects the weights and n selects the optimizer's n-th array."""
     lane: global___LaneAnswer.ValueType
     """The response to a LaneOffer. No other field is set."""
     plan: builtins.bytes
-    """a StepPlan; empty: the hyperparameters of the spec"""
+    """A serialized StepPlan. If it is empty, the step uses the hyperparameters of the model's spec."""
     absent: builtins.bytes
-    """bit n, little-endian: this rank has no value for the block's n-th tensor"""
+    """A little-endian bit mask. Bit n is set if this rank has no value for the block's n-th tensor."""
     hold: builtins.bool
-    """the sum is not logged before this rank sends RELEASE. A plan that clips implies it"""
+    """The leader does not log the sum until this rank sends RELEASE. A plan with gradient clipping implies `hold`."""
     norm: builtins.float
-    """RELEASE: the norm of the whole mean gradient; -1: skip the step"""
+    """In RELEASE, the norm of the entire mean gradient, or -1 to skip the step."""
     view: builtins.int
-    """RELEASE: the view whose sums gave `norm`, or 0 if the norm is valid for every view."""
+    """In RELEASE, the view whose sums `norm` was computed from, or 0 if the norm is valid for every view."""
     base_version: builtins.int
-    """ASP, SSP: the version of this block that the gradient was computed from; for metrics"""
+    """In ASP and SSP modes, the version of this block that the gradient was computed from. It is used for metrics."""
     more: builtins.bool
-    """rows of tables: the payload continues in the next frame. Only the last frame is answered"""
+    """The table rows in the payload continue in the next frame. Only the last frame gets a response."""
     @property
     def hello(self) -> global___PushHello: ...
     @property
     def scalars(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
-        """With part 0 of a checkpoint: the optimizer's scalars for the block."""
+        """The block's optimizer scalars, which are sent with part 0 of a checkpoint."""
 
     def __init__(
         self,
@@ -2259,32 +2270,34 @@ class BlockHeader(google.protobuf.message.Message):
     view: builtins.int
     term: builtins.int
     age_ms: builtins.int
-    """Pulls with linearizable or bounded_ms: the block's maximum age when it was read. Otherwise 0."""
+    """In a pull with `linearizable` or `bounded_ms`, the maximum age of the block when it was read. Otherwise 0."""
     norm: builtins.float
-    """SUMMED: the norm of this block's mean gradient. APPLIED, DUPLICATE: the norm for the entire step. -1 means that the
-    step is skipped.
+    """In SUMMED, the norm of this block's mean gradient. In APPLIED and DUPLICATE, the norm of the entire mean gradient.
+    -1 means that the step is skipped.
     """
     holds: builtins.bool
-    """STREAM_OPEN: this leader supports `hold` and RELEASE"""
+    """In STREAM_OPEN, whether this leader supports `hold` and RELEASE."""
     records: builtins.bool
-    """pulls of a pinned version: the group keeps tracked state of this model"""
+    """In a pull of a pinned version, whether the group stores tracked per-rank state for this model."""
     identical: builtins.bool
-    """APPLIED: several ranks contributed, all with the same checksum"""
+    """In APPLIED, whether several ranks contributed and all their gradients had the same checksum."""
     returns_sums: builtins.bool
-    """The rest is for streams with `want_sums`.
-    STREAM_OPEN: this leader supports `want_sums`.
+    """In STREAM_OPEN, whether this leader supports `want_sums`. The remaining fields are for streams that set
+    `want_sums`.
     """
     divisor: builtins.int
-    """SUMMED: the mean is the sum divided by this"""
+    """In SUMMED, the number by which the sum is divided to get the mean."""
     absent: builtins.bytes
-    """SUMMED: bit n, little-endian: no rank had a value for the block's n-th tensor"""
+    """In SUMMED, a little-endian bit mask. Bit n is set if no rank had a value for the block's n-th tensor."""
     digest: builtins.bytes
-    """APPLIED, DUPLICATE: the digest of the block's weights and optimizer state at `version`."""
+    """In APPLIED and DUPLICATE, the digest of the block's weights and optimizer state at `version`."""
     learning_rate: builtins.float
-    """APPLIED: the rate that SetLearningRate gave the step"""
+    """In APPLIED, the learning rate that SetLearningRate assigned to the step."""
     @property
     def scalars(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
-        """Pulls of a pinned version: the optimizer's scalars for the block."""
+        """The block's optimizer scalars, in a pull of a pinned version. In SUMMED for table rows, numbers whose exact sum is
+        the squared norm.
+        """
 
     @property
     def lane(self) -> global___LaneOffer:
@@ -2292,11 +2305,11 @@ class BlockHeader(google.protobuf.message.Message):
 
     @property
     def clocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """ASP, SSP: by rank, the pushes that this version of the block contains"""
+        """In ASP and SSP modes, the number of pushes from each rank that this version of the block includes."""
 
     @property
     def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """APPLIED, for embedding tables: warnings that the worker should log, such as a full table."""
+        """In APPLIED for embedding tables, warnings that the worker should log, such as that a table is full."""
 
     def __init__(
         self,
@@ -2389,17 +2402,17 @@ class LookupRequest(google.protobuf.message.Message):
     linearizable: builtins.bool
     bounded_ms: builtins.int
     keys: builtins.bytes
-    """little-endian: a u64 count per table, then each table's u64 hashes in ascending order"""
+    """One u64 key count per table, followed by each table's u64 key hashes in ascending order. All are little-endian."""
     lane: builtins.int
     lane_key: builtins.bytes
     pin: builtins.int
     @property
     def page(self) -> global___PageRequest:
-        """in place of keys, with a pinned version: the response is one page of stored rows"""
+        """Requests one page of stored rows instead of `keys`. This needs a pinned version."""
 
     @property
     def min_clocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """both as in PullRequest"""
+        """This field and `pin` are as in PullRequest."""
 
     def __init__(
         self,
@@ -2436,13 +2449,13 @@ class PageRequest(google.protobuf.message.Message):
     SINCE_FIELD_NUMBER: builtins.int
     STATE_FIELD_NUMBER: builtins.int
     table: builtins.int
-    """its position in the spec"""
+    """The table's position in the model's spec."""
     start: builtins.int
-    """the lowest hash"""
+    """The lowest key hash to return."""
     since: builtins.int
-    """only the rows and evictions of this step and later ones"""
+    """Returns only the rows and evictions from this step onwards."""
     state: builtins.bool
-    """with optimizer state and admission counts"""
+    """Also returns the optimizer state and admission counts."""
     def __init__(
         self,
         *,
@@ -2537,22 +2550,22 @@ class PullRequest(google.protobuf.message.Message):
     part: builtins.int
     """0 for the weights, or n for the optimizer's n-th array of a pinned version."""
     patient: builtins.bool
-    """Low priority. While other pulls go first, the client receives only WAIT frames."""
+    """Makes this a low-priority pull. While it waits behind other pulls, the client receives only WAIT frames."""
     lane: builtins.int
     """The newest data connection (lane) version that the client supports, or 0 for none. If the first reply is a
     LaneOffer, all blocks are sent on the lane, followed by a frame without a header. This call still reports the final
     status. A client that cannot connect to the lane repeats the pull.
     """
     current: builtins.bool
-    """With `version`: read the optimizer's state, with `part` and `scalars`, although it is not pinned. The next update
-    overwrites that state, so verify the result with the digest of an acknowledgment.
+    """Allows reading the optimizer state (`part` and `scalars`) of a `version` that is not pinned. The next update
+    overwrites that state, so verify the result against the digest in an acknowledgment.
     """
     lane_key: builtins.bytes
     """The key of a lane that an earlier pull left open. The server may offer that lane again."""
     pin: builtins.int
     @property
     def blocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """sorted, without repeats; empty: all of this group"""
+        """Sorted block numbers without duplicates. An empty list selects all of the model's blocks in this group."""
 
     @property
     def min_clocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
@@ -2594,9 +2607,10 @@ global___PullRequest = PullRequest
 
 @typing.final
 class AddGathered(google.protobuf.message.Message):
-    """---- small values of ranks
-    `position` is the number of steps that the rank had pushed at the time of the call. The leader sets `absent`, in
-    which bit r means that rank r has restarted past this call and will send no value.
+    """---- small per-rank values
+    `position` is the number of steps that the rank had pushed at the time of the call. The leader sets the bit mask
+    `absent`. Bit r means that rank r resumed from a later step after a restart, and will send no value. `absent` covers
+    ranks 0 to 63, and `absent_above` continues the mask in little-endian order.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -2693,6 +2707,8 @@ global___Gathered = Gathered
 
 @typing.final
 class GatherResponse(google.protobuf.message.Message):
+    """`gathered` is set once the gather is complete."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     GATHERED_FIELD_NUMBER: builtins.int
@@ -2714,7 +2730,7 @@ global___GatherResponse = GatherResponse
 
 @typing.final
 class PutState(google.protobuf.message.Message):
-    """`lease_epoch` 0: for a model that is being loaded from a checkpoint and is not open yet."""
+    """`lease_epoch` is 0 for a model that is being loaded from a checkpoint and is not open yet."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -2868,7 +2884,7 @@ global___GetStateResponse = GetStateResponse
 @typing.final
 class AcquireLockRequest(google.protobuf.message.Message):
     """---- locks and barriers
-    `lease_ms` 0: the servers' default. `if_free`: do not wait behind another claim.
+    A `lease_ms` of 0 selects the server's default. With `if_free`, the claim does not wait behind another claim.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -2901,6 +2917,8 @@ global___AcquireLockRequest = AcquireLockRequest
 
 @typing.final
 class AcquireLockResponse(google.protobuf.message.Message):
+    """`token` is 0 if `if_free` was set and the lock is not free."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     TOKEN_FIELD_NUMBER: builtins.int
@@ -2943,7 +2961,9 @@ global___RenewLockRequest = RenewLockRequest
 
 @typing.final
 class RenewLockResponse(google.protobuf.message.Message):
-    """`place` in the queue: 1 holds the lock; 0: the claim has ended. The lease counts from when the request was sent."""
+    """`place` is the claim's position in the queue. The claim in place 1 holds the lock, and 0 means that the claim has
+    ended. The lease starts at the time when the request was sent.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -3089,6 +3109,8 @@ global___QueuedClient = QueuedClient
 
 @typing.final
 class LockDescription(google.protobuf.message.Message):
+    """The first client in `queue` holds the lock."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     NAME_FIELD_NUMBER: builtins.int
@@ -3173,7 +3195,7 @@ global___ListLocksResponse = ListLocksResponse
 
 @typing.final
 class AcquireLock(google.protobuf.message.Message):
-    """Commands and snapshot records of group 0 (never on the wire)."""
+    """The following messages are commands and snapshot records of group 0. They are not part of any call."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -3379,7 +3401,7 @@ class GroupMembers(google.protobuf.message.Message):
     index: builtins.int
     """The index of the configuration in the group's log."""
     configuration: builtins.bytes
-    """consensus/core/configuration.py"""
+    """Encoded by consensus/core/configuration.py."""
     def __init__(
         self,
         *,
@@ -3404,7 +3426,7 @@ class Directory(google.protobuf.message.Message):
     REPEATS_FIELD_NUMBER: builtins.int
     version: builtins.int
     repeats: builtins.bool
-    """The directory is resent every few seconds, so a node can detect that it is cut off."""
+    """Whether the leader resends the directory every few seconds, which lets a node detect that it is cut off."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
     @property
@@ -3467,7 +3489,7 @@ global___DeleteReplica = DeleteReplica
 
 @typing.final
 class ChangeMembers(google.protobuf.message.Message):
-    """at the group's leader"""
+    """Changes a group's members. This order is sent to the group's leader."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -3735,15 +3757,15 @@ class GroupLoad(google.protobuf.message.Message):
     PULLS_PER_S_FIELD_NUMBER: builtins.int
     PULLED_BYTES_PER_S_FIELD_NUMBER: builtins.int
     pushes: builtins.int
-    """blocks taken from push streams, since the start of the process"""
+    """The number of blocks received on push streams since the process started."""
     pushed_bytes: builtins.int
     returned_bytes: builtins.int
-    """updated blocks returned on push streams"""
+    """The size of the updated blocks that were returned on push streams."""
     pulls: builtins.int
-    """blocks sent to pulls"""
+    """The number of blocks that were sent in response to pulls."""
     pulled_bytes: builtins.int
     pushes_per_s: builtins.float
-    """over the last ten seconds"""
+    """This rate and the following ones are averages over the last ten seconds."""
     pushed_bytes_per_s: builtins.float
     returned_bytes_per_s: builtins.float
     pulls_per_s: builtins.float
@@ -3828,13 +3850,13 @@ class GroupState(google.protobuf.message.Message):
     storage_stalled: builtins.bool
     removed: builtins.bool
     serving: builtins.bool
-    """leads, and its no-op is applied"""
+    """The replica is the leader and has applied the no-op entry that starts its term."""
     configuration: builtins.bytes
-    """consensus/core/configuration.py"""
+    """Encoded by consensus/core/configuration.py."""
     distrusted: builtins.str
     """Why the replica's state is wrong. It neither leads nor serves until it is rebuilt."""
     block_count: builtins.int
-    """blocks held here, of all models"""
+    """The number of blocks that this replica holds, across all models."""
     weight_bytes: builtins.int
     """The size of one version of those blocks as fp32."""
     @property
@@ -3910,18 +3932,18 @@ class TableState(google.protobuf.message.Message):
     model_name: builtins.str
     table: builtins.str
     max_rows: builtins.int
-    """of the whole table"""
+    """The row limit of the entire table, across all groups."""
     rows: builtins.int
     memory_bytes: builtins.int
     admitted: builtins.int
     evicted: builtins.int
     rejected: builtins.int
-    """gradients dropped because the table was full"""
+    """The number of gradients that were dropped because the table was full."""
     filtered: builtins.int
-    """gradients dropped because the key had not reached admit_after"""
+    """The number of gradients that were dropped because their key had not reached `admit_after`."""
     full: builtins.bool
     other_parts: builtins.int
-    """the number of groups that hold the rest of the table"""
+    """The number of groups that hold the rest of the table."""
     def __init__(
         self,
         *,
@@ -4006,19 +4028,19 @@ class ModelProgress(google.protobuf.message.Message):
     parameters: builtins.int
     open: builtins.bool
     transferred_bytes: builtins.int
-    """between this node and workers, since the start of the process"""
+    """The bytes transferred between this node and workers since the process started."""
     late_rank: builtins.int
     """The rank that steps have waited for the longest, if this node knows it."""
     late_seconds: builtins.float
     """The total wait for that rank. 0 if there was none, or if another node tracks it."""
     mode: global___Mode.ValueType
     idle_seconds: builtins.float
-    """since the last step, or the last published version"""
+    """The time since the last step or the last published version."""
     stepped: builtins.bool
-    """false: this node saw no step, so idle_seconds is a minimum"""
+    """Whether this node has seen a step. If it has not, `idle_seconds` is only a lower limit."""
     @property
     def step_rates(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
-        """per second, for each 5 s of the last 5 min, oldest first; NaN: unknown"""
+        """The steps per second in each 5-second interval of the last 5 minutes, oldest first. NaN means unknown."""
 
     def __init__(
         self,
@@ -4045,7 +4067,7 @@ global___ModelProgress = ModelProgress
 
 @typing.final
 class ModelUse(google.protobuf.message.Message):
-    """What group 0 knows of a model."""
+    """Information about a model that only group 0 has."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -4055,12 +4077,12 @@ class ModelUse(google.protobuf.message.Message):
     RUN_FIELD_NUMBER: builtins.int
     model: builtins.int
     workers: builtins.int
-    """ranks whose lease is held"""
+    """The number of ranks whose lease is held."""
     run: builtins.str
-    """the run of which this model is a fragment, if any"""
+    """The DiLoCo run that this model is a fragment of, if any."""
     @property
     def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___VersionSize]:
-        """of published weights, newest first"""
+        """The published versions, newest first."""
 
     def __init__(
         self,
@@ -4135,7 +4157,7 @@ global___Incident = Incident
 
 @typing.final
 class AwaitedRanks(google.protobuf.message.Message):
-    """The ranks that a leader waits for, while other ranks have sent their part of a step or of a gather."""
+    """The ranks that a leader is waiting for, after other ranks have contributed to a step or a gather."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -4146,7 +4168,7 @@ class AwaitedRanks(google.protobuf.message.Message):
     model: builtins.int
     step: builtins.int
     place: builtins.str
-    """the block or the gather; it changes when the ranks make progress"""
+    """The block or gather that is waiting. This text changes when the ranks make progress."""
     @property
     def ranks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     def __init__(
@@ -4230,20 +4252,20 @@ class NodeStatus(google.protobuf.message.Message):
     version: builtins.str
     durability: builtins.str
     state: builtins.str
-    """serving, or waiting: not admitted yet"""
+    """"serving", or "waiting" if the node has not been admitted yet."""
     disk_full: builtins.bool
     directory: builtins.int
     """The version of this node's list of nodes and members."""
     zone: builtins.str
-    """the label this node was started with; empty: none"""
+    """The zone that this node was started with. Empty if it has none."""
     protocol: builtins.str
-    """raft or paxos; empty: raft, from a release without Paxos"""
+    """"raft" or "paxos". Releases that support only Raft leave this empty."""
     kernels: builtins.str
-    """numpy, or the C extension's instruction set; empty from older servers"""
+    """"numpy", or the instruction set of the C extension. Older servers leave this empty."""
     memory_capacity: builtins.int
-    """bytes that the machine and the server's cgroup allow; 0: unknown"""
+    """The memory in bytes that the machine and the server's cgroup allow, or 0 if it is unknown."""
     can_rebalance: builtins.bool
-    """false from older servers"""
+    """Older servers report false."""
     @property
     def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupState]: ...
     @property
@@ -4254,25 +4276,25 @@ class NodeStatus(google.protobuf.message.Message):
     def counters(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
     @property
     def gauges(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.float]:
-        """e.g. loop_lag_ms_max"""
+        """Current values, such as loop_lag_ms_max."""
 
     @property
     def progress(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelProgress]: ...
     @property
     def incidents(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Incident]:
-        """the last ones, the newest first"""
+        """The most recent incidents, newest first."""
 
     @property
     def uses(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelUse]:
-        """from nodes with a replica of group 0"""
+        """Reported only by nodes that have a replica of group 0."""
 
     @property
     def commits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CommitTimes]:
-        """by this node's leaders, for each 5 s of the last 5 min, oldest first"""
+        """The commit times of the groups that this node leads, in each 5-second interval of the last 5 minutes, oldest first."""
 
     @property
     def awaited(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AwaitedRanks]:
-        """by this node's leaders; empty from older servers"""
+        """Reported for the groups that this node leads. Older servers leave this empty."""
 
     def __init__(
         self,
@@ -4343,7 +4365,7 @@ class MoveDescription(google.protobuf.message.Message):
     cancelled: builtins.bool
     why: builtins.str
     trouble: builtins.str
-    """why its last attempt failed"""
+    """The reason why the move's last attempt failed."""
     def __init__(
         self,
         *,
@@ -4402,7 +4424,7 @@ class MembersDescription(google.protobuf.message.Message):
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
     @property
     def up(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """nodes that answered just now"""
+        """The nodes that responded during this call."""
 
     @property
     def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupDescription]: ...
@@ -4414,7 +4436,7 @@ class MembersDescription(google.protobuf.message.Message):
 
     @property
     def behind(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """nodes that have not confirmed this directory yet"""
+        """The nodes that have not yet confirmed this version of the directory."""
 
     def __init__(
         self,
@@ -4466,6 +4488,8 @@ global___RemoveNode = RemoveNode
 
 @typing.final
 class ReplaceNode(google.protobuf.message.Message):
+    """Replaces `node` with the node `by`. `address` is empty if `by` has already been added."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     NODE_FIELD_NUMBER: builtins.int
@@ -4570,12 +4594,12 @@ class Rebalance(google.protobuf.message.Message):
     DRAIN_ONLY_FIELD_NUMBER: builtins.int
     ALLOW_SHARED_ZONES_FIELD_NUMBER: builtins.int
     drain_only: builtins.bool
-    """move nothing but their replicas"""
+    """Move only the replicas of the nodes in `drain`."""
     allow_shared_zones: builtins.bool
-    """continue if one zone must hold a majority of a group"""
+    """Continue even if one zone must hold a majority of a group's voters."""
     @property
     def drain(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """nodes to empty"""
+        """The nodes from which to remove all replicas."""
 
     def __init__(
         self,
@@ -4730,11 +4754,11 @@ class TokensResponse(google.protobuf.message.Message):
     BEHIND_FIELD_NUMBER: builtins.int
     @property
     def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]:
-        """without digests"""
+        """The tokens, without their digests."""
 
     @property
     def behind(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """nodes that have not confirmed the change yet"""
+        """The nodes that have not yet confirmed the change."""
 
     def __init__(
         self,
@@ -4748,8 +4772,8 @@ global___TokensResponse = TokensResponse
 
 @typing.final
 class BackupRequest(google.protobuf.message.Message):
-    """With a session, the server takes a cut, which is a consistent view of the cluster at one moment. It pins the version
-    of each trained model until the caller releases it.
+    """If the request has a session, the server takes a cut, which is a consistent view of the cluster at one moment. The
+    server pins the version of each trained model until the caller releases that pin.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -4779,10 +4803,10 @@ class BackupResponse(google.protobuf.message.Message):
     lease_ms: builtins.int
     """The shared lease of all pins. Renewing one renews all. 0 if no cut was requested."""
     lock_token: builtins.int
-    """the last fencing token; 0: locks were never used"""
+    """The last fencing token that was issued, or 0 if locks were never used."""
     @property
     def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]:
-        """with digests"""
+        """The tokens, including their digests."""
 
     @property
     def models(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___BackupModel]:
@@ -4802,6 +4826,8 @@ global___BackupResponse = BackupResponse
 
 @typing.final
 class BackupModel(google.protobuf.message.Message):
+    """The description in `model` omits the spec. `pin` is 0 if the model is not pinned."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     MODEL_FIELD_NUMBER: builtins.int
@@ -4834,7 +4860,7 @@ class RestoreRequest(google.protobuf.message.Message):
     check_only: builtins.bool
     """Only check whether the restore would succeed."""
     lock_token: builtins.int
-    """later fencing tokens are higher"""
+    """All fencing tokens issued after the restore are higher than this value."""
     @property
     def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]: ...
     @property
@@ -4882,6 +4908,8 @@ global___RestoreHistory = RestoreHistory
 
 @typing.final
 class RestoreResponse(google.protobuf.message.Message):
+    """`behind` lists the nodes that do not have the access tokens yet."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     BEHIND_FIELD_NUMBER: builtins.int
@@ -4911,11 +4939,11 @@ class ReshapeResponse(google.protobuf.message.Message):
     WAITING_FIELD_NUMBER: builtins.int
     OUTCOME_FIELD_NUMBER: builtins.int
     settled: builtins.bool
-    """of a rebalance: nothing is left to do"""
+    """This field and the following ones are for Rebalance. `settled` means that no work remains."""
     moves_left: builtins.int
-    """of a rebalance: moves of later rounds"""
+    """The number of moves that later rounds will make."""
     waiting: builtins.str
-    """of a rebalance: why the next round cannot start yet"""
+    """The reason why the next round cannot start yet."""
     @property
     def steps(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     @property
@@ -4926,7 +4954,7 @@ class ReshapeResponse(google.protobuf.message.Message):
 
     @property
     def outcome(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """of a rebalance: what each node holds at the end"""
+        """What each node will hold when the rebalance is complete."""
 
     def __init__(
         self,
@@ -4945,8 +4973,10 @@ global___ReshapeResponse = ReshapeResponse
 
 @typing.final
 class CreateShard(google.protobuf.message.Message):
-    """---- small log commands (never on the wire). Updates and initial values use a fixed binary header instead.
-    A model with tables has a shard in each of `parts` groups, possibly without blocks. This one has part `part` of every table.
+    """---- small log commands, which clients never send. Updates and initial values use a fixed binary header instead.
+    A model with tables has a shard in each of `parts` groups, and such a shard may have no blocks. This shard holds part
+    number `part` of every table.
+    `revised` is set only in snapshots, and means that a ReviseTables command has been applied.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -5019,7 +5049,10 @@ global___ReviseTables = ReviseTables
 
 @typing.final
 class LoadRows(google.protobuf.message.Message):
-    """A page of initial rows for the table at that position of the spec. A higher epoch discards the rows of lower ones."""
+    """A page of initial rows. `table` is the table's position in the spec. A higher epoch discards the rows of lower
+    epochs.
+    `clocks` holds one u64 per rank, and is set when the checkpoint is from asynchronous training.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -5102,7 +5135,7 @@ global___SetView = SetView
 
 @typing.final
 class HoldShard(google.protobuf.message.Message):
-    """Blocks updates from that step onwards until change `number` is resolved. `check_only` responds without changing
+    """Prevents updates from `step` onwards until change `number` is resolved. `check_only` responds without changing
     anything.
     """
 
@@ -5232,7 +5265,9 @@ global___ShardCommand = ShardCommand
 
 @typing.final
 class ApplyStaged(google.protobuf.message.Message):
-    """Applies the staged sums of these blocks. `norm`: of the whole mean gradient; -1: the step is skipped; -2: no clipping."""
+    """Applies the staged sums of these blocks. `norm` is the norm of the entire mean gradient. A `norm` of -1 skips the
+    step, and -2 means that the gradient is not clipped.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -5382,7 +5417,7 @@ class ShardResult(google.protobuf.message.Message):
     highest_version: builtins.int
     @property
     def ahead(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Blocks]:
-        """ROUNDS: the blocks that are above the lowest version."""
+        """In ROUNDS mode, the blocks that are above the lowest version."""
 
     def __init__(
         self,
@@ -5401,7 +5436,7 @@ global___ShardResult = ShardResult
 
 @typing.final
 class RateFrom(google.protobuf.message.Message):
-    """The step-dependent state of a shard. It follows the shard's view in a data group's snapshot."""
+    """A learning rate that applies from `step` onwards."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -5421,6 +5456,8 @@ global___RateFrom = RateFrom
 
 @typing.final
 class ShardSteps(google.protobuf.message.Message):
+    """The step-dependent state of a shard. It follows the shard's view in a data group's snapshot."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     HOLD_NUMBER_FIELD_NUMBER: builtins.int
@@ -5431,18 +5468,18 @@ class ShardSteps(google.protobuf.message.Message):
     PIN_STEP_FIELD_NUMBER: builtins.int
     PINS_ENDED_FIELD_NUMBER: builtins.int
     hold_number: builtins.int
-    """0: none"""
+    """0 if there is no hold."""
     hold_step: builtins.int
     rate_number: builtins.int
     """The number of the last rate change."""
     pin_number: builtins.int
-    """0: none"""
+    """0 if there is no pin."""
     pin_step: builtins.int
     pins_ended: builtins.int
     """All pins up to this number have ended."""
     @property
     def rates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RateFrom]:
-        """ascending"""
+        """In ascending order of step."""
 
     def __init__(
         self,
@@ -5549,7 +5586,7 @@ class ReshapeCommand(google.protobuf.message.Message):
     def moves(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WantedMove]: ...
     @property
     def cancel(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """groups"""
+        """The groups whose moves are cancelled."""
 
     def __init__(
         self,
@@ -5957,7 +5994,9 @@ class CatalogueCommand(google.protobuf.message.Message):
     sequence: builtins.int
     secret_digest: builtins.bytes
     placement_rule: builtins.int
-    """of create_model and load_model: 0 even ranges, 1 by bytes, 2 stripes; others are refused"""
+    """How create_model and load_model assign blocks to groups: 0 for even ranges, 1 by bytes, or 2 for stripes. Other
+    values are rejected.
+    """
     @property
     def register_node(self) -> global___RegisterNode: ...
     @property
@@ -6149,7 +6188,7 @@ global___CatalogueResult = CatalogueResult
 
 @typing.final
 class CatalogueHeader(google.protobuf.message.Message):
-    """---- snapshot of group 0: a sequence of length-prefixed records (never on the wire)"""
+    """---- the snapshot of group 0, which is a sequence of length-prefixed records"""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -6304,7 +6343,7 @@ class SessionRecord(google.protobuf.message.Message):
     secret_digest: builtins.bytes
     name: builtins.str
     forgotten: builtins.int
-    """answers up to this sequence are no longer kept"""
+    """The results of commands up to this sequence number are no longer kept."""
     @property
     def answers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SessionAnswer]: ...
     def __init__(
@@ -6380,16 +6419,16 @@ class ModelRecord(google.protobuf.message.Message):
     LOADED_FIELD_NUMBER: builtins.int
     ROUNDS_FIELD_NUMBER: builtins.int
     initialization_session: builtins.int
-    """0: nobody holds the lease"""
+    """0 if no session holds the initialization lease."""
     @property
     def description(self) -> global___ModelDescription: ...
     @property
     def created(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """groups that have their shard"""
+        """The groups that have created their shard."""
 
     @property
     def pin(self) -> global___PinRecord:
-        """the latest"""
+        """The most recent pin."""
 
     @property
     def loaded(self) -> global___LoadedRecord:
@@ -6397,7 +6436,7 @@ class ModelRecord(google.protobuf.message.Message):
 
     @property
     def rounds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RoundRecord]:
-        """the latest"""
+        """The most recent rounds."""
 
     def __init__(
         self,
@@ -6479,7 +6518,7 @@ class CatalogueRecord(google.protobuf.message.Message):
     def node(self) -> global___NodeDescription: ...
     @property
     def session(self) -> global___SessionRecord:
-        """least recently used first"""
+        """Sessions are stored least recently used first."""
 
     @property
     def model(self) -> global___ModelRecord: ...
@@ -6497,11 +6536,11 @@ class CatalogueRecord(google.protobuf.message.Message):
     def token(self) -> global___AccessToken: ...
     @property
     def claim(self) -> global___ClaimRecord:
-        """in the order of each queue"""
+        """The claims of each lock are stored in queue order."""
 
     @property
     def barrier(self) -> global___PassBarrier:
-        """least recently passed first"""
+        """Barriers are stored least recently passed first."""
 
     def __init__(
         self,

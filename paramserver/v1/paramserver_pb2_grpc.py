@@ -221,7 +221,8 @@ class CatalogueServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Ready(self, request, context):
-        """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats it until it gets one.
+        """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats the call until the roster
+        arrives.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -675,7 +676,7 @@ class Catalogue(object):
 
 
 class DataStub(object):
-    """---- data groups
+    """Reads and updates the blocks of models. Each data group stores a share of the blocks.
     """
 
     def __init__(self, channel):
@@ -727,62 +728,61 @@ class DataStub(object):
 
 
 class DataServicer(object):
-    """---- data groups
+    """Reads and updates the blocks of models. Each data group stores a share of the blocks.
     """
 
     def PushPull(self, request_iterator, context):
-        """at the group's leader
+        """Sends gradients and returns updated weights. Served by the group's leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Initialize(self, request_iterator, context):
-        """at the group's leader
+        """Sends a model's initial values. Served by the group's leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pull(self, request, context):
-        """any replica
+        """Reads weights from any replica.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Gather(self, request, context):
-        """The next three calls handle small per-rank values. The leader of the group with the model's first block serves
-        them.
-        Waits up to `wait_ms` for a value from every rank.
+        """Contributes a small value and waits up to `wait_ms` for a value from every rank. Gather, PutState and GetState are
+        served by the leader of the group that holds the model's first block.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PutState(self, request, context):
-        """committed when it returns
+        """Stores a small per-rank value, and returns once it is committed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetState(self, request, context):
-        """linearizable
+        """Reads a small per-rank value. The read is linearizable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Lookup(self, request, context):
-        """Reads rows of embedding tables, at any replica.
+        """Reads rows of embedding tables from any replica.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LoadRows(self, request, context):
-        """at the group's leader, before the model is opened
+        """Loads table rows before the model is opened. Served by the group's leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -839,7 +839,7 @@ def add_DataServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Data(object):
-    """---- data groups
+    """Reads and updates the blocks of models. Each data group stores a share of the blocks.
     """
 
     @staticmethod
@@ -1021,28 +1021,28 @@ class LocksServicer(object):
     """
 
     def Acquire(self, request, context):
-        """joins the queue; Renew reports when the claim is first
+        """Adds a claim to the lock's queue. Renew reports when the claim holds the lock.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """linearizable; waits up to `wait_ms` for the lock
+        """Renews a claim and waits up to `wait_ms` for the lock. The result is linearizable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """idempotent
+        """Ends a claim. Repeating the call is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Arrive(self, request, context):
-        """repeated until the barrier has passed
+        """Waits at a barrier. The caller repeats the call until the barrier is passed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -116,7 +116,9 @@ class CatalogueStub:
         paramserver.v1.paramserver_pb2.ReadyRequest,
         paramserver.v1.paramserver_pb2.ReadyResponse,
     ]
-    """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats it until it gets one."""
+    """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats the call until the roster
+    arrives.
+    """
 
     ListRounds: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.ListRoundsRequest,
@@ -224,7 +226,9 @@ class CatalogueAsyncStub:
         paramserver.v1.paramserver_pb2.ReadyRequest,
         paramserver.v1.paramserver_pb2.ReadyResponse,
     ]
-    """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats it until it gets one."""
+    """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats the call until the roster
+    arrives.
+    """
 
     ListRounds: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.ListRoundsRequest,
@@ -366,7 +370,9 @@ class CatalogueServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.ReadyRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.ReadyResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ReadyResponse]]:
-        """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats it until it gets one."""
+        """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats the call until the roster
+        arrives.
+        """
 
     @abc.abstractmethod
     def ListRounds(
@@ -386,116 +392,114 @@ class CatalogueServicer(metaclass=abc.ABCMeta):
 def add_CatalogueServicer_to_server(servicer: CatalogueServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 
 class DataStub:
-    """---- data groups"""
+    """Reads and updates the blocks of models. Each data group stores a share of the blocks."""
 
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
     PushPull: grpc.StreamStreamMultiCallable[
         paramserver.v1.paramserver_pb2.PushFrame,
         paramserver.v1.paramserver_pb2.BlockFrame,
     ]
-    """at the group's leader"""
+    """Sends gradients and returns updated weights. Served by the group's leader."""
 
     Initialize: grpc.StreamStreamMultiCallable[
         paramserver.v1.paramserver_pb2.PushFrame,
         paramserver.v1.paramserver_pb2.BlockFrame,
     ]
-    """at the group's leader"""
+    """Sends a model's initial values. Served by the group's leader."""
 
     Pull: grpc.UnaryStreamMultiCallable[
         paramserver.v1.paramserver_pb2.PullRequest,
         paramserver.v1.paramserver_pb2.BlockFrame,
     ]
-    """any replica"""
+    """Reads weights from any replica."""
 
     Gather: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.GatherRequest,
         paramserver.v1.paramserver_pb2.GatherResponse,
     ]
-    """The next three calls handle small per-rank values. The leader of the group with the model's first block serves
-    them.
-    Waits up to `wait_ms` for a value from every rank.
+    """Contributes a small value and waits up to `wait_ms` for a value from every rank. Gather, PutState and GetState are
+    served by the leader of the group that holds the model's first block.
     """
 
     PutState: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.PutStateRequest,
         paramserver.v1.paramserver_pb2.PutStateResponse,
     ]
-    """committed when it returns"""
+    """Stores a small per-rank value, and returns once it is committed."""
 
     GetState: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.GetStateRequest,
         paramserver.v1.paramserver_pb2.GetStateResponse,
     ]
-    """linearizable"""
+    """Reads a small per-rank value. The read is linearizable."""
 
     Lookup: grpc.UnaryStreamMultiCallable[
         paramserver.v1.paramserver_pb2.LookupRequest,
         paramserver.v1.paramserver_pb2.BlockFrame,
     ]
-    """Reads rows of embedding tables, at any replica."""
+    """Reads rows of embedding tables from any replica."""
 
     LoadRows: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.LoadRowsRequest,
         paramserver.v1.paramserver_pb2.LoadRowsResponse,
     ]
-    """at the group's leader, before the model is opened"""
+    """Loads table rows before the model is opened. Served by the group's leader."""
 
 class DataAsyncStub:
-    """---- data groups"""
+    """Reads and updates the blocks of models. Each data group stores a share of the blocks."""
 
     PushPull: grpc.aio.StreamStreamMultiCallable[
         paramserver.v1.paramserver_pb2.PushFrame,
         paramserver.v1.paramserver_pb2.BlockFrame,
     ]
-    """at the group's leader"""
+    """Sends gradients and returns updated weights. Served by the group's leader."""
 
     Initialize: grpc.aio.StreamStreamMultiCallable[
         paramserver.v1.paramserver_pb2.PushFrame,
         paramserver.v1.paramserver_pb2.BlockFrame,
     ]
-    """at the group's leader"""
+    """Sends a model's initial values. Served by the group's leader."""
 
     Pull: grpc.aio.UnaryStreamMultiCallable[
         paramserver.v1.paramserver_pb2.PullRequest,
         paramserver.v1.paramserver_pb2.BlockFrame,
     ]
-    """any replica"""
+    """Reads weights from any replica."""
 
     Gather: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.GatherRequest,
         paramserver.v1.paramserver_pb2.GatherResponse,
     ]
-    """The next three calls handle small per-rank values. The leader of the group with the model's first block serves
-    them.
-    Waits up to `wait_ms` for a value from every rank.
+    """Contributes a small value and waits up to `wait_ms` for a value from every rank. Gather, PutState and GetState are
+    served by the leader of the group that holds the model's first block.
     """
 
     PutState: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.PutStateRequest,
         paramserver.v1.paramserver_pb2.PutStateResponse,
     ]
-    """committed when it returns"""
+    """Stores a small per-rank value, and returns once it is committed."""
 
     GetState: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.GetStateRequest,
         paramserver.v1.paramserver_pb2.GetStateResponse,
     ]
-    """linearizable"""
+    """Reads a small per-rank value. The read is linearizable."""
 
     Lookup: grpc.aio.UnaryStreamMultiCallable[
         paramserver.v1.paramserver_pb2.LookupRequest,
         paramserver.v1.paramserver_pb2.BlockFrame,
     ]
-    """Reads rows of embedding tables, at any replica."""
+    """Reads rows of embedding tables from any replica."""
 
     LoadRows: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.LoadRowsRequest,
         paramserver.v1.paramserver_pb2.LoadRowsResponse,
     ]
-    """at the group's leader, before the model is opened"""
+    """Loads table rows before the model is opened. Served by the group's leader."""
 
 class DataServicer(metaclass=abc.ABCMeta):
-    """---- data groups"""
+    """Reads and updates the blocks of models. Each data group stores a share of the blocks."""
 
     @abc.abstractmethod
     def PushPull(
@@ -503,7 +507,7 @@ class DataServicer(metaclass=abc.ABCMeta):
         request_iterator: _MaybeAsyncIterator[paramserver.v1.paramserver_pb2.PushFrame],
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
-        """at the group's leader"""
+        """Sends gradients and returns updated weights. Served by the group's leader."""
 
     @abc.abstractmethod
     def Initialize(
@@ -511,7 +515,7 @@ class DataServicer(metaclass=abc.ABCMeta):
         request_iterator: _MaybeAsyncIterator[paramserver.v1.paramserver_pb2.PushFrame],
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
-        """at the group's leader"""
+        """Sends a model's initial values. Served by the group's leader."""
 
     @abc.abstractmethod
     def Pull(
@@ -519,7 +523,7 @@ class DataServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.PullRequest,
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
-        """any replica"""
+        """Reads weights from any replica."""
 
     @abc.abstractmethod
     def Gather(
@@ -527,9 +531,8 @@ class DataServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.GatherRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.GatherResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.GatherResponse]]:
-        """The next three calls handle small per-rank values. The leader of the group with the model's first block serves
-        them.
-        Waits up to `wait_ms` for a value from every rank.
+        """Contributes a small value and waits up to `wait_ms` for a value from every rank. Gather, PutState and GetState are
+        served by the leader of the group that holds the model's first block.
         """
 
     @abc.abstractmethod
@@ -538,7 +541,7 @@ class DataServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.PutStateRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.PutStateResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.PutStateResponse]]:
-        """committed when it returns"""
+        """Stores a small per-rank value, and returns once it is committed."""
 
     @abc.abstractmethod
     def GetState(
@@ -546,7 +549,7 @@ class DataServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.GetStateRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.GetStateResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.GetStateResponse]]:
-        """linearizable"""
+        """Reads a small per-rank value. The read is linearizable."""
 
     @abc.abstractmethod
     def Lookup(
@@ -554,7 +557,7 @@ class DataServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.LookupRequest,
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
-        """Reads rows of embedding tables, at any replica."""
+        """Reads rows of embedding tables from any replica."""
 
     @abc.abstractmethod
     def LoadRows(
@@ -562,7 +565,7 @@ class DataServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.LoadRowsRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.LoadRowsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.LoadRowsResponse]]:
-        """at the group's leader, before the model is opened"""
+        """Loads table rows before the model is opened. Served by the group's leader."""
 
 def add_DataServicer_to_server(servicer: DataServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 
@@ -574,25 +577,25 @@ class LocksStub:
         paramserver.v1.paramserver_pb2.AcquireLockRequest,
         paramserver.v1.paramserver_pb2.AcquireLockResponse,
     ]
-    """joins the queue; Renew reports when the claim is first"""
+    """Adds a claim to the lock's queue. Renew reports when the claim holds the lock."""
 
     Renew: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.RenewLockRequest,
         paramserver.v1.paramserver_pb2.RenewLockResponse,
     ]
-    """linearizable; waits up to `wait_ms` for the lock"""
+    """Renews a claim and waits up to `wait_ms` for the lock. The result is linearizable."""
 
     Release: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.ReleaseLockRequest,
         paramserver.v1.paramserver_pb2.ReleaseLockResponse,
     ]
-    """idempotent"""
+    """Ends a claim. Repeating the call is safe."""
 
     Arrive: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.ArriveRequest,
         paramserver.v1.paramserver_pb2.ArriveResponse,
     ]
-    """repeated until the barrier has passed"""
+    """Waits at a barrier. The caller repeats the call until the barrier is passed."""
 
     List: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.ListLocksRequest,
@@ -606,25 +609,25 @@ class LocksAsyncStub:
         paramserver.v1.paramserver_pb2.AcquireLockRequest,
         paramserver.v1.paramserver_pb2.AcquireLockResponse,
     ]
-    """joins the queue; Renew reports when the claim is first"""
+    """Adds a claim to the lock's queue. Renew reports when the claim holds the lock."""
 
     Renew: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.RenewLockRequest,
         paramserver.v1.paramserver_pb2.RenewLockResponse,
     ]
-    """linearizable; waits up to `wait_ms` for the lock"""
+    """Renews a claim and waits up to `wait_ms` for the lock. The result is linearizable."""
 
     Release: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.ReleaseLockRequest,
         paramserver.v1.paramserver_pb2.ReleaseLockResponse,
     ]
-    """idempotent"""
+    """Ends a claim. Repeating the call is safe."""
 
     Arrive: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.ArriveRequest,
         paramserver.v1.paramserver_pb2.ArriveResponse,
     ]
-    """repeated until the barrier has passed"""
+    """Waits at a barrier. The caller repeats the call until the barrier is passed."""
 
     List: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.ListLocksRequest,
@@ -640,7 +643,7 @@ class LocksServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.AcquireLockRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.AcquireLockResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.AcquireLockResponse]]:
-        """joins the queue; Renew reports when the claim is first"""
+        """Adds a claim to the lock's queue. Renew reports when the claim holds the lock."""
 
     @abc.abstractmethod
     def Renew(
@@ -648,7 +651,7 @@ class LocksServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.RenewLockRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.RenewLockResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.RenewLockResponse]]:
-        """linearizable; waits up to `wait_ms` for the lock"""
+        """Renews a claim and waits up to `wait_ms` for the lock. The result is linearizable."""
 
     @abc.abstractmethod
     def Release(
@@ -656,7 +659,7 @@ class LocksServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.ReleaseLockRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.ReleaseLockResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ReleaseLockResponse]]:
-        """idempotent"""
+        """Ends a claim. Repeating the call is safe."""
 
     @abc.abstractmethod
     def Arrive(
@@ -664,7 +667,7 @@ class LocksServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.ArriveRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.ArriveResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ArriveResponse]]:
-        """repeated until the barrier has passed"""
+        """Waits at a barrier. The caller repeats the call until the barrier is passed."""
 
     @abc.abstractmethod
     def List(
