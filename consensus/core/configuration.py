@@ -31,7 +31,7 @@ def problem_of(configuration: Configuration) -> str:
             return f"it lists a replica twice: {part}"
     members = members_of(configuration)
     if any(not 0 < member < 2**63 for member in members):
-        return f"replica ids are positive: {sorted(members)}"
+        return f"replica ids must be positive: {sorted(members)}"
     if configuration.next_replica and configuration.next_replica <= max(members):
         return f"next_replica {configuration.next_replica} is not above its members {sorted(members)}"
     homes = [home.replica for home in configuration.homes]
@@ -84,24 +84,24 @@ def decode_configuration(data: Payload) -> Configuration:
         raise ValueError(f"a configuration has at least {_HEAD.size} bytes, not {len(view)}")
     version, zero, voter_count, learner_count, outgoing_count, home_count, next_replica = _HEAD.unpack_from(view)
     if version != VERSION:
-        raise ValueError(f"configuration of version {version}; this build knows {VERSION}")
+        raise ValueError(f"configuration of version {version}; this build supports {VERSION}")
     if zero:
-        raise ValueError(f"the second byte of a configuration is 0, not {zero}")
+        raise ValueError(f"the second byte of a configuration must be 0, not {zero}")
     layout = struct.Struct(f"<{voter_count + learner_count + outgoing_count}Q")
     at = _HEAD.size
     if at + layout.size > len(view):
-        raise ValueError(f"a configuration of {len(view)} bytes does not hold its members")
+        raise ValueError(f"a configuration of {len(view)} bytes is too short for its members")
     members = layout.unpack_from(view, at)
     at += layout.size
     homes = []
     for _ in range(home_count):
         if at + _HOME.size > len(view):
-            raise ValueError(f"a configuration of {len(view)} bytes does not hold its homes")
+            raise ValueError(f"a configuration of {len(view)} bytes is too short for its members' locations")
         replica, node, uuid_bytes, address_bytes = _HOME.unpack_from(view, at)
         at += _HOME.size
         end = at + uuid_bytes + address_bytes
         if end > len(view):
-            raise ValueError(f"a configuration of {len(view)} bytes does not hold its homes")
+            raise ValueError(f"a configuration of {len(view)} bytes is too short for its members' locations")
         uuid = bytes(view[at : at + uuid_bytes])
         homes.append(Home(replica, node, uuid, bytes(view[at + uuid_bytes : end]).decode()))
         at = end

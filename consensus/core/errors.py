@@ -28,9 +28,9 @@ class Busy(ConsensusError):
 
     def __init__(self, uncommitted_bytes: int, uncommitted_bytes_max: int, *, handing_over_to: int = 0) -> None:
         super().__init__(
-            f"leadership is being handed to replica {handing_over_to}"
+            f"leadership is being transferred to replica {handing_over_to}"
             if handing_over_to
-            else f"uncommitted log holds {uncommitted_bytes} bytes, bound is {uncommitted_bytes_max}"
+            else f"uncommitted log holds {uncommitted_bytes} bytes, the limit is {uncommitted_bytes_max}"
         )
         self.handing_over_to = handing_over_to
         self.uncommitted_bytes = uncommitted_bytes

@@ -93,7 +93,7 @@ class AdminRequests:
         """Propose a membership change. If it is rejected immediately, `done` is called before this returns."""
         led_term = core.status().term
         if len(self.memberships) >= self._options.orders_max:
-            done(Refused(self._replica, led_term, busy=True, reason="too many changes of membership wait"))
+            done(Refused(self._replica, led_term, busy=True, reason="too many membership changes are pending"))
             return
         try:
             term, index = core.propose_membership(change)
@@ -115,11 +115,11 @@ class AdminRequests:
             done(Transferred(self._replica, status.term))
             return
         if self.transfers.target not in (0, to):
-            reason = f"leadership is being handed to replica {self.transfers.target}"
+            reason = f"leadership is being transferred to replica {self.transfers.target}"
             done(Refused(self._replica, status.term, busy=True, reason=reason))
             return
         if len(self.transfers) >= self._options.orders_max:
-            done(Refused(self._replica, status.term, busy=True, reason="too many transfers wait"))
+            done(Refused(self._replica, status.term, busy=True, reason="too many leadership transfers are pending"))
             return
         if not self.transfers.target:
             problem = core.transfer_problem(to)

@@ -234,7 +234,7 @@ class GroupHandle:
         with self._services.input() as running:
             core = self._core
             if core is None or not running:
-                done(Refused(0, 0, reason=self.problem or "this replica does not run"))
+                done(Refused(0, 0, reason=self.problem or "this replica is not running"))
                 return
             self._admin_requests.change(core, change, done)
 
@@ -247,14 +247,14 @@ class GroupHandle:
         with self._services.input() as running:
             core = self._core
             if core is None or not running:
-                done(Refused(0, 0, reason=self.problem or "this replica does not run"))
+                done(Refused(0, 0, reason=self.problem or "this replica is not running"))
                 return
             if self.distrusted:
                 done(self._refused_distrusted(core))
                 return
             if len(self._reads) >= self._services.options.reads_max:
                 status = core.status()
-                done(Refused(status.leader, status.term, busy=True, reason="too many reads wait"))
+                done(Refused(status.leader, status.term, busy=True, reason="too many reads are pending"))
                 return
             core.read(self._reads.add(done))
 
@@ -266,7 +266,7 @@ class GroupHandle:
         with self._services.input() as running:
             core = self._core
             if core is None or not running:
-                done(Refused(0, 0, reason=self.problem or "this replica does not run"))
+                done(Refused(0, 0, reason=self.problem or "this replica is not running"))
                 return
             self._admin_requests.transfer(core, replica, done)
 
@@ -370,13 +370,13 @@ class GroupHandle:
 
     def _was_removed(self) -> None:
         """Complete the pending requests of a replica that a committed configuration has removed from the group."""
-        self.problem = f"replica {self.replica} is no member of group {self.group} any more; delete it from this node"
+        self.problem = f"replica {self.replica} is no longer a member of group {self.group}; delete it from this node"
         _log.warning("%s", self.problem)
         self._end_requests(self.problem)
 
     def _cannot_run(self, problem: str) -> None:
         self.problem = problem
-        _log.error("group %d does not run here: %s", self.group, problem)
+        _log.error("group %d cannot run on this node: %s", self.group, problem)
 
     def _run(self, core: Core, snapshot: SnapshotMeta | None) -> SnapshotManager:
         self._core = core
@@ -402,7 +402,7 @@ class GroupHandle:
         self._stopped = True
         if self._leads_term:
             self._depose()
-        self._end_requests("this replica stops")
+        self._end_requests("this replica is stopping")
         if self._snapshots is not None:
             self._snapshots.stop()
 
@@ -555,7 +555,7 @@ class GroupHandle:
             snapshots.rebuild.handed_out(ready.committed[-1].index)
         if ready.reads:
             status = core.status()
-            refused = Refused(status.leader, status.term, reason="no leader confirms it now; ask again")
+            refused = Refused(status.leader, status.term, reason="no leader can confirm the read now; try again")
             for result in ready.reads:
                 self._reads.handle_result(result, applied_index=status.applied_index, refused=refused)
         for replica in ready.send_snapshot:

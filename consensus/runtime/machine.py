@@ -172,7 +172,7 @@ class MachineHost:
             self._configuration = decode_configuration(entry.payload)
         except ValueError as error:
             raise InvariantViolated(
-                f"group {self._group}: committed entry {entry.index} is no configuration: {error}"
+                f"group {self._group}: committed entry {entry.index} is not a valid configuration: {error}"
             ) from error
 
     # --- handling an incorrect state --------------------------------------------------------------------------------

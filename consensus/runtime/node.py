@@ -229,12 +229,12 @@ class NodeRuntime:
         if problem:
             return problem
         if group in self._groups or group in self._creating:
-            return "the group is there already"
+            return "this node already has a replica of the group"
         if (group, replica) in self._tombstones:
-            return "it was deleted from this node, and never comes back"
+            return "it was deleted from this node, and its ID cannot be reused"
         homes = {**nodes, **{home.replica: home.node for home in configuration.homes}}
         if homes.get(replica, self.node) != self.node:
-            return f"it lives on node {homes[replica]}, not on node {self.node}"
+            return f"it belongs on node {homes[replica]}, not on node {self.node}"
         members = members_of(configuration)
         homeless = sorted(member for member in members if member not in homes and member >= BOOTSTRAP_REPLICAS_MAX)
         return f"no node is known for replicas {homeless}" if homeless else ""
@@ -263,11 +263,11 @@ class NodeRuntime:
             if not problem and group in self._recovered:
                 problem = "the log holds a replica of this group; add it, or delete it first"
             if not problem and replica in configuration.voters:
-                problem = "a new replica holds nothing, so it can't begin as a voter"
+                problem = "a new replica has no data, so it cannot start as a voter"
             if self._damage:
                 problem = self._damage
             if problem or not running:
-                done(Refused(0, 0, reason=problem or "this node does not run"))
+                done(Refused(0, 0, reason=problem or "this node is not running"))
                 return
             if any(deleted == group for deleted, _ in self._deleting):
                 # The deletion removes all files of the group, which would include those of the new replica.
@@ -301,13 +301,13 @@ class NodeRuntime:
         """
         with self.input() as running:
             if not running:
-                done(Refused(0, 0, reason="this node does not run"))
+                done(Refused(0, 0, reason="this node is not running"))
             elif (group, replica) in self._deleting:
                 self._deleting[group, replica].append(done)
             elif (group, replica) in self._tombstones:
                 done(ReplicaDeleted(group, replica))
             elif group in self._creating and self._creating[group][0] == replica:
-                done(Refused(0, 0, busy=True, reason=f"replica {replica} is being made"))
+                done(Refused(0, 0, busy=True, reason=f"replica {replica} is being created"))
             elif self._replica_here(group) in (None, replica):
                 self._delete(group, replica, done)
             else:
@@ -420,11 +420,11 @@ class NodeRuntime:
             self._stopped = True
             creating, self._creating = self._creating, {}
             for _, created in creating.values():
-                created(Refused(0, 0, reason="this node stops; its creation may be found at the next start"))
+                created(Refused(0, 0, reason="this node is stopping; the replica may or may not have been created"))
             deleting, self._deleting = self._deleting, {}
             for waiting in deleting.values():
                 for done in waiting:
-                    done(Refused(0, 0, reason="this node stops; its tombstone may be found at the next start"))
+                    done(Refused(0, 0, reason="this node is stopping; the replica may or may not have been deleted"))
 
     # --- inputs -----------------------------------------------------------------------------------------------------
 

@@ -201,12 +201,12 @@ class RuntimeOptions:
             problems.append(f"tick_ms ({self.tick_ms}) must be below heartbeat_ms ({self.raft.heartbeat_ms})")
         if not self.raft.heartbeat_ms <= self.asleep_heartbeat_ms <= self.raft.election_timeout_ms // 2:
             problems.append(
-                f"asleep_heartbeat_ms ({self.asleep_heartbeat_ms}) must lie between heartbeat_ms "
+                f"asleep_heartbeat_ms ({self.asleep_heartbeat_ms}) must be between heartbeat_ms "
                 f"({self.raft.heartbeat_ms}) and half of election_timeout_ms ({self.raft.election_timeout_ms})"
             )
         if not self.tick_ms < self.stall_ms < self.raft.election_timeout_ms:
             problems.append(
-                f"stall_ms ({self.stall_ms}) must lie between tick_ms ({self.tick_ms}) and election_timeout_ms "
+                f"stall_ms ({self.stall_ms}) must be between tick_ms ({self.tick_ms}) and election_timeout_ms "
                 f"({self.raft.election_timeout_ms})"
             )
         if self.chunk_bytes_min > self.chunk_bytes_max:

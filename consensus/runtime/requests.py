@@ -237,14 +237,14 @@ class PendingTransfers:
         if status.leader == self._target and status.term > self._from_term:
             self._end(Transferred(status.leader, status.term))
         elif status.leader and status.term > self._from_term:
-            self._refuse(status, f"replica {status.leader} leads instead")
+            self._refuse(status, f"replica {status.leader} became the leader instead")
         elif status.role is Role.LEADER and status.term == self._from_term and not status.transferee:
             self._refuse(status, f"replica {self._target} did not take over in time")
         elif self._elapsed_ms >= give_up_ms:
             self._refuse(status, "no new leader is known yet")
 
     def stop(self, term: int) -> None:
-        self._end(Refused(0, term, reason="this replica stops"))
+        self._end(Refused(0, term, reason="this replica is stopping"))
 
     def _refuse(self, status: Status, reason: str) -> None:
         self._end(Refused(status.leader, status.term, reason=reason))

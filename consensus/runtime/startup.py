@@ -119,7 +119,7 @@ class ReplicaStartup:
 
         The entries that the corrupt snapshot covered are lost, so the replica must get all its data from the leader.
         """
-        _log.error("group %d is filled anew by its leader: %s", self._group, left.damage)
+        _log.error("group %d will be resynchronized from its leader: %s", self._group, left.damage)
 
         def durable() -> None:
             with self._services.input() as running:

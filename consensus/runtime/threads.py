@@ -43,10 +43,10 @@ def end_process(error: BaseException) -> NoReturn:
     No cleanup code runs, because it could write to the disk.
     """
     if isinstance(error, StorageError):
-        line, code = f"storage failed, so this server ends: {error}", EXIT_STORAGE_FAILED
+        line, code = f"storage failed, so this server is exiting: {error}", EXIT_STORAGE_FAILED
     else:
         line, code = (
-            f"an invariant is broken, so this server ends: {type(error).__name__}: {error}",
+            f"an invariant is broken, so this server is exiting: {type(error).__name__}: {error}",
             (EXIT_INVARIANT_BROKEN),
         )
     sys.stderr.write(f"fatal: {line} (exit code {code})\n")
@@ -134,7 +134,7 @@ class ThreadLogWriter:
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
         waiting = len(self._queue) + self._inbox.qsize()
         if waiting >= self._queue_appends_max:
-            raise RuntimeError(f"{waiting} appends wait for the log")
+            raise RuntimeError(f"the log's queue is full: {waiting} appends are waiting")
         self._inbox.put((append, done))
 
     def full(self) -> bool:
@@ -367,7 +367,7 @@ class NamedThreads:
                 return
             jobs = self._begin(thread)
         if jobs.qsize() >= self._jobs_max:
-            raise RuntimeError(f"{self._jobs_max} jobs wait for thread {thread}")
+            raise RuntimeError(f"the queue of thread {thread} is full: {self._jobs_max} jobs are waiting")
         jobs.put((work, done))
 
     def close(self, timeout_s: float = 10.0) -> bool:

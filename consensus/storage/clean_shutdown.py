@@ -126,7 +126,7 @@ def _read(filesystem: FileSystem, path: str) -> str:
         return UNKNOWN_BOOT
     content = json.loads(line)
     if content.get("format") != FORMAT_VERSION:
-        raise UnknownFormat(f"{path} has format {content.get('format')}; this build knows {FORMAT_VERSION}")
+        raise UnknownFormat(f"{path} has format {content.get('format')}; this build supports {FORMAT_VERSION}")
     return str(content["boot"])
 
 

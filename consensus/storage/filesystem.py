@@ -176,17 +176,17 @@ class ReadOnlyFileSystem(OsFileSystem):
 
     def open(self, path: str, *, create: bool = False) -> File:
         if create:
-            raise OSError(errno.EROFS, "only looked at", path)
+            raise OSError(errno.EROFS, "the data directory was opened read-only", path)
         return OsFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC), path)
 
     def mkdir(self, path: str) -> None:
-        raise OSError(errno.EROFS, "only looked at", path)
+        raise OSError(errno.EROFS, "the data directory was opened read-only", path)
 
     def rename(self, source: str, target: str) -> None:
-        raise OSError(errno.EROFS, "only looked at", source)
+        raise OSError(errno.EROFS, "the data directory was opened read-only", source)
 
     def unlink(self, path: str) -> None:
-        raise OSError(errno.EROFS, "only looked at", path)
+        raise OSError(errno.EROFS, "the data directory was opened read-only", path)
 
 
 def in_use(directory: str) -> bool:
@@ -222,8 +222,8 @@ class DirectoryLock:
             if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
                 raise
             raise IdentityMismatch(
-                f"data folder {directory!r} is in use by another process; "
-                "stop it first, or give this node a folder of its own"
+                f"data directory {directory!r} is in use by another process; stop that process first, or give this "
+                "node its own directory"
             ) from None
 
     def release(self) -> None:

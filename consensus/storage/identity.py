@@ -41,7 +41,7 @@ UUID_BYTES = 16
 FILE_BYTES_MAX = 1 << 20
 _FILE = "identity"
 Of = ParamSpec("Of")
-RESTORE = "restore it, or start this node on an empty folder and give its place to that (paramserver node replace)"
+RESTORE = "restore the file, or start this node with an empty directory and replace it (paramserver node replace)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,8 +163,8 @@ class NodeIdentity:
             return
         if known is not None or node == self.node:
             raise IdentityMismatch(
-                f"node {node} comes with data folder {uuid.hex()}, but is known with {(known or self.uuid).hex()}: "
-                "it was wiped or replaced"
+                f"node {node} has data directory {uuid.hex()}, but is registered with {(known or self.uuid).hex()}: it "
+                "was wiped or replaced"
             )
         if len(uuid) != UUID_BYTES:
             raise IdentityMismatch(f"uuid of node {node} is {len(uuid)} bytes long, not {UUID_BYTES}")
@@ -179,7 +179,9 @@ class NodeIdentity:
     def replace_peer(self, node: NodeId, uuid: bytes) -> None:
         """Overwrite a peer's stored UUID, after the metadata group (group 0) has replaced that node."""
         if node == self.node or len(uuid) != UUID_BYTES:
-            raise IdentityMismatch(f"data folder {uuid.hex()} is none for node {node} as a peer of node {self.node}")
+            raise IdentityMismatch(
+                f"node {self.node} cannot register node {node} as a peer with data directory {uuid.hex()}"
+            )
         if self._peers.get(node) != uuid:
             self._peers[node] = uuid
             self._lives.pop(node, None)
@@ -225,7 +227,8 @@ class NodeIdentity:
         """
         if self._activated and not self._joined:
             raise IdentityMismatch(
-                f"data folder {self._directory!r} has taken part since the bootstrap; start it without --join"
+                f"data directory {self._directory!r} belongs to one of the cluster's initial nodes; start it without "
+                "--join"
             )
         if not self._joined:
             self._joined = True
@@ -299,7 +302,7 @@ def load_or_create(
         filesystem.mkdir(directory)
         if not filesystem.exists(path):
             if filesystem.exists(f"{directory}/wal") and filesystem.listdir(f"{directory}/wal"):
-                raise IdentityMismatch(f"{path} is missing, but there is a log beside it: {RESTORE}")
+                raise IdentityMismatch(f"{path} is missing, but the directory contains a log: {RESTORE}")
             uuid = random_bytes(UUID_BYTES)
             made = NodeIdentity(
                 filesystem, directory, cluster=cluster, node=node, uuid=uuid, peers={}, activated=False, listed=listed
@@ -340,9 +343,9 @@ def _loaded(
     same_terms = bool(listed.terms) and content.get("terms") == listed.terms
     if content["node"] != node or (cluster not in clusters and not same_terms):
         raise IdentityMismatch(
-            f"data folder {directory!r} belongs to node {content['node']} of cluster {content['cluster']}, not to node "
-            f"{node} of cluster {clusters[0].hex()}; start this node on its own folder, with the same members, token "
-            "and number of groups as before"
+            f"data directory {directory!r} belongs to node {content['node']} of cluster {content['cluster']}, not to "
+            f"node {node} of cluster {clusters[0].hex()}; start this node with its own directory, and with the same "
+            "members, token and number of groups as before"
         )
     return NodeIdentity(
         filesystem,
@@ -368,9 +371,9 @@ def _parse(path: str, raw: bytes) -> dict[str, Any]:
     line, _, crc = raw.partition(b"\n")
     checksum = crc32c(line + b"\n")
     if crc != f"{checksum:08x}\n".encode():
-        raise IdentityMismatch(f"{path} is damaged: {RESTORE}; a new one would let this folder vote twice")
+        raise IdentityMismatch(f"{path} is damaged, and recreating it could let this node vote twice: {RESTORE}")
     content: dict[str, Any] = json.loads(line)
     if content.get("format") not in (FORMAT_VERSION, PROTOCOL_FORMAT_VERSION):
         known = f"{FORMAT_VERSION} and {PROTOCOL_FORMAT_VERSION}"
-        raise UnknownFormat(f"{path} has format {content.get('format')}; this build knows {known}")
+        raise UnknownFormat(f"{path} has format {content.get('format')}; this build supports {known}")
     return content

@@ -190,7 +190,7 @@ class MemoryFileSystem:
         path = posixpath.normpath(path)
         if path not in self._names:
             if not create or posixpath.dirname(path) not in self._folders:
-                raise FileNotFoundError(errno.ENOENT, "no such file or folder", path)
+                raise FileNotFoundError(errno.ENOENT, "no such file or directory", path)
             inode = _Inode()
             self._names[path] = inode
             self._unsynced.append((posixpath.dirname(path), {path: inode}))
@@ -204,7 +204,7 @@ class MemoryFileSystem:
         self.descriptor(path)
         path = posixpath.normpath(path)
         if path not in self._folders:
-            raise FileNotFoundError(errno.ENOENT, "no such folder", path)
+            raise FileNotFoundError(errno.ENOENT, "no such directory", path)
         found = [name for name in [*self._names, *self._folders] if posixpath.dirname(name) == path and name != path]
         return sorted(posixpath.basename(name) for name in found)
 

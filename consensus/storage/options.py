@@ -81,12 +81,12 @@ class WalOptions:
             size = getattr(self, name)
             if size < SEGMENT_BYTES_MIN or size % ALIGN_BYTES:
                 problems.append(
-                    f"{name} is {size}; at least {SEGMENT_BYTES_MIN} and a multiple of {ALIGN_BYTES} is needed"
+                    f"{name} is {size}; it must be at least {SEGMENT_BYTES_MIN} and a multiple of {ALIGN_BYTES}"
                 )
         if self.reserve_bytes > self.segment_bytes:
             problems.append(f"reserve_bytes {self.reserve_bytes} is more than segment_bytes {self.segment_bytes}")
         if not 0 < self.flush_bytes_max < 2**32:
-            problems.append(f"flush_bytes_max is {self.flush_bytes_max}; 1 to {2**32 - 1} is possible")
+            problems.append(f"flush_bytes_max is {self.flush_bytes_max}; it must be between 1 and {2**32 - 1}")
         for name in (
             "spare_segments",
             "retired_segments_max",

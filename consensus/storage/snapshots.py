@@ -56,7 +56,7 @@ HALF_WRITTEN = (_TEMPORARY, _RECEIVING)
 def check_snapshot_id(snapshot_id: str) -> None:
     """Raise `ValueError` unless the ID is safe to use as a file name. IDs can come from other nodes."""
     if not _ID.fullmatch(snapshot_id):
-        raise ValueError(f"snapshot id {snapshot_id!r}: 1 to 100 letters, digits, '.', '_' and '-' are possible")
+        raise ValueError(f"snapshot id {snapshot_id!r}: expected 1 to 100 letters, digits, '.', '_' and '-'")
 
 
 def snapshot_path(directory: str, group: GroupId, snapshot_id: str) -> str:
@@ -89,7 +89,7 @@ def _parse(raw: bytes, path: str) -> _Frame:
         raise SnapshotDamaged(f"{path}: a frame's header does not verify")
     _, version, kind, _, group, number, offset, length, crc, _ = HEADER.unpack(raw)
     if version != FORMAT_VERSION:
-        raise UnknownFormat(f"{path}: version {version}; this build knows {FORMAT_VERSION}")
+        raise UnknownFormat(f"{path}: version {version}; this build supports {FORMAT_VERSION}")
     return _Frame(kind, group, number, offset, length, crc)
 
 
@@ -157,7 +157,9 @@ class SnapshotFile:
         if self._open_file().size() != self._end:
             # The partial file left by an earlier process is longer than this snapshot.
             self.abort()
-            raise SnapshotDamaged(f"{self._temporary}: what an earlier life left does not belong to this snapshot")
+            raise SnapshotDamaged(
+                f"{self._temporary}: the data left by an earlier process does not belong to this snapshot"
+            )
         self._run(self._publish)
         return meta
 
@@ -223,7 +225,7 @@ class SnapshotFile:
 
     def _open_file(self) -> File:
         if self._file is None:
-            raise StorageFailed(f"{self._path} is finished: nothing can be added")
+            raise StorageFailed(f"{self._path} is closed and cannot be written")
         return self._file
 
     def _run(self, call: Callable[[], None]) -> None:
@@ -430,7 +432,7 @@ class SnapshotFiles:
         length = _LENGTH_AT_END.unpack(raw)[0] if len(raw) == _LENGTH_AT_END.size else 0
         at = size - _LENGTH_AT_END.size - length
         if not HEADER.size < length <= META_BYTES_MAX or at < 0:
-            raise SnapshotDamaged(f"{path}: cut short, it has no manifest")
+            raise SnapshotDamaged(f"{path}: the file is truncated and has no manifest")
         raw = file.pread(length, at)
         frame = _parse(raw[: HEADER.size], path)
         body = raw[HEADER.size :]
@@ -443,7 +445,7 @@ class SnapshotFiles:
         expected = frame.number * HEADER.size + meta.size_bytes
         if (frame.group, meta.snapshot_id, meta.size_bytes, at) != (group, snapshot_id, frame.offset, expected):
             raise SnapshotDamaged(
-                f"{path}: its manifest is of snapshot {meta.snapshot_id!r} of group {frame.group}, "
+                f"{path}: its manifest describes snapshot {meta.snapshot_id!r} of group {frame.group}, "
                 f"{meta.size_bytes} bytes in {frame.number} chunks"
             )
         return meta, frame.number

@@ -194,7 +194,7 @@ def test_newer_files_are_refused(folder: str, capsys: pytest.CaptureFixture[str]
     monkeypatch.setattr("paramserver.consensus.storage.snapshots.FORMAT_VERSION", 9)
     code, out, _ = call(capsys, "snapshot", "verify", folder)
     assert code == 1
-    assert "version 2; this build knows 9" in out
+    assert "version 2; this build supports 9" in out
 
 
 def test_foreign_files_are_named_and_left_alone(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -290,4 +290,4 @@ def test_a_log_that_is_lost_altogether_is_said_so(folder: str, capsys: pytest.Ca
         path.write_bytes(data)
     code, _, err = call(capsys, "wal", "verify", folder)
     assert code == 1
-    assert "no segment has a head that verifies" in err
+    assert "no segment has a valid header" in err

@@ -112,7 +112,7 @@ def test_a_snapshot_of_another_node_under_the_name_of_an_own_one(
     assert code == 1
     (one,) = found["snapshots"]
     assert (one["state"], one["path"]) == ("damaged", name)
-    assert "its manifest is of snapshot 's25-t1-n2'" in one["problem"]
+    assert "its manifest describes snapshot 's25-t1-n2'" in one["problem"]
     with pytest.raises(SnapshotDamaged, match="s25-t1-n2"):
         SnapshotFiles(OsFileSystem(), f"{folder}/snapshots").meta(1, "s20-t1-n1")
 

@@ -147,7 +147,7 @@ def test_a_port_that_is_taken(tmp_path: Path) -> None:
 
 def test_a_folder_of_another_node(tmp_path: Path, address: str) -> None:
     owned(tmp_path, address, node=2)
-    refused(serve(tmp_path, node=1, members=f"1={address}"), "belongs to node 2", "its own folder")
+    refused(serve(tmp_path, node=1, members=f"1={address}"), "belongs to node 2", "its own directory")
 
 
 def test_a_folder_of_another_cluster(tmp_path: Path, address: str) -> None:

@@ -219,7 +219,7 @@ def test_dissertation_4_1_a_server_falls_back_to_the_previous_configuration_in_i
 
 def test_dissertation_4_1_changes_come_one_at_a_time() -> None:
     host = changing()
-    with pytest.raises(MembershipRefused, match="one at a time"):
+    with pytest.raises(MembershipRefused, match="only one change can run at a time"):
         host.core.propose_membership(MembershipChange((1, 2, 3)))
 
 

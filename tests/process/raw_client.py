@@ -60,7 +60,7 @@ def preferred_leaders(cluster: Cluster) -> dict[int, int]:
 
 def sends_on(error: Any) -> bool:
     """Whether the protocol has a client ask again, at whoever leads then."""
-    return error.code() is grpc.StatusCode.UNAVAILABLE or "leadership is being handed" in (error.details() or "")
+    return error.code() is grpc.StatusCode.UNAVAILABLE or "leadership is being" in (error.details() or "")
 
 
 def spec(name: str = "digits", *, blocks: int = 6, ranks: int = 2, rate: float = 0.5, **fields: Any) -> pb.ModelSpec:

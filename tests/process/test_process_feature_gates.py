@@ -104,4 +104,4 @@ def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp
         wait_until_healthy()  # Every replica has now applied the use of the features.
         assert cluster.servers[3].terminate(60) == 0
         downgraded = cluster.start_child("downgraded", replaced.command, older)
-        await_output(cluster, downgraded, "refuses this node: known_answers: node 3 does not know ")
+        await_output(cluster, downgraded, "refuses this node: known_answers: node 3 does not support ")

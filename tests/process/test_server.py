@@ -254,7 +254,7 @@ def test_a_node_whose_folder_was_put_back_to_an_older_copy_ends_and_names_the_re
         server.start()
         assert server.wait(60) == 2
         assert f"paramserver node replace 2 2={cluster.addresses[2]}" in server.output()
-        assert "put back to an older copy" in server.output()
+        assert "is an older copy" in server.output()
         assert "Traceback" not in server.output()
 
 

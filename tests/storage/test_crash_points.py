@@ -283,7 +283,7 @@ def test_a_failed_sync_is_the_end() -> None:
     with pytest.raises(StorageFailed, match="syncing the log"):
         wal.sync()
     for call in (wal.sync, wal.idle, lambda: wal.write([append(1, 7, 7)]), lambda: wal.release(1, 2)):
-        with pytest.raises(StorageFailed, match="takes nothing any more"):
+        with pytest.raises(StorageFailed, match="no longer accepts writes"):
             call()
     wal.prepare()
     wal.close()

@@ -280,7 +280,7 @@ def test_what_an_unreadable_batch_held_is_lost_for_every_group_that_it_may_have_
     disk.overwrite(path, bytes(ends[2] - ends[1]), ends[1])
     disk.kill()
     wal, recovery = open_log(disk)
-    assert "any group may be hit" in recovery.damage
+    assert "any group may be affected" in recovery.damage
     assert "every replica of this node must be replaced" in recovery.damage
     assert {number: group.forgetful for number, group in recovery.groups.items()} == {1: True, 2: True}
     assert state(recovery) == {1: (HardState(3, 1), span(1, 3)), 2: (HardState(), span(1, 3))}

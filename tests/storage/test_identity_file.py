@@ -80,7 +80,7 @@ def test_another_owner_is_refused() -> None:
     load(disk)
     with pytest.raises(IdentityMismatch, match="belongs to node 1"):
         load(disk, node=2)
-    with pytest.raises(IdentityMismatch, match="start this node on its own folder"):
+    with pytest.raises(IdentityMismatch, match="start this node with its own directory"):
         load(disk, cluster=b"z" * 16)
 
 

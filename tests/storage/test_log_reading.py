@@ -168,7 +168,7 @@ def test_damage_is_never_handed_out(disk: MemoryFileSystem) -> None:
     wal.idle()
     damage(wal, disk)
     assert wal.load(1, left(*entries(4, 5))) == entries(4, 5)
-    with pytest.raises(StorageFailed, match=r"is damaged: of group 1, entries 2 to 4 .* entry 3 at offset"):
+    with pytest.raises(StorageFailed, match=r"is damaged: cannot read entries 2 to 4 of group 1: entry 3 at offset"):
         wal.load(1, left(*entries(2, 4)))
     disk.kill()
     _, recovery = open_log(disk)

@@ -165,7 +165,7 @@ def test_cut_short_missing_or_of_another_index(disk: MemoryFileSystem, files: Sn
         files.verify(1, snapshot(5).__class__(7, 1, snapshot(5).configuration, snapshot(5).snapshot_id))
     path = snapshot_path(FOLDER, 1, snapshot(5).snapshot_id)
     disk.overwrite(path, disk.read(snapshot_path(FOLDER, 1, snapshot(6).snapshot_id)))
-    with pytest.raises(SnapshotDamaged, match="its manifest is of snapshot '1-6'"):
+    with pytest.raises(SnapshotDamaged, match="its manifest describes snapshot '1-6'"):
         content(files, 5)
     for cut in range(0, 1100, 7):
         other = MemoryFileSystem()
@@ -201,7 +201,7 @@ def test_abort_leaves_nothing(disk: MemoryFileSystem, files: SnapshotFiles) -> N
     writer.abort()
     writer.abort()
     assert disk.listdir(f"{FOLDER}/group-1") == []
-    with pytest.raises(StorageFailed, match="finished"):
+    with pytest.raises(StorageFailed, match="is closed"):
         writer.commit()
 
 

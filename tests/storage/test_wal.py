@@ -61,7 +61,7 @@ def test_a_node_that_took_part_never_starts_on_an_empty_log(disk: MemoryFileSyst
     for name in disk.listdir(DIRECTORY):
         disk.unlink(f"{DIRECTORY}/{name}")
     for _ in range(2):
-        with pytest.raises(IdentityMismatch, match="restore the folder"):
+        with pytest.raises(IdentityMismatch, match="restore the data directory"):
             Wal.open(disk, DIRECTORY, load_or_create(disk, "/data", b"c" * 16, 1).identity(), OPTIONS)
         assert disk.listdir(DIRECTORY) == []
 
@@ -311,7 +311,7 @@ def test_a_creation_comes_back_with_its_group(disk: MemoryFileSystem) -> None:
     assert reopen(disk).groups[7].create == create
     disk.kill()
     wal, _ = open_log(disk)
-    with pytest.raises(InvariantViolated, match="the group has one here"):
+    with pytest.raises(InvariantViolated, match="the group already has a replica here"):
         wal.write([GroupAppend(group=7, create=create)])
 
 
@@ -346,7 +346,7 @@ def test_a_tombstone_outlives_everything_else_of_its_group(disk: MemoryFileSyste
     disk.kill()
     wal, _ = open_log(disk)
     wal.write([GroupAppend(group=7, tombstone=65_541)])
-    with pytest.raises(InvariantViolated, match="or that one was deleted"):
+    with pytest.raises(InvariantViolated, match="or this replica was deleted"):
         wal.write([GroupAppend(group=7, create=other)])
 
 

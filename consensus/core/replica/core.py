@@ -345,7 +345,9 @@ class ReplicaCore(ABC, Generic[E]):
 
     def propose_membership(self, change: MembershipChange) -> tuple[int, int]:
         if self._transfer.transferee:
-            raise MembershipRefused(f"leadership is being handed to replica {self._transfer.transferee}", later=True)
+            raise MembershipRefused(
+                f"leadership is being transferred to replica {self._transfer.transferee}", later=True
+            )
         self._wake()
         return self._reconfiguration.propose(change)
 

@@ -116,8 +116,8 @@ class Reconfiguration:
         if not current.outgoing and self._state.membership.index <= self._commit.index:
             return ""
         return (
-            f"a change to voters {list(current.voters)} and learners {list(current.learners)} is under way, entry "
-            f"{self._state.membership.index}: one at a time"
+            f"a change to voters {list(current.voters)} and learners {list(current.learners)} is under way (entry "
+            f"{self._state.membership.index}); only one change can run at a time"
         )
 
     def _lacking(self, learner: ReplicaId) -> str:
@@ -134,7 +134,10 @@ class Reconfiguration:
             return f"learner {learner} has the log only up to {progress.match_index}, and waits for a snapshot"
         behind, behind_max = log.bytes_above(progress.match_index), self._state.config.caught_up_bytes_max
         if behind > behind_max:
-            return f"learner {learner} lacks {behind} bytes of the log; it may be promoted at {behind_max}"
+            return (
+                f"learner {learner} lacks {behind} bytes of the log; it can be promoted when it lacks at most "
+                f"{behind_max}"
+            )
         return ""
 
     def _reachable(self) -> set[ReplicaId]:

@@ -105,13 +105,13 @@ class Transfer:
         """Return the reason why leadership cannot be transferred to that replica, or an empty string."""
         state, configuration = self._state, self._state.membership.configuration
         if state.role is not Role.LEADER:
-            return f"replica {state.me} does not lead"
+            return f"replica {state.me} is not the leader"
         if self.transferee:
-            return f"leadership is already being handed to replica {self.transferee}"
+            return f"leadership is already being transferred to replica {self.transferee}"
         if to == state.me:
-            return f"replica {to} leads already"
+            return f"replica {to} is already the leader"
         if to not in state.membership.members:
-            return f"replica {to} is no member of the group"
+            return f"replica {to} is not a member of the group"
         if to not in configuration.voters:
             leaves = to in configuration.outgoing
             return f"replica {to} {'is about to leave the group' if leaves else 'is a learner: it has no vote'}"

@@ -275,5 +275,7 @@ class SnapshotManager:
         if problem:
             # The newest file is unreadable, but the state in memory is correct, so write another snapshot.
             self._services.dropped["snapshot_unreadable"] += 1
-            _log.error("group %d: the newest snapshot rotted, another is written: %s", self._group, problem)
+            _log.error(
+                "group %d: the newest snapshot is unreadable, so a new one will be written: %s", self._group, problem
+            )
             self.want()

@@ -112,7 +112,9 @@ class StateRebuild:
             try:
                 store.distrust(self._group, reason)
             except StorageFull:
-                _log.error("group %d: no space to note that; a restart would not know", self._group)
+                _log.error(
+                    "group %d: the disk is full, so a restart will forget that the state is incorrect", self._group
+                )
 
         self._services.threads.run(FILES_THREAD, mark, lambda _: None)
         self._on_fit()
@@ -235,6 +237,6 @@ class StateRebuild:
         self._services.threads.run(FILES_THREAD, lambda: store.trust(self._group), lambda _: None)
 
     def _end(self) -> None:
-        _log.warning("group %d: this replica is rebuilt, and takes part in full again", self._group)
+        _log.warning("group %d: this replica is rebuilt, and can lead and serve again", self._group)
         self.reason, self._at_least, self._asked_ms = "", None, None
         self._on_fit()

@@ -180,7 +180,7 @@ def encode_batch(plan: PendingBatch, *, segment: int, offset: int, batch: int, d
 def check_record(record: Record) -> None:
     payload = record.payload
     if len(payload) > PAYLOAD_BYTES_MAX:
-        raise InvariantViolated(f"a record of {len(payload)} bytes; the format ends at {PAYLOAD_BYTES_MAX}")
+        raise InvariantViolated(f"a record of {len(payload)} bytes exceeds the format's limit of {PAYLOAD_BYTES_MAX}")
     if changed(payload, record.crc):
         raise InvariantViolated(
             f"payload of group {record.group} index {record.index} does not match its CRC {record.crc:#010x}: "

@@ -60,8 +60,8 @@ class EntryReader:
                 again = self._locate(group, wanted)
                 if again == places:
                     raise StorageFailed(
-                        f"the log in {self._directory} is damaged: of group {group}, entries {wanted[0].index} to "
-                        f"{wanted[-1].index} were to be read back: {error}"
+                        f"the log in {self._directory} is damaged: cannot read entries {wanted[0].index} to "
+                        f"{wanted[-1].index} of group {group}: {error}"
                     ) from error
                 places = again
         return None

@@ -91,7 +91,9 @@ class LiveLog:
         if first > self.last_index + 1:
             raise InvariantViolated(f"group {self.group}: entry {first} after {self.last_index} leaves a gap")
         if self.snapshot is not None and first <= self.snapshot.index:
-            raise InvariantViolated(f"group {self.group}: entry {first} lies below snapshot {self.snapshot.index}")
+            raise InvariantViolated(
+                f"group {self.group}: entry {first} is already covered by snapshot {self.snapshot.index}"
+            )
         if self.runs:
             del self.offsets[max(0, first - self.runs[0].first) :]
         while self.runs and self.runs[-1].last >= first:

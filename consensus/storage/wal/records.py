@@ -130,8 +130,8 @@ def decode_header(data: bytes, offset: int, segment: int, *, base: int = 0) -> H
         return None
     if version != FORMAT_VERSION or zero != 0 or kind not in Kind.__members__.values():
         raise UnknownFormat(
-            f"log record of version {version}, kind {kind} in segment {segment}: written by another build; "
-            f"this one knows version {FORMAT_VERSION}"
+            f"log record of version {version}, kind {kind} in segment {segment}: written by another build; this build "
+            f"supports version {FORMAT_VERSION}"
         )
     group, length, term, index, said_segment, said_offset, batch, payload_crc = rest
     return Header(Kind(kind), detail, group, length, term, index, said_segment, said_offset, batch, payload_crc)

@@ -201,7 +201,7 @@ class Reader:
             raise IdentityMismatch(
                 f"the log in {self._directory!r} belongs to node {head.node} (uuid {head.node_uuid.hex()}) of cluster "
                 f"{head.cluster.hex()}, not to node {mine.node} (uuid {mine.node_uuid.hex()}) of cluster "
-                f"{mine.cluster.hex()}; start this node on its own folder"
+                f"{mine.cluster.hex()}; start this node with its own data directory"
             )
 
     def _gather(self, numbers: set[int]) -> None:
@@ -223,9 +223,9 @@ class Reader:
         """
         if self._stray.durable:
             raise LogLost(
-                f"the log in {self._directory!r} is lost: no segment has a head that verifies, though batch "
-                f"{self._stray.durable} was known durable; restore the folder, or replace this node (paramserver node "
-                "replace)"
+                f"the log in {self._directory!r} is lost: no segment has a valid header, although batch "
+                f"{self._stray.durable} had been synced; restore the data directory, or replace this node (paramserver "
+                "node replace)"
             )
 
     # --- reading segments ----------------------------------------------------------------------------------------
@@ -299,7 +299,7 @@ class Reader:
         if salvage is not None:
             self._replay(data, salvage.items)
             return salvage.end, expected + 1
-        where += "; its index does not verify either, so any group may be hit"
+        where += "; its index is also damaged, so any group may be affected"
         self._out.damage_known = False
         self._out.damage = f"{where}; {REPLACE.replace('its replica', 'every replica of this node')}"
         self._lost_at = f"segment {number} offset {offset}"
@@ -353,7 +353,7 @@ class Reader:
         self._lost_at = ""
         self._out.damage, self._out.damage_known = "", HeadFlag.UNKNOWN_LOST in head.flags
         if HeadFlag.UNKNOWN_LOST in head.flags:
-            self._out.damage = f"an earlier start found damage that may have hit any group of this node; {REPLACE}"
+            self._out.damage = f"an earlier start found damage that may affect any group of this node; {REPLACE}"
         listed = {row.group for row in head.groups}
         for gone in self._out.groups.keys() - listed:
             del self._out.groups[gone]
@@ -406,7 +406,7 @@ def load_entries(
                 continue
             payload = segments.file(place.segment).pread(place.length, place.offset)
             if len(payload) != place.length or crc32c(payload) != place.crc:
-                raise StorageFailed(f"entry {index} in segment {place.segment} reads differently the second time")
+                raise StorageFailed(f"entry {index} in segment {place.segment} changed between two reads")
             entries.append(Entry(place.term, index, place.kind, payload, place.crc))
     except OSError as error:
         raise StorageFailed(f"reading the log in {directory}: {error}") from error

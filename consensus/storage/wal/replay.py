@@ -82,10 +82,10 @@ class GroupReplay:
             return
         for index in range(row.first_index, row.last_index + 1):
             if index not in self.log:
-                self.log[index] = Hole(f"not found before {where}, which lists it")
+                self.log[index] = Hole(f"listed in {where}, but not found")
         last = self.log[row.last_index]
         if isinstance(last, Position) and last.term != row.last_term:
-            self.log[row.last_index] = Hole(f"of another term than {where} lists")
+            self.log[row.last_index] = Hole(f"its term differs from the term listed in {where}")
         self.last = max(self.last, row.last_index)
 
     def apply_entry(self, header: Header) -> None:
@@ -209,9 +209,9 @@ class GroupReplay:
     def _problems(self) -> list[str]:
         problems = []
         if self.lost_create:
-            problems.append(f"the record that made its replica is damaged ({self.lost_create})")
+            problems.append(f"the creation record of its replica is damaged ({self.lost_create})")
         if self.uncertain:
-            problems.append(f"a batch that may have held anything of it is damaged ({self.uncertain})")
+            problems.append(f"a batch that may have held any of its records is damaged ({self.uncertain})")
         elif self.lost_hard_state:
             problems.append(f"its term and vote are damaged ({self.lost_hard_state})")
         if self.lost_snapshot:

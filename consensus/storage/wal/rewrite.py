@@ -133,7 +133,7 @@ def _live_in(segment: int, groups: Mapping[GroupId, LiveLog]) -> Iterable[tuple[
             if run.segment == segment:
                 for index in range(run.first, run.last + 1):
                     place = group.place(index, run.term)
-                    assert place is not None, "what a run names is live"
+                    assert place is not None, "every entry in a run must be live"
                     yield group.group, index, place[1]
 
 

@@ -241,7 +241,7 @@ class SegmentPool:
             self.full = True
             raise
         except OSError as error:
-            raise StorageFailed(f"making segment {path} ready: {error}") from error
+            raise StorageFailed(f"preparing segment {path}: {error}") from error
         return Prepared(number, file, capacity, reserve)
 
     def _recycle(self, capacity: int, number: int, path: str) -> File | None:

@@ -116,7 +116,7 @@ class _Reader:
 
     def bytes(self, length: int) -> bytes:
         if length > len(self._data) - self._at:
-            raise ValueError(f"{length} bytes wanted at {self._at} of {len(self._data)}")
+            raise ValueError(f"cannot read {length} bytes at offset {self._at} of a {len(self._data)}-byte payload")
         self._at += length
         return bytes(self._data[self._at - length : self._at])
 

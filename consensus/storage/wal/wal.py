@@ -165,9 +165,9 @@ class Wal:
             recovered = read_log(patient(filesystem), directory, identity)
             if identity.activated and recovered.incarnation == 0:
                 raise IdentityMismatch(
-                    f"the log in {directory} is gone, but this node has taken part in its cluster: without it the node "
-                    "could vote twice and forget what it acknowledged; restore the folder, or replace this node "
-                    "(paramserver node replace)"
+                    f"the log in {directory} is missing, but this node has taken part in its cluster: without the log, "
+                    "it could vote twice and lose acknowledged entries; restore the data directory, or replace this "
+                    "node (paramserver node replace)"
                 )
             if forgotten:
                 for found in recovered.groups.values():
@@ -519,8 +519,8 @@ class Wal:
         create = decode_creation(record.payload)
         if record.group in self._groups or (record.group, create.replica) in self._tombstones:
             raise InvariantViolated(
-                f"replica {create.replica} of group {record.group} can't be made: the group has one here, or that one "
-                "was deleted"
+                f"cannot create replica {create.replica} of group {record.group}: the group already has a replica "
+                "here, or this replica was deleted"
             )
         self._groups[record.group] = LiveLog(record.group, create=create)
 
@@ -655,7 +655,7 @@ class Wal:
 
     def _usable(self) -> _Active:
         if self._failed or self._active is None:
-            raise StorageFailed(f"the log in {self._directory} takes nothing any more: {self._failed or 'closed'}")
+            raise StorageFailed(f"the log in {self._directory} no longer accepts writes: {self._failed or 'closed'}")
         return self._active
 
     def _io(self, what: str, call: Callable[[], None]) -> None:

@@ -190,18 +190,19 @@ class Introductions:
         """Return the rejection for a peer with a different data directory, including the command that fixes it."""
         address, here = self._members.get(node, "host:port"), self._members.get(self._folder.node, "host:port")
         return (
-            f"node {node} comes with data folder {shown.hex()}, but is known with {known.hex()}: it was wiped or "
-            "replaced; restore its old folder, or give its place to the new one: "
-            f"paramserver node replace {node} {node}={address} --servers {here} (to begin the whole cluster anew, "
-            "empty the folders of all its nodes)"
+            f"node {node} has data directory {shown.hex()}, but is registered with {known.hex()}: it was wiped or "
+            f"replaced; restore its old directory, or replace the node: paramserver node replace {node} "
+            f"{node}={address} --servers {here} (to recreate the whole cluster, empty the data directories of all its "
+            "nodes)"
         )
 
     def another_life(self, node: NodeId, *, shown: bytes) -> str:
         """Return the rejection for two nodes that each know the other with a different data directory."""
         return (
-            f"node {node}, on data folder {shown.hex()}, and node {self._folder.node}, on {self._folder.uuid.hex()}, "
-            "know each other with other folders: the cluster was begun anew, and one of these is of the one before; "
-            "move the older one away and start its node again, which then says how it is admitted"
+            f"node {node} (data directory {shown.hex()}) and node {self._folder.node} ({self._folder.uuid.hex()}) each "
+            "expect the other to have a different directory: the cluster was recreated, and one of the two "
+            "directories is from the old cluster; move the older directory away and restart its node, which then "
+            "prints how to admit it"
         )
 
     def met(self, node: NodeId) -> int:
@@ -211,12 +212,12 @@ class Introductions:
     def outdated_folder(self, node: NodeId, *, met: int, shown: int) -> str:
         """Return the rejection for a peer with an outdated data directory, including the command that fixes it."""
         address, here = self._members.get(node, "host:port"), self._members.get(self._folder.node, "host:port")
-        again = "another process with" if shown == met else "only"
+        again = "a different process with" if shown == met else "only"
         return (
-            f"node {node} was met in incarnation {met} and comes back with {again} incarnation {shown}: its "
-            "data folder was put back to an older copy, or lost the newest part of its log, and what it acknowledged "
-            "since is not in it; restore the folder as it was, or move it away, start the node on an empty one and "
-            f"give its place to that: paramserver node replace {node} {node}={address} --servers {here}"
+            f"node {node} was last seen with incarnation {met}, but now reports {again} incarnation {shown}: its data "
+            "directory is an older copy or lost the end of its log, so acknowledged entries are missing; restore the "
+            "current directory, or start the node with an empty directory and replace it: paramserver node replace "
+            f"{node} {node}={address} --servers {here}"
         )
 
     def _meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> str:
@@ -230,7 +231,7 @@ class Introductions:
         if met is not None and incarnation <= met[0]:
             return self.outdated_folder(node, met=met[0], shown=incarnation)
         self._lives[node] = (incarnation, life)
-        what = f"that node {node} was met in incarnation {incarnation}"
+        what = f"incarnation {incarnation} of node {node}"
         self._store_later(what, lambda: self._folder.meet(node, uuid, incarnation, life))
         return ""
 
@@ -325,13 +326,14 @@ class Introductions:
             )
         if request.to_node != folder.node:
             return (
-                f"to_node: {request.to_node}, but node {folder.node} answers here; check the addresses of the members"
+                f"to_node: {request.to_node}, but this address belongs to node {folder.node}; check the addresses of "
+                "the members"
             )
         if request.node == folder.node or request.node not in self._members:
             others = sorted(set(self._members) - {folder.node})
             return (
                 f"node: {request.node}, expected another member: {others}; that node was removed or replaced, or never "
-                "added: only with an empty folder, started with --join, it can be admitted (paramserver node add)"
+                "added; start it with an empty data directory and --join, and then admit it (paramserver node add)"
             )
         if len(request.node_uuid) != UUID_BYTES or request.incarnation >= NUMBER_MAX:
             return f"node_uuid, incarnation: expected {UUID_BYTES} bytes and less than {NUMBER_MAX}"
@@ -347,14 +349,14 @@ class Introductions:
         for name, expected in self._known_answers.items():
             if answers.get(name, expected) != expected:
                 return (
-                    f"known_answers: node {node} computes other bits than node {self._folder.node} ({name}: "
-                    f"{answers[name][:16].hex()}, expected {expected[:16].hex()}); run the same numpy on the same kind "
-                    "of machine"
+                    f"known_answers: the arithmetic of node {node} is not bit-identical to node {self._folder.node}'s "
+                    f"({name}: {answers[name][:16].hex()}, expected {expected[:16].hex()}); run the same numpy on the "
+                    "same kind of machine"
                 )
         if lacking := sorted(set(self.in_use()).difference(answers)):
             return (
-                f"known_answers: node {node} does not know {lacking[0]}, which models here use; start it with the "
-                f"version of node {self._folder.node}"
+                f"known_answers: node {node} does not support {lacking[0]}, which models in this cluster use; start it "
+                f"with the version of node {self._folder.node}"
             )
         return ""
 
@@ -378,8 +380,8 @@ class Introductions:
     def other_durability(self, node: NodeId) -> str:
         return (
             f"node {node} runs with --durability {self.differing[node]}, node {self._folder.node} with "
-            f"{self._durability}: an update is as safe as the weakest majority that acknowledged it; give all servers "
-            "the same"
+            f"{self._durability}: an update is only as safe as the weakest majority that acknowledged it; use the same "
+            "setting on all servers"
         )
 
     async def _remember(self, node: NodeId, uuid: bytes) -> str:
@@ -388,7 +390,7 @@ class Introductions:
             known = self._folder.peers.get(node)
             if known is None:
                 if uuid == self._folder.uuid:
-                    return f"node_uuid: node {node} runs on a copy of this node's folder"
+                    return f"node_uuid: node {node} runs on a copy of this node's data directory"
                 await asyncio.to_thread(self._folder.remember_peer, node, uuid)
             elif known != uuid:
                 return self.another_folder(node, known=known, shown=uuid)
@@ -422,11 +424,11 @@ class Introductions:
         elif not response.accepted or not response.holds_uuid:
             refusal = f"node {node} refuses this node: {response.refusal[:500] or 'no reason given'}"
         elif len(response.node_uuid) != UUID_BYTES:
-            refusal = f"node {node} answers with a uuid of {len(response.node_uuid)} bytes, expected {UUID_BYTES}"
+            refusal = f"node {node} responded with a uuid of {len(response.node_uuid)} bytes, expected {UUID_BYTES}"
         elif len(response.life) > LIFE_BYTES_MAX or response.incarnation >= NUMBER_MAX:
             refusal = f"node {node} responded with an invalid life or incarnation"
         elif response.accepted and not 1 <= response.peer_port <= PORT_MAX:
-            refusal = f"node {node} answers with peer_port {response.peer_port}, expected 1 to {PORT_MAX}"
+            refusal = f"node {node} responded with peer_port {response.peer_port}, expected 1 to {PORT_MAX}"
         else:
             refusal = self._compare_arithmetic(node, response.known_answers)
             refusal = refusal or await self._remember(node, response.node_uuid)

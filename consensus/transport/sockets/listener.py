@@ -368,8 +368,8 @@ class InboundConnection:
         if (hello.to_node, hello.to_uuid) == (node, uuid):
             return ""
         return (
-            f"to_node, to_uuid: {hello.to_node}, {hello.to_uuid.hex()}, but node {node} with folder {uuid.hex()} "
-            "answers here; check what forwards to it (--dial)"
+            f"to_node, to_uuid: {hello.to_node}, {hello.to_uuid.hex()}, but this address belongs to node {node} with "
+            f"data directory {uuid.hex()}; check the port forwarding (--dial)"
         )
 
     # --- control ----------------------------------------------------------------------------------------------------

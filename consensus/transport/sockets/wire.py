@@ -115,7 +115,9 @@ def verdict_text_bytes(head: bytes) -> int:
     """Return the length of the text that follows a verdict's fixed-size part. Raises `BadFrame`."""
     magic, version, _, _, length, _ = _VERDICT.unpack_from(head)
     if magic != _VERDICT_MAGIC or version != VERSION:
-        raise BadFrame(f"verdict: begins with {head[:6].hex()}: that is no port of nodes, of version {VERSION}")
+        raise BadFrame(
+            f"verdict: begins with {head[:6].hex()}, so this is not the peer port of a node with wire version {VERSION}"
+        )
     if length > REFUSAL_BYTES_MAX:
         raise BadFrame(f"verdict: {length} bytes of text, expected at most {REFUSAL_BYTES_MAX}")
     return int(length)
@@ -167,7 +169,7 @@ def decode_prefix(data: bytes, *, bytes_max: int) -> Prefix:
     if kind not in (FRAME, BEAT):
         raise BadFrame(f"frame: kind {kind}, expected {FRAME} or {BEAT}")
     if kind == FRAME and not header_bytes:
-        raise BadFrame("frame: without a header")
+        raise BadFrame("frame: the header is missing")
     if header_bytes + payload_bytes > (0 if kind == BEAT else bytes_max):
         raise BadFrame(f"frame: {header_bytes + payload_bytes} bytes, expected at most {bytes_max}, and none in a beat")
     prefix = Prefix(

@@ -24,7 +24,7 @@ def held(host: Host) -> int:
 def test_leader_refuses_what_crosses_its_bound() -> None:
     host = leader(1, config=RaftConfig(uncommitted_bytes_max=10))
     host.propose(b"1234567")  # three bytes of the old entry are uncommitted too
-    with pytest.raises(Busy, match="bound is 10"):
+    with pytest.raises(Busy, match="the limit is 10"):
         host.propose(b"1")
     host.match(2, 3)
     host.persist()

@@ -187,7 +187,7 @@ def test_one_at_a_time() -> None:
     # The final one is appended, but not committed.
     no = refused(host, change(1, 2))
     assert no.later
-    assert "under way, entry 3: one at a time" in str(no)
+    assert "under way (entry 3); only one change" in str(no)
     host.persist()
     host.match(4, 3)
     host.core.propose_membership(change(1, 2))
@@ -247,7 +247,7 @@ def test_a_learner_that_lags_is_promoted_once_it_has_caught_up() -> None:
     host.match(2, 2)
     no = refused(host, change(1, 2, 3, 4))
     assert no.later
-    assert "lacks 6 bytes of the log; it may be promoted at 5" in str(no)
+    assert "lacks 6 bytes of the log; it can be promoted when it lacks at most 5" in str(no)
     host.match(4, 2)
     host.core.propose_membership(change(1, 2, 3, 4))
 
@@ -297,7 +297,7 @@ def test_a_dead_node_is_replaced_in_one_change() -> None:
 def test_no_change_while_leadership_is_handed_over() -> None:
     host = serving()
     host.core.transfer(2)
-    with pytest.raises(MembershipRefused, match="handed to replica 2") as caught:
+    with pytest.raises(MembershipRefused, match="transferred to replica 2") as caught:
         host.core.propose_membership(change(1, 2, 3))
     assert caught.value.later
 

@@ -32,7 +32,8 @@ def orders(messages: list[AnyMessage]) -> list[tuple[int, int]]:
 
 
 @pytest.mark.parametrize(
-    ("to", "why"), [(1, "leads already"), (4, "learner"), (9, "no member"), (0, "no member"), (3, "not connected")]
+    ("to", "why"),
+    [(1, "already the leader"), (4, "learner"), (9, "not a member"), (0, "not a member"), (3, "not connected")],
 )
 def test_transfer_is_refused_with_the_reason(to: int, why: str) -> None:
     host = Host(1, LEARNING).lead()
@@ -69,7 +70,7 @@ def test_a_second_transfer_is_refused_and_the_same_one_is_not() -> None:
     host = leader(1)
     host.core.transfer(2)
     host.core.transfer(2)
-    with pytest.raises(TransferRefused, match="already being handed to replica 2"):
+    with pytest.raises(TransferRefused, match="already being transferred to replica 2"):
         host.core.transfer(3)
 
 
@@ -175,7 +176,7 @@ def test_later_candidacies_are_not_by_order() -> None:
 def test_proposals_are_refused_while_leadership_is_handed_over() -> None:
     host = settled(leader(1))
     host.core.transfer(2)
-    with pytest.raises(Busy, match="handed to replica 2") as caught:
+    with pytest.raises(Busy, match="transferred to replica 2") as caught:
         host.core.propose(b"x", 1)
     assert caught.value.handing_over_to == 2
     assert host.core.status().last_index == 2

@@ -26,7 +26,7 @@ from paramserver.wire.frames import BlockFrame, BlockStatus, decode_block, encod
 from tests.unit import skipping
 
 GROUP, REPLICA = 1, 2
-NO_LEADER = Refused(0, 4, reason="no leader confirms it now; ask again")
+NO_LEADER = Refused(0, 4, reason="no leader can confirm the read now; try again")
 
 
 @dataclass
@@ -181,7 +181,7 @@ def test_a_linearizable_pull_is_not_answered_from_what_was_confirmed_before() ->
         assert (refusal.reason, refusal.code) == (Reason.UNCONFIRMED, "UNAVAILABLE")
         assert refusal.retryable
         assert "group 1" in refusal.message
-        assert "no leader confirms it" in refusal.message
+        assert "no leader can confirm the read" in refusal.message
         assert "majority" in refusal.hint
         assert refusal.retry_after_ms > 0
         assert world.puller.pulls == 0
@@ -201,7 +201,7 @@ def test_a_confirmation_that_does_not_come_ends_at_the_deadline_and_does_no_harm
 
 def test_too_many_reads_is_busy() -> None:
     async def story(world: World) -> None:
-        world.handle.answer = Refused(1, 4, busy=True, reason="too many reads wait")
+        world.handle.answer = Refused(1, 4, busy=True, reason="too many reads are pending")
         assert (await world.refusal(linearizable=True)).reason is Reason.BUSY
         assert (await world.refusal(bounded_ms=10)).reason is Reason.BUSY
 

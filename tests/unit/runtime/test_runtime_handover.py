@@ -84,7 +84,7 @@ def test_target_that_goes_away_while_draining_is_told_of() -> None:
     cluster.commit(b"on")
 
 
-@pytest.mark.parametrize(("to", "reason"), [(9, "no member"), (2, "not connected")])
+@pytest.mark.parametrize(("to", "reason"), [(9, "not a member"), (2, "not connected")])
 def test_impossible_transfer_is_refused_at_once(to: int, reason: str) -> None:
     cluster = Cluster(options=NEVER)
     first = cluster.leader()

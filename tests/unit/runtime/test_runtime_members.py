@@ -66,7 +66,7 @@ def test_a_replica_made_later_is_filled_promoted_and_votes() -> None:
     for node in cluster.nodes.values():
         assert node.handle.status().configuration.voters == (1, 2, LATER)
     gone = cluster.nodes[3].handle
-    assert "no member of group 1 any more" in gone.problem
+    assert "no longer a member of group 1" in gone.problem
     cluster.kill(1)
     cluster.commit(b"three")
     assert joined.machine.commands == [b"one", b"two", b"three"]
@@ -146,7 +146,7 @@ def test_the_leader_can_be_removed_and_says_so_when_it_is_done() -> None:
     assert [type(outcome) for outcome in outcomes] == [Committed]
     assert cluster.leader() is not leader
     cluster.run(1000)
-    assert "no member of group 1 any more" in leader.handle.problem
+    assert "no longer a member of group 1" in leader.handle.problem
     assert cluster.propose(b"x", at=leader)[0].__class__ is Refused
     cluster.commit(b"two")
     assert leader.machine.commands == [b"one"]
@@ -230,8 +230,8 @@ def test_a_creation_that_was_recovered_is_not_made_again() -> None:
     ("replica", "configuration", "words"),
     [
         (LATER, Configuration((1, 2, LATER)), "no node is known"),
-        (LATER, Configuration((1, 2, LATER), homes=(home(LATER, 4),)), "can't begin as a voter"),
-        (LATER, learner_of(1, 2, 3, node=3), "lives on node 3"),
+        (LATER, Configuration((1, 2, LATER), homes=(home(LATER, 4),)), "cannot start as a voter"),
+        (LATER, learner_of(1, 2, 3, node=3), "belongs on node 3"),
         (LATER, Configuration(()), "no voters"),
         (LATER, Configuration((1, 2), (LATER, LATER + 1), homes=(home(LATER, 4),)), "no node is known"),
     ],
@@ -256,7 +256,7 @@ def test_a_group_that_is_here_is_not_made_again() -> None:
         listener=listener,
         done=outcomes.append,
     )
-    assert "there already" in outcomes[0].reason
+    assert "already has a replica" in outcomes[0].reason
 
 
 def delete(node: Node, replica: int) -> list[Any]:
@@ -287,8 +287,8 @@ def test_a_deleted_replica_leaves_a_tombstone_and_nothing_else() -> None:
     assert again.runtime.creations == {}
     (refused,) = cluster.create(4, LATER, learner_of(1, 2, 3))
     assert isinstance(refused, Refused)
-    assert "never comes back" in refused.reason
-    with pytest.raises(ValueError, match="never comes back"):
+    assert "cannot be reused" in refused.reason
+    with pytest.raises(ValueError, match="cannot be reused"):
         again.runtime.add_group(
             group=1,
             replica=LATER,

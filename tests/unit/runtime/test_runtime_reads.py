@@ -129,7 +129,7 @@ def test_who_leads_already_is_told_so() -> None:
     assert transfer(leader, leader.handle.replica) == [Transferred(leader.handle.replica, leader.handle.leader()[2])]
 
 
-@pytest.mark.parametrize(("replica", "words"), [(9, "no member"), (2, "not connected")])
+@pytest.mark.parametrize(("replica", "words"), [(9, "not a member"), (2, "not connected")])
 def test_who_can_not_take_over_is_refused_with_the_reason(replica: int, words: str) -> None:
     cluster = Cluster()
     leader = cluster.leader()
@@ -191,7 +191,7 @@ def status(**changes: Any) -> Status:
     ("seen", "elapsed", "outcome"),
     [
         (status(leader=2, term=5), 0, Transferred(2, 5)),
-        (status(leader=3, term=5), 0, Refused(3, 5, reason="replica 3 leads instead")),
+        (status(leader=3, term=5), 0, Refused(3, 5, reason="replica 3 became the leader instead")),
         (status(term=5), 999, None),
         (status(term=5), 1000, Refused(0, 5, reason="no new leader is known yet")),
         (status(role=Role.LEADER, leader=1, transferee=2), 300, None),

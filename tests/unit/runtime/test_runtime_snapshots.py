@@ -141,7 +141,7 @@ def test_a_replica_whose_snapshot_is_gone_says_so_and_is_filled_anew(caplog: pyt
     started = cluster.restart(node)
     cluster.commit(b"the others go on")
     cluster.run(1000)
-    assert "is filled anew by its leader" in caplog.text
+    assert "will be resynchronized from its leader" in caplog.text
     assert "is missing" in caplog.text
     assert started.machine.commands == cluster.leader().machine.commands
     assert started.machine.commands[-1] == b"the others go on"

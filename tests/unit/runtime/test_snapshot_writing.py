@@ -279,7 +279,7 @@ def test_a_state_to_which_nothing_was_applied_is_not_written() -> None:
 
 def test_a_committed_entry_that_is_no_configuration_stops_the_group() -> None:
     host = MachineHost(group=1, machine=Journal(), configuration=Configuration((1,)), node=1, incarnation=1, load=tuple)
-    with pytest.raises(InvariantViolated, match="no configuration"):
+    with pytest.raises(InvariantViolated, match="not a valid configuration"):
         host.apply((configured(1, b"x"),))
 
 

@@ -318,8 +318,8 @@ def test_a_folder_that_was_confirmed_before_does_not_wait() -> None:
     [
         (Folder(2, uuid=b"w" * 16), b"", "wiped or replaced"),
         (Folder(2, cluster=b"another cluster!"), b"", "member list, token and number of groups"),
-        (Folder(2), b"other bits", "computes other bits than node 1 (adam: "),
-        (Folder(2, uuid=bytes([1]) * 16), b"", "copy of this node's folder"),
+        (Folder(2), b"other bits", "not bit-identical to node 1's (adam: "),
+        (Folder(2, uuid=bytes([1]) * 16), b"", "copy of this node's data directory"),
     ],
     ids=["wiped", "another cluster", "other arithmetic", "copied"],
 )
@@ -401,7 +401,9 @@ def test_a_node_that_lacks_what_is_in_use_stays_apart() -> None:
         await older.start()
         try:
             refusals = newer.transport.introductions.refusals
-            await until(lambda: "node 2 does not know later, which models here use" in refusals.get(2, ""))
+            await until(
+                lambda: "node 2 does not support later, which models in this cluster use" in refusals.get(2, "")
+            )
             await until(lambda: "node 1 refuses this node" in older.transport.introductions.refusals.get(1, ""))
             assert newer.transport.connected == older.transport.connected == frozenset()
             assert older.inbox.connections == []
@@ -435,7 +437,7 @@ def test_a_folder_that_was_put_back_is_refused_with_the_repair(shown: int) -> No
             await end.start()
         try:
             error = await asyncio.wait_for(old.transport.outdated(), 10)
-            assert f"comes back with {'only' if shown == 4 else 'another process with'} incarnation {shown}" in str(
+            assert f"now reports {'only' if shown == 4 else 'a different process with'} incarnation {shown}" in str(
                 error
             )
             assert f"paramserver node replace 2 2={members[2]} --servers {members[1]}" in str(error)
@@ -467,11 +469,11 @@ def test_a_folder_of_the_cluster_before_is_noticed_by_all_and_its_node_ends() ->
             await end.start()
         try:
             error = await asyncio.wait_for(old.transport.outdated(), 10)
-            assert str(error).count("the cluster was begun anew, and one of these is of the one before") == 2
+            assert str(error).count("the cluster was recreated, and one of the two directories is from") == 2
             assert "\n" not in str(error)
             for end in began:
                 refusals = end.transport.introductions.refusals
-                await until(lambda refusals=refusals: "the cluster was begun anew" in refusals.get(3, ""))
+                await until(lambda refusals=refusals: "the cluster was recreated" in refusals.get(3, ""))
                 assert not end.transport.introductions.outdated.is_set()
             await until(lambda: began[0].transport.connected == {2})
         finally:

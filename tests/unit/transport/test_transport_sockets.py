@@ -142,9 +142,9 @@ def refused() -> Iterator[tuple[bytes, str, str]]:
         ("itself", replace(GOOD, origin=replace(origin, node=1, node_uuid=uuid(1))), "this node"),
         ("stranger", replace(GOOD, origin=replace(origin, node=9)), "has not introduced itself"),
         ("another folder", replace(GOOD, origin=replace(origin, node_uuid=uuid(7))), "wiped"),
-        ("an older life", replace(GOOD, origin=replace(origin, incarnation=6)), "was met in incarnation 7"),
-        ("for another node", replace(GOOD, origin=replace(origin, incarnation=7), to_node=3), "check what forwards"),
-        ("for another folder", replace(GOOD, origin=replace(origin, incarnation=7), to_uuid=uuid(9)), "check what"),
+        ("an older life", replace(GOOD, origin=replace(origin, incarnation=6)), "last seen with incarnation 7"),
+        ("for another node", replace(GOOD, origin=replace(origin, incarnation=7), to_node=3), "port forwarding"),
+        ("for another folder", replace(GOOD, origin=replace(origin, incarnation=7), to_uuid=uuid(9)), "forwarding"),
     ):
         yield name, wire.encode_hello(hello), words
 
@@ -589,7 +589,7 @@ def test_hellos_and_verdicts_survive_the_way() -> None:
         assert wire.decode_verdict(head, text) == refusal[: wire.REFUSAL_BYTES_MAX // 2 if len(refusal) > 3 else None]
         with pytest.raises(BadFrame):
             wire.decode_verdict(head, text + b"x")
-    with pytest.raises(BadFrame, match="no port of nodes"):
+    with pytest.raises(BadFrame, match="not the peer port"):
         wire.verdict_text_bytes(b"HTTP/1.1 400 Bad".ljust(wire.VERDICT_BYTES))
 
 
