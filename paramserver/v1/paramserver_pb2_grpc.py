@@ -676,7 +676,7 @@ class Catalogue(object):
 
 
 class DataStub(object):
-    """Reads and updates the blocks of models. Each data group stores a share of the blocks.
+    """Reads and updates the blocks of models. Each data group stores some of the blocks.
     """
 
     def __init__(self, channel):
@@ -728,7 +728,7 @@ class DataStub(object):
 
 
 class DataServicer(object):
-    """Reads and updates the blocks of models. Each data group stores a share of the blocks.
+    """Reads and updates the blocks of models. Each data group stores some of the blocks.
     """
 
     def PushPull(self, request_iterator, context):
@@ -839,7 +839,7 @@ def add_DataServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Data(object):
-    """Reads and updates the blocks of models. Each data group stores a share of the blocks.
+    """Reads and updates the blocks of models. Each data group stores some of the blocks.
     """
 
     @staticmethod

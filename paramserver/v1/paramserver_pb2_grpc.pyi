@@ -392,7 +392,7 @@ class CatalogueServicer(metaclass=abc.ABCMeta):
 def add_CatalogueServicer_to_server(servicer: CatalogueServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 
 class DataStub:
-    """Reads and updates the blocks of models. Each data group stores a share of the blocks."""
+    """Reads and updates the blocks of models. Each data group stores some of the blocks."""
 
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
     PushPull: grpc.StreamStreamMultiCallable[
@@ -446,7 +446,7 @@ class DataStub:
     """Loads table rows before the model is opened. Served by the group's leader."""
 
 class DataAsyncStub:
-    """Reads and updates the blocks of models. Each data group stores a share of the blocks."""
+    """Reads and updates the blocks of models. Each data group stores some of the blocks."""
 
     PushPull: grpc.aio.StreamStreamMultiCallable[
         paramserver.v1.paramserver_pb2.PushFrame,
@@ -499,7 +499,7 @@ class DataAsyncStub:
     """Loads table rows before the model is opened. Served by the group's leader."""
 
 class DataServicer(metaclass=abc.ABCMeta):
-    """Reads and updates the blocks of models. Each data group stores a share of the blocks."""
+    """Reads and updates the blocks of models. Each data group stores some of the blocks."""
 
     @abc.abstractmethod
     def PushPull(
