@@ -1,7 +1,19 @@
-"""The command `paramserver`: demo, server, worker, status.
+"""The `paramserver` command and its subcommands.
 
-The top layer: may import everything else, but only inside the subcommand that needs it, so that the command starts in
-less than 300 ms. Exit codes are in `codes`.
+This package is the top layer, so it may import every other package. A subcommand imports slow modules, such as gRPC and
+NumPy, only inside the function that needs them. That keeps the startup time below 300 ms.
+
+Read the modules in this order:
+
+- `entry` lists the subcommands, runs the requested one and reports its errors. `codes` defines the exit codes.
+- `flags` parses the command line, and `settings` reads the same options from the environment and from a TOML file.
+- `text`, `show` and `output` format tables, display training progress and handle closed pipes.
+- `server`, `worker`, `serve`, `launch` and `demo` run processes. The `launcher` package implements `launch`.
+- `status`, `health`, `nodes`, `groups`, `rebalance`, `tokens` and `backup` administer a cluster. `changes` holds their
+  shared code.
+- `models`, `export`, `weights` and `locks` are commands built on the client library.
+- The `wal_*` modules and `snapshot_verify` work directly on a server's data directory, which `folder` opens.
+- The `chaos*` and `sim_*` modules run fault injection and the simulator.
 """
 
 from __future__ import annotations
@@ -12,7 +24,10 @@ __all__ = ["main"]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one subcommand; `argv` without the program's name (default: this process's). Returns the exit code."""
+    """Run one subcommand and return its exit code.
+
+    `argv` excludes the program's name. It defaults to the arguments of this process.
+    """
     from paramserver.cli.entry import run
 
     return run(argv)

@@ -1,7 +1,7 @@
-"""`paramserver backup create|verify|restore`.
+"""Implements `paramserver backup create|verify|restore`.
 
-Owns the texts and flags of each, and how progress and contents are shown. Must not know: how a backup is made, what is
-in its files.
+This module defines the flags and prints progress and results. `paramserver.admin.backup` does the work, and
+`paramserver.admin.backup_folder` defines the files of a backup.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ NEW = Flag("DIR", "a new or empty directory, or one with an interrupted backup",
 FOLDER = Flag("DIR", "the directory that backup create wrote", flags.path, metavar="DIR", required=True)
 TIMEOUT = Flag("--timeout", "seconds to wait for each model", flags.number(0.1, 86_400), 3600.0, "SECONDS")
 LINE_S = 10.0
-"""Between two lines about the same file, where there is no terminal."""
+"""The interval between progress lines about one file, when there is no terminal to show a progress bar."""
 
 
 class ProgressLines:
-    """`paramserver.admin.backup.BackupProgress` on a stream."""
+    """Implements `paramserver.admin.backup.BackupProgress` by printing to a stream."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -59,7 +59,7 @@ class ProgressLines:
 
 @contextlib.contextmanager
 def _told() -> Iterator[None]:
-    """Errors end the command, with a cause, a hint and an exit code."""
+    """Convert backup and admin errors into a `CommandError` with the matching exit code."""
     from paramserver.admin.backup import ClusterNotEmpty, Leaderless
     from paramserver.admin.backup_folder import BackupError, WrongFolder
     from paramserver.admin.requests import AdminError

@@ -1,7 +1,8 @@
-"""Limits matrix products to one thread, in servers and bundled workers. Must be called before NumPy is imported.
+"""Limits BLAS (matrix products) to one thread in servers and bundled workers.
 
-The bits of a product depend on the number of threads that compute it, and the bundled model is too small to gain from
-more than one. A server computes no products, and the threads would spin for a tenth of a second when it starts.
+The rounding of a matrix product depends on the number of threads, so one thread keeps results bit-identical. The
+bundled model is too small to benefit from more threads. A server computes no matrix products, and its BLAS threads
+would busy-wait for 0.1 s at startup.
 """
 
 from __future__ import annotations
@@ -12,6 +13,6 @@ _VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS")
 
 
 def one_thread() -> None:
-    """Set it, unless the environment says otherwise."""
+    """Set the thread count to 1 unless the environment already sets it. Call this before NumPy is imported."""
     for name in _VARIABLES:
         os.environ.setdefault(name, "1")

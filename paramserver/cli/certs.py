@@ -1,6 +1,6 @@
-"""`paramserver certs create`: a CA, and certificates for nodes and clients.
+"""Implements `paramserver certs create`, which creates a CA and certificates for nodes and clients.
 
-Owns how they are asked for. Must not import anything heavy before `run`.
+`paramserver.admin.certificates` does the work. It is imported inside `run`, so that the command starts quickly.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ example:
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _NAME = re.compile(rf"{_LABEL}(\.{_LABEL})*")
 NAME_CHARACTERS_MAX = 240
-"""A file is called like the host."""
+"""The length limit for a host name, which is also used as the name of the host's certificate file."""
 TAKEN = ("ca", "client", "ca.bridge")
 
 

@@ -1,8 +1,10 @@
-"""What `paramserver node ...` and `paramserver group ...` share: flags, requesting a change, and waiting for it.
+"""Holds the shared code of the admin commands: common flags, and requesting and awaiting a cluster change.
 
-Invariants: a dry run changes nothing; a change that was recorded goes on without this command, so a wait that ends
-early loses nothing and says so (exit code 75); with --json the last line of standard output is one object, and progress
-goes to standard error. Must not know: single commands.
+A change, such as a replica move, is first recorded by the metadata group (group 0). The servers then carry it out, even
+if this command exits. If the wait times out, nothing is lost: the command reports that the change continues and exits
+with code 75. A dry run changes nothing.
+
+With --json, the last line of standard output is one JSON object, and progress goes to standard error.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
 POLL_S = 0.1
 NODES_MAX = 1024
 ASK_TIMEOUT_S = 15.0
-"""For one answer of group 0's leader."""
+"""The time limit for one request to the leader of the metadata group."""
 SERVERS = flags.SERVERS
 JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")
 DRY_RUN = Flag("--dry-run", "print the steps and each group's quorum without changing anything")
@@ -41,7 +43,7 @@ CHANGING = (SERVERS, DRY_RUN, NO_WAIT, TIMEOUT, JSON)
 
 @dataclass(frozen=True, slots=True)
 class Verb:
-    """A subcommand as a value (`entry.Subcommand`)."""
+    """A subcommand defined as an object, so that one module can hold several. It implements `entry.Subcommand`."""
 
     DESCRIPTION: str
     EPILOG: str
@@ -49,7 +51,7 @@ class Verb:
     name: str
     work: Callable[[flags.Values], int]
     check: Callable[[flags.Values, list[str]], None] | None = None
-    """Adds problems of flags that do not fit together."""
+    """An optional function that appends a message to the list of problems for each invalid combination of flags."""
 
     def run(self, values: flags.Values, problems: list[str]) -> int:
         if self.check is not None:
@@ -65,6 +67,7 @@ def admin_of(values: flags.Values) -> Admin:
 
 
 def look(values: flags.Values) -> ClusterView:
+    """Return the cluster's nodes, groups and replica moves, as the metadata group's leader reports them."""
     from paramserver.admin.requests import AdminError
 
     try:
@@ -74,8 +77,10 @@ def look(values: flags.Values) -> ClusterView:
 
 
 def change(values: flags.Values, request: Any, done: Callable[[ClusterView], bool]) -> int:
-    """Request a change, or a list of changes, and wait until `done` says that it was made; with --dry-run only have it
-    planned."""
+    """Request a change or a list of changes, and wait until `done` returns True. Return the exit code.
+
+    With --dry-run, the servers only plan the change.
+    """
     from paramserver.admin.requests import AdminError
 
     stream = sys.stderr if values["json"] else sys.stdout
@@ -107,6 +112,7 @@ def change(values: flags.Values, request: Any, done: Callable[[ClusterView], boo
 
 
 def joined(first: PlannedChange | None, second: PlannedChange) -> PlannedChange:
+    """Combine two planned changes into one, without duplicate steps."""
     if first is None:
         return second
     return replace(
@@ -118,7 +124,7 @@ def joined(first: PlannedChange | None, second: PlannedChange) -> PlannedChange:
 
 
 def interrupted(*, recorded: bool) -> CommandError:
-    """What to say after Ctrl-C. `recorded`: group 0 had answered already."""
+    """Return the error to report after Ctrl-C. `recorded` is True if the servers had already confirmed the request."""
     if recorded:
         cause = "interrupted; the recorded change continues in the background"
     else:
@@ -127,10 +133,12 @@ def interrupted(*, recorded: bool) -> CommandError:
 
 
 def done_word(values: flags.Values, finished: bool) -> bool:
+    """Return the value of "done" in the JSON output."""
     return bool(finished and not values["dry_run"] and not values["no_wait"])
 
 
 def tell(planned: PlannedChange, stream: TextIO, *, dry_run: bool) -> None:
+    """Print the planned steps and, for a dry run, their effect on each group's quorum."""
     if dry_run:
         print("dry run, nothing was changed. Planned steps:", file=stream)
     for step in planned.steps:
@@ -143,7 +151,7 @@ def tell(planned: PlannedChange, stream: TextIO, *, dry_run: bool) -> None:
 
 
 def wait(admin: Admin, done: Callable[[ClusterView], bool], deadline: float, stream: TextIO) -> bool:
-    """Returns False when the time was up first. Prints each stage once."""
+    """Poll the cluster until `done` returns True, and print each stage once. Return False if the deadline passes."""
     from paramserver.admin.requests import Unreachable
 
     said: set[str] = set()
@@ -173,6 +181,7 @@ STAGES = {"create": "being created", "learn": "catching up as a learner", "swap"
 
 
 def once(line: str, said: set[str], stream: TextIO) -> None:
+    """Print the line unless it is already in `said`, the set of printed lines."""
     if line not in said:
         said.add(line)
         print(f"  {escape(line, 500)}", file=stream, flush=True)
@@ -187,7 +196,7 @@ def command_error(error: AdminError) -> CommandError:
     return CommandError(error.cause, error.hint, code=codes.UNREACHABLE)
 
 
-# --- words on the command line
+# --- converters for command-line arguments
 
 
 def node_number(text: str) -> int:
@@ -195,7 +204,7 @@ def node_number(text: str) -> int:
 
 
 def node_numbers(text: str) -> tuple[int, ...]:
-    """`4`, `4,5,6` or `4-6`"""
+    """Parse node numbers such as `4`, `4,5,6` or `4-6`."""
     found: list[int] = []
     for part in text.split(","):
         first, dash, last = part.partition("-")
@@ -211,7 +220,7 @@ def group_number(text: str) -> int:
 
 
 def node_at(text: str) -> tuple[int, str]:
-    """`4=host:port`"""
+    """Parse a node number with its address, such as `4=host:port`."""
     found = flags.members(text)
     if len(found) != 1:
         raise ValueError(f"expected one node, such as 4=127.0.0.1:7104, got {len(found)}")
@@ -219,5 +228,5 @@ def node_at(text: str) -> tuple[int, str]:
 
 
 def node_or_new(text: str) -> tuple[int, str]:
-    """`4`, or `4=host:port` for one that does not belong to the cluster yet."""
+    """Parse `4` for an existing node, or `4=host:port` for a node that is not in the cluster yet."""
     return node_at(text) if "=" in text else (node_number(text), "")

@@ -1,6 +1,7 @@
-"""`paramserver chaos run|soak`: faults injected into a cluster of real processes on this machine, and what they cost.
+"""Implements `paramserver chaos run|soak`, which injects faults into a local cluster and reports their effects.
 
-Owns the texts and flags of the commands, and where results are written. Must not know: faults, verdicts.
+This module defines the flags, prints the result and writes the result files. `paramserver.lab.chaos` injects the faults
+into real server processes and checks the outcome.
 """
 
 from __future__ import annotations
@@ -51,15 +52,14 @@ KEEP = Flag("--keep", "keep logs and server data even if all checks pass")
 JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")
 
 
-# A fault run for people at a terminal: the verdict in words, and a line for each kind of fault.
-#
-# Invariant: figures fit 80 columns. All of them are in the Markdown of `paramserver.lab.chaos.table`, for files and
-# pipes.
+# The summary for a terminal has one row per kind of fault, and its table fits in 80 columns. Files and pipes get the
+# complete Markdown report from `paramserver.lab.chaos.table` instead.
 
 HEAD = ("fault", "times", "median stall", "worst stall", "result")
 
 
 def lines(result: ChaosResult) -> list[str]:
+    """Format the result for a terminal."""
     summary = result.summary
     failed = len(result.problems)
     verdict = f"{failed} check{'s' * (failed != 1)} failed" if failed else "Nothing was lost"
@@ -83,7 +83,7 @@ def lines(result: ChaosResult) -> list[str]:
 
 
 def _row(kind: str, some: list[FaultResult]) -> tuple[str, ...]:
-    """Faults that prove nothing have no figures."""
+    """Return the table row for one kind of fault. Inconclusive faults are left out of the stall times."""
     valid = [one for one in some if one.valid]
     stalls = distribution(one.stall_ms for one in valid if one.stall_ms is not None)
     if any(one.lost or one.duplicated or one.stale_reads or one.hang or not one.bit_identical for one in valid):
@@ -119,7 +119,7 @@ def _check(values: flags.Values, problems: list[str]) -> None:
 
 
 def _plan(values: flags.Values, problems: list[str]) -> FaultPlan | None:
-    """Adds to `problems` what is wrong with it."""
+    """Return the fault plan that the flags select. If it is invalid, append to `problems` and return None."""
     from paramserver.lab.chaos.plan_file import PlanError, load, narrowed
     from paramserver.lab.chaos.schedule import skipped
     from paramserver.lab.chaos.suites import SUITES
@@ -144,7 +144,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
     from paramserver.lab.chaos.table import markdown
     from paramserver.processes.errors import ProcessError
 
-    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # gRPC's own lines would stand between ours
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # keep gRPC's log lines out of our output
     plan = _plan(values, [])
     assert plan is not None
     minutes = values["minutes"] if mode == "soak" else None
@@ -154,7 +154,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
     stream = sys.stderr if values["json"] else sys.stdout
 
     def tell(text: str) -> None:
-        time = "" if stream.isatty() else f"{now()} "  # somebody who watches needs the width more
+        time = "" if stream.isatty() else f"{now()} "  # omit timestamps on a terminal to save width
         print(f"{time}{escape(text, 1000)}", file=stream, flush=True)
 
     network = _network(values, plan) if mode == "run" else ""
@@ -180,7 +180,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
     if values["json"]:
         print(json.dumps(to_json(result.summary)), flush=True)
     if out is not None:
-        # Last: should the disk be full, the result was shown at least.
+        # Write the files last, so that the user still sees the result if the disk is full.
         with paths.writing(out):
             (out / "chaos.json").write_text(json.dumps(to_json(result)) + "\n", encoding="utf-8")
             (out / "chaos.md").write_text(markdown(result), encoding="utf-8")
@@ -191,7 +191,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
 
 
 def _network(values: flags.Values, plan: FaultPlan) -> str:
-    """The value of --network, or "" if no fault of the plan can run on namespaces."""
+    """Return the value of --network, or "" if no fault in the plan can use network namespaces."""
     from paramserver.lab.chaos.schedule import on_hosts
 
     if on_hosts(plan):
@@ -206,14 +206,19 @@ def _network(values: flags.Values, plan: FaultPlan) -> str:
 
 @contextmanager
 def _hosts(network: str, nodes: int, tell: Callable[[str], None]) -> Iterator[Hosts | None]:
-    """A host per node, or None for proxies. The run happens on the hosts' switch, and enters it before gRPC starts the
-    threads that open its connections. Raises `HostsUnavailable` for "namespaces"."""
+    """Yield one network namespace (a virtual host) per node, or None if proxies must emulate the network faults.
+
+    This process moves into the namespace of the virtual switch that connects the hosts. It must do so before gRPC
+    starts the threads that open connections. Raises `HostsUnavailable` if `network` is "namespaces" and they cannot be
+    created.
+    """
     from paramserver.lab.hosts import Hosts, HostsUnavailable
 
     hosts = None
     try:
         if network in ("auto", "namespaces"):
-            hosts = Hosts(nodes, mbit=1000)  # A kernel that cannot limit or cut a link fails here, not during a fault.
+            # Try each operation now, so that missing kernel support is detected before the first fault.
+            hosts = Hosts(nodes, mbit=1000)
             for host in range(nodes):
                 hosts.limit(host, None)
             hosts.isolate(0)
@@ -242,6 +247,7 @@ def _close(result: ChaosResult) -> None:
 
 
 def _replay(values: flags.Values, mode: str, network: str) -> str:
+    """Return the command line that repeats this run."""
     words = ["paramserver", "chaos", mode]
     for name in ("suite", "plan", "kinds", "repetitions", "minutes", "protocol"):
         if name in values.given:

@@ -1,6 +1,6 @@
-"""`paramserver chaos report`: a stored result of a chaos run as one HTML page.
+"""Implements `paramserver chaos report`, which converts the JSON result of a chaos run into one HTML page.
 
-Owns reading the one and writing the other. Must not know: what is in them.
+This module handles the two files and their errors. `paramserver.lab.chaos` parses the result and renders the page.
 """
 
 from __future__ import annotations

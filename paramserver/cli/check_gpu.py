@@ -1,4 +1,4 @@
-"""`paramserver check-gpu`: checks that this installation trains correctly on a CUDA device."""
+"""Implements `paramserver check-gpu`, which checks that this installation trains correctly on a CUDA device."""
 
 from __future__ import annotations
 

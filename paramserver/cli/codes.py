@@ -1,29 +1,29 @@
-"""Exit codes of every subcommand, and the one error they end with.
+"""Defines the exit codes of all subcommands, and the exception that makes a subcommand exit with one of them.
 
-Must not import anything heavy: every start of the command reads this.
+Every command imports this module at startup, so it must not import slow modules.
 """
 
 from __future__ import annotations
 
 OK = 0
 CHECK_FAILED = 1
-"""The command ran, and a check failed, such as the demo's verdict."""
+"""The command ran, but a check failed. For example, the demo found a lost update."""
 USAGE = 2
-"""Flags or configuration; nothing was started or changed."""
+"""The flags or the configuration are invalid. Nothing was started or changed."""
 REFUSED = 3
-"""The servers refused it; nothing was changed."""
+"""The servers rejected the request. Nothing was changed."""
 UNREACHABLE = 69
-"""No server answered in time, or the answer was lost."""
+"""No server responded in time, or the response was lost."""
 INTERNAL = 70
-"""A defect in this program."""
+"""The command hit a bug in this program."""
 STORAGE = 74
-"""A disk failed under a server: after a failed fsync nothing that was not synced can be trusted."""
+"""A server's disk failed. The server exits, because unsynced data cannot be trusted after a failed fsync."""
 LATER = 75
-"""A change was recorded, but not done when the time was up. The servers go on with it."""
+"""A change was recorded but did not finish before the timeout. The servers continue it."""
 INTERRUPTED = 130
-"""Ctrl-C."""
+"""The user pressed Ctrl-C."""
 TERMINATED = 143
-"""SIGTERM, if the program could not shut down in order."""
+"""The program received SIGTERM and could not shut down cleanly."""
 
 TABLE = f"""\
 exit codes:
@@ -40,7 +40,7 @@ exit codes:
 
 
 class CommandError(Exception):
-    """Ends a subcommand: one line of cause, one of hint, an exit code."""
+    """Ends a subcommand. The program prints `cause` and `hint` on one line each, and exits with `code`."""
 
     def __init__(self, cause: str, hint: str = "", *, code: int = CHECK_FAILED) -> None:
         super().__init__(cause)
@@ -50,7 +50,7 @@ class CommandError(Exception):
 
 
 class UsageProblems(CommandError):
-    """All that is wrong with flags or configuration, at once."""
+    """Reports all problems with the flags or the configuration at once."""
 
     def __init__(self, problems: list[str], hint: str) -> None:
         from paramserver.common.listing import listed

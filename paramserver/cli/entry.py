@@ -1,7 +1,8 @@
-"""Runs the subcommand that a command line names, and turns its errors into two lines and an exit code.
+"""Runs the subcommand named on the command line, and turns its errors into a message, a hint and an exit code.
 
-Invariants: all flags are checked before anything is imported that could start something; a user sees no traceback
-unless `PARAMSERVER_TRACEBACK=1` is set. Must not import anything heavy.
+All flags are checked before any module is imported that could start a thread or a process. Users see no traceback
+unless they set `PARAMSERVER_TRACEBACK=1`. Every command imports this module at startup, so it must not import slow
+modules.
 """
 
 from __future__ import annotations
@@ -23,19 +24,22 @@ OF_PATHS = (
     errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EACCES, errno.EPERM, errno.EROFS, errno.ENAMETOOLONG, errno.ELOOP,
     errno.EDQUOT, errno.EFBIG, errno.EEXIST, errno.ENXIO, errno.ESTALE,
 )  # fmt: skip
-"""Errors of the system that are due to a path that the user named, and not to a defect."""
+"""The OS errors that indicate a problem with a path that the user gave. They are not reported as bugs."""
 LINUX_ONLY = (
     "server", "demo", "launch", "chaos run", "chaos soak", "sim run", "sim replay", "wal verify", "wal dump",
     "wal accept-loss", "snapshot verify", "check-gpu",
 )  # fmt: skip
 """Commands that use the server's storage code or Linux process supervision."""
 PROBLEMS_MAX = 10
-"""So many are shown: a generated file may have the same mistake in each of its lines."""
+"""The maximum number of problems to print. A generated file may repeat the same mistake on every line."""
 
 
 class Command(NamedTuple):
-    """`paramserver NAME`. A name may have two words. `module` is imported only when the command is called;
-    "module:VALUE" names one of several subcommands in a module."""
+    """An entry in the list of subcommands. `name` has one or two words, such as "status" or "node add".
+
+    `module` is imported only when the subcommand runs. If a module defines several subcommands, the form
+    "module:ATTRIBUTE" selects one.
+    """
 
     name: str
     help: str
@@ -104,14 +108,18 @@ COMMANDS = (
 
 
 class Subcommand(Protocol):
-    """What a subcommand's module, or its value there, provides."""
+    """The interface of a subcommand, which is implemented by a module or by an object such as `changes.Verb`."""
 
     DESCRIPTION: str
     EPILOG: str
     FLAGS: tuple[flags.Flag, ...]
 
     def run(self, values: flags.Values, problems: list[str]) -> int:
-        """`problems` are those of single flags; the module adds its own and raises them together."""
+        """Run the subcommand and return its exit code.
+
+        `problems` lists the errors found in individual flags. The subcommand must add any errors that it finds itself,
+        and then raise them all together.
+        """
 
 
 class Parser(argparse.ArgumentParser):
@@ -124,7 +132,7 @@ def run(argv: Sequence[str] | None = None) -> int:
     open_standard_streams()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # a terminal in latin-1 lacks letters that names have
+            stream.reconfigure(errors="backslashreplace")  # e.g. a Latin-1 terminal cannot show every model name
             if stream.write_through and stream in (sys.__stdout__, sys.__stderr__):
                 # With PYTHONUNBUFFERED, print() writes the newline separately, and a log line could come before it.
                 stream.reconfigure(write_through=False, line_buffering=True)
@@ -133,8 +141,10 @@ def run(argv: Sequence[str] | None = None) -> int:
 
 
 def open_standard_streams() -> None:
-    """Open the null device in place of a standard stream that was closed (`>&-`). Otherwise the next file or socket
-    would get the stream's number, and everything that is printed."""
+    """Open /dev/null in place of any standard stream that the caller closed, as with `>&-`.
+
+    Otherwise the next file or socket to be opened would get the stream's descriptor and receive all printed output.
+    """
     for number, name, mode in ((0, "stdin", "r"), (1, "stdout", "w"), (2, "stderr", "w")):
         try:
             os.fstat(number)
@@ -147,7 +157,7 @@ def open_standard_streams() -> None:
 
 
 def flushed(code: int) -> int:
-    """Write what is still buffered, so that an error there is reported and gives an exit code."""
+    """Flush standard output and return `code`. If the flush fails, report the error and return a nonzero code."""
     try:
         sys.stdout.flush()
     except OSError as error:
@@ -211,7 +221,7 @@ def dispatch(words: list[str]) -> int:
 
 
 def dispatch_family(name: str, commands: Sequence[Command], words: list[str]) -> int:
-    """`paramserver NAME WORD`."""
+    """Run a subcommand with a two-word name, such as `paramserver node add`. `name` is the first word."""
     known = [one.name.removeprefix(f"{name} ") for one in commands]
     if words and words[0] in ("-h", "--help", "help"):
         print(usage(commands))
@@ -242,13 +252,13 @@ def run_command(command: Command, words: list[str]) -> int:
     known = module.FLAGS
     if flags.SERVERS in known:
         known += flags.TLS
-        os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # its lines, one for each attempt, would stand between ours
+        os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC logs every connection attempt
     flags.add(parser, known)
-    example = getattr(module, "COMMAND", "")  # of those that start what stands after `--`
+    example = getattr(module, "COMMAND", "")  # defined by subcommands that run a program given after `--`
     ours, rest = split(words) if example else (words, ())
     try:
         parsed, unknown = parser.parse_known_args(ours)
-    except SystemExit as done:  # --help
+    except SystemExit as done:  # argparse exits after it prints --help
         return done.code if isinstance(done.code, int) else codes.USAGE
     if command.name in LINUX_ONLY and sys.platform != "linux":
         raise UsageProblems(
@@ -258,9 +268,11 @@ def run_command(command: Command, words: list[str]) -> int:
     stray = unknown and not unknown[0].startswith("-")
     if example and not rest and ("--" in words or stray or not getattr(module, "COMMAND_IS_OPTIONAL", False)):
         raise UsageProblems(["no command to run: put it after --"], f"example: {example}")
-    elsewhere = getattr(module, "elsewhere", None)  # of those that have more settings than flags
+    # An optional hook that reads settings from the environment and from a file.
+    elsewhere = getattr(module, "elsewhere", None)
     told, wrong = elsewhere(parsed) if elsewhere is not None else ({}, [])
-    if (adjust := getattr(module, "adjust", None)) is not None:  # for commands in which one flag replaces others
+    # An optional hook for subcommands in which one flag makes other flags optional.
+    if (adjust := getattr(module, "adjust", None)) is not None:
         known = adjust(known, parsed)
     values, problems = flags.read(known, parsed, unknown, ("--help",), told)
     problems += certificates(values if flags.TLS[0] in known else None)
@@ -269,8 +281,12 @@ def run_command(command: Command, words: list[str]) -> int:
 
 
 def certificates(values: flags.Values | None) -> list[str]:
-    """Have this process, and what it starts, find the certificates in its environment, and return what is wrong with
-    them. None: a command with servers of its own, on loopback and in plain text."""
+    """Copy the TLS flags into the environment, and return any problems with the certificate files.
+
+    This process and its children read the certificate paths from the environment. `values` is None for a command that
+    takes no TLS flags, for example because it starts its own unencrypted servers on loopback. In that case the TLS
+    variables are removed.
+    """
     told = {} if values is None else values.set_ones(flag.key for flag in flags.TLS)
     for flag in flags.TLS:
         os.environ.pop(flag.environment, None)
@@ -288,7 +304,7 @@ def certificates(values: flags.Values | None) -> list[str]:
 
 
 def split(words: list[str]) -> tuple[list[str], tuple[str, ...]]:
-    """The words before the first `--`, and those after it."""
+    """Return the arguments before the first `--` and the arguments after it."""
     if "--" not in words:
         return words, ()
     at = words.index("--")
@@ -296,7 +312,7 @@ def split(words: list[str]) -> tuple[list[str], tuple[str, ...]]:
 
 
 def report(error: CommandError) -> int:
-    """One line of cause (of usage: one a problem) and one of hint, on standard error."""
+    """Print the error and its hint to standard error, and return its exit code. Each usage problem gets a line."""
     lines = error.problems if isinstance(error, UsageProblems) else [error.cause]
     if len(lines) > PROBLEMS_MAX:
         lines = [*lines[:PROBLEMS_MAX], f"and {len(lines) - PROBLEMS_MAX} more problems"]

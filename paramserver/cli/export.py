@@ -1,4 +1,8 @@
-"""`paramserver model export`: its flags and its report. Must not know: how weights are compressed."""
+"""Implements `paramserver model export`, which writes compressed weights for inference.
+
+This module checks the flags and prints the report. `paramserver.worker.publish.export` compresses and writes the
+weights.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ def _export(values: flags.Values) -> int:
     with told():
         path = check_target(values["FILE"])
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
-        fragments = client.fragments(name)  # a subscriber would wait for a name that does not exist
+        fragments = client.fragments(name)  # fails for an unknown name, whereas a Subscriber would wait
         model = fragments[0]
         if not (model.published if model.spec.mode is Mode.PUBLISHED else model.open):
             raise CommandError(f"{escape(name)} has no weights yet", "nothing was written", code=codes.REFUSED)

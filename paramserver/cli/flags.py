@@ -1,8 +1,10 @@
-"""Flags that report all their problems at once.
+"""Parses command-line flags and reports all of their problems at once.
 
-argparse ends at the first wrong flag. Here it only splits the command line: every value is read as text, then
-converted by `read`, which collects what is missing, unknown (with a did-you-mean), without a value or of the wrong
-form. Nothing is started before the list is empty (bad input: bad configuration). Must not import anything heavy.
+argparse stops at the first invalid flag, so this module uses it only to split the command line into strings. `read`
+then converts the strings. It collects every flag that is missing, unknown, malformed or lacks a value, and suggests a
+correction for a misspelled flag. A subcommand starts nothing unless the list of problems is empty.
+
+Every command imports this module at startup, so it must not import slow modules.
 """
 
 from __future__ import annotations
@@ -17,33 +19,35 @@ from paramserver.cli.codes import UsageProblems
 from paramserver.cli.text import escape
 
 NO_VALUE = "\0no value"
-"""What argparse stores for a flag that was given without one."""
+"""The marker that argparse stores when a flag needs a value but was given none."""
 _REQUIRED = object()
 SWITCH = {"true": True, "false": False, "1": True, "0": False}
-"""Values of a flag without one, where it is set elsewhere than on the command line."""
+"""The values that an on/off flag accepts in the environment or in a configuration file."""
 
 
 class Flag(NamedTuple):
-    """`convert` takes the text and raises ValueError with the expected form. `help` is shown with the default. A name
-    without dashes stands for a word of its own, in the order of the flags."""
+    """The definition of one flag. A `name` without leading dashes defines a positional argument.
+
+    Positional arguments are matched in the order of their definitions. `--help` prints `help`, followed by the default.
+    """
 
     name: str
     help: str
     convert: Callable[[str], Any] | None = None
-    """None: a switch without a value."""
+    """Converts the flag's text, or raises a ValueError that describes the expected form. None means an on/off flag."""
     default: Any = None
     metavar: str = ""
     required: bool = False
     short: str = ""
-    """Another name: one dash, one letter."""
+    """An optional one-letter alias, such as `-n`."""
     environment: str = ""
-    """A variable whose value is used if the flag is not given."""
+    """The environment variable to use if the flag is not given."""
     section: str = ""
     """The heading under which `--help` lists the flag."""
     describe_default: Callable[[], str] | None = None
-    """For a default that other code declares and applies. Only `--help` calls it, so it may import that code."""
+    """Describes a default that another module applies. Only `--help` calls this, so it may import slow modules."""
     repeats: bool = False
-    """The value is a comma-separated list, and repeating the flag extends it. Otherwise the last value counts."""
+    """If True, the value is a comma-separated list and repeating the flag extends it. If False, the last value wins."""
 
     @property
     def key(self) -> str:
@@ -51,8 +55,11 @@ class Flag(NamedTuple):
 
 
 class FlagDefault(NamedTuple):
-    """A flag's value from elsewhere than the command line. `name`: what it is called there; `source`: where, as the end
-    of that name."""
+    """A flag's value that comes from the environment or a configuration file.
+
+    Error messages use `name` and `source`. `name` is the variable or key, such as "PARAMSERVER_NODE". `source` is a
+    phrase to append, such as " in the environment".
+    """
 
     text: str
     name: str
@@ -60,26 +67,29 @@ class FlagDefault(NamedTuple):
 
 
 class Values:
-    """Converted flags by their key. A flag with a problem has its default."""
+    """The converted values of a command's flags, indexed by `Flag.key`. An invalid flag keeps its default."""
 
     command: tuple[str, ...] = ()
-    """The words after `--`, for a command that starts another one."""
+    """The arguments after `--`, for a subcommand that runs another program."""
 
     def __init__(self, values: dict[str, Any], given: frozenset[str]) -> None:
         self._values = values
         self.given = given
-        """Keys of the flags that were given, with a valid value."""
+        """The keys of the flags that the user set to a valid value."""
 
     def __getitem__(self, key: str) -> Any:
         return self._values[key]
 
     def set_ones(self, keys: Iterable[str]) -> dict[str, Any]:
-        """Those of `keys` that were given. The others keep the defaults of the function that these are passed to."""
+        """Return the values for `keys` as keyword arguments, omitting the flags that the user did not set."""
         return {key: self._values[key] for key in keys if key in self.given}
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
-    """Shows values as required. argparse is told that they are optional, so that `read` can report missing ones."""
+    """Prints flag values without the brackets that would mark them as optional.
+
+    `add` declares all values as optional, so that `read`, and not argparse, reports the missing ones.
+    """
 
     def __init__(self, prog: str) -> None:
         super().__init__(prog, max_help_position=32)
@@ -97,13 +107,14 @@ class HelpFormatter(argparse.RawDescriptionHelpFormatter):
 
 class _Extend(argparse.Action):
     def __call__(self, parser: Any, namespace: argparse.Namespace, values: Any, option_string: Any = None) -> None:
-        if isinstance(values, list):  # the words of a positional argument
+        if isinstance(values, list):  # a positional argument arrives as a list of words
             values = ",".join(values) or None
         given = [one for one in (getattr(namespace, self.dest), values) if one is not None]
         setattr(namespace, self.dest, NO_VALUE if NO_VALUE in given else ",".join(given) if given else None)
 
 
 def add(parser: argparse.ArgumentParser, flags: Sequence[Flag]) -> None:
+    """Register the flags with argparse, which will store their values as unconverted strings."""
     titles = dict.fromkeys(flag.section for flag in flags if flag.section)
     sections = {title: parser.add_argument_group(title) for title in titles}
     for flag in flags:
@@ -131,8 +142,15 @@ def read(
     others: Sequence[str] = (),
     elsewhere: Mapping[str, FlagDefault] | None = None,
 ) -> tuple[Values, list[str]]:
-    """The values, and all problems. `unknown`: words that argparse did not recognize. `others`: more flags to suggest.
-    `elsewhere`: by key, what counts for flags that were not given."""
+    """Convert the parsed strings, and return the values together with a list of all problems.
+
+    Args:
+        flags: The flags of the subcommand.
+        parsed: The strings that argparse found.
+        unknown: The arguments that argparse did not recognize.
+        others: Additional flag names to suggest for a misspelled flag.
+        elsewhere: Fallback values, by key, for flags that are not on the command line.
+    """
     elsewhere = elsewhere or {}
     problems = list(unknown_problems(unknown, [*(flag.name for flag in flags), *others]))
     values: dict[str, Any] = {}
@@ -175,23 +193,23 @@ def unknown_problems(unknown: Sequence[str], known: Sequence[str]) -> Iterable[s
         elif not was_flag:
             yield f"unexpected argument '{escape(text)}'"
         else:
-            was_flag = False  # most likely the unknown flag's value
+            was_flag = False  # this argument is probably the value of the unknown flag
 
 
 def raise_problems(problems: list[str], command: str) -> None:
-    """Raise UsageProblems with all of them, if there are any."""
+    """Raise `UsageProblems` with all the problems, if there are any."""
     if problems:
         raise UsageProblems(problems, f"run paramserver {command} --help to list the flags; nothing was started")
 
 
 def did_you_mean(word: str, known: Sequence[str]) -> str:
-    import difflib  # which a command line without a mistake does not need
+    import difflib  # imported here because a valid command line does not need it
 
     near = difflib.get_close_matches(word, known, n=1, cutoff=0.6)
     return f"; did you mean {near[0]}?" if near else ""
 
 
-# --- converters: ValueError says what was expected
+# --- converters, which raise a ValueError that describes the expected form
 
 
 def integer(low: int, high: int) -> Callable[[str], int]:
@@ -230,9 +248,9 @@ def choice(*names: str) -> Callable[[str], str]:
 
 
 CODECS = ("fp32", "bf16", "fp16")
-"""As `paramserver.model.spec.codec_named` knows them; commands start without importing it."""
+"""The names that `paramserver.model.spec.codec_named` accepts, repeated here to avoid that import at startup."""
 GRADIENT_CODECS = (*CODECS, "int8", "topk")
-"""As `gradient_codec_named` does."""
+"""The names that `paramserver.model.spec.gradient_codec_named` accepts."""
 
 
 def text_value(text: str) -> str:
@@ -242,19 +260,26 @@ def text_value(text: str) -> str:
 
 
 def path(text: str) -> str:
-    """A file or folder. Shells leave `~` as it is behind a `=`, and nobody replaces it in a configuration file. What is
-    there under the name as written stays what it is."""
+    """Parse a file or directory name, and expand a leading `~` unless a file with that literal name exists.
+
+    The expansion is needed because no shell expands `~` in `--flag=~/x` or in a configuration file.
+    """
     text = text_value(text)
     try:
         os.fsencode(text)
-    except UnicodeEncodeError:  # from a file, in a locale that lacks its letters: the same bytes as from a terminal
+    except UnicodeEncodeError:
+        # The path came from a configuration file, and the locale cannot encode it. Use its UTF-8 bytes, which are what
+        # a UTF-8 terminal would have sent.
         text = os.fsdecode(text.encode())
     return text if os.path.lexists(text) else os.path.expanduser(text)
 
 
 def name_value(text: str) -> str:
-    """A name that servers store. It is decoded as UTF-8 even if the terminal's locale has another encoding; paths are
-    not, because the system does not decode them."""
+    """Parse a name that the servers store, such as a model name.
+
+    Bytes that the locale cannot decode are decoded as UTF-8. Paths do not need this, because the OS treats them as
+    bytes.
+    """
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -266,7 +291,7 @@ def name_value(text: str) -> str:
 
 
 def endpoint(text: str) -> str:
-    """`host:port`, `[v6]:port`; the port from 1 to 65535."""
+    """Parse `host:port` or `[ipv6]:port`, with a port from 1 to 65535."""
     host, colon, port = text.rpartition(":")
     fine = bool(colon) and bool(host) and host.isprintable() and not set(" /=") & set(host)
     if fine and ":" in host and not (host.startswith("[") and host.endswith("]")):
@@ -279,7 +304,7 @@ def endpoint(text: str) -> str:
 
 
 def endpoints(text: str) -> tuple[str, ...]:
-    """`host:port,host:port,...`"""
+    """Parse `host:port,host:port,...`."""
     found = tuple(endpoint(one.strip()) for one in text.split(",") if one.strip())
     if not found:
         raise ValueError("expected host:port,host:port,...")
@@ -289,7 +314,7 @@ def endpoints(text: str) -> tuple[str, ...]:
 
 
 def members(text: str) -> dict[int, str]:
-    """`1=host:port,2=host:port,...`: the same list on every node."""
+    """Parse the cluster's member list, `1=host:port,2=host:port,...`."""
     found: dict[int, str] = {}
     for one in (part.strip() for part in text.split(",")):
         name, equals, address = one.partition("=")
@@ -311,7 +336,7 @@ SERVERS = Flag(
     required=True,
     environment="PARAMSERVER_SERVERS",
 )
-"""For every command that talks to a cluster."""
+"""The flag of every command that connects to a cluster."""
 TLS = (
     Flag("--tls-ca", "the cluster's CA certificate (PEM), for mutual TLS", path, metavar="FILE",
          environment="PARAMSERVER_TLS_CA", section="security"),
@@ -320,11 +345,11 @@ TLS = (
     Flag("--tls-key", "the private key of --tls-cert", path, metavar="FILE", environment="PARAMSERVER_TLS_KEY",
          section="security"),
 )  # fmt: skip
-"""For the same commands, which get them by themselves, and for servers."""
+"""The TLS flags. `entry` adds them to every command that has `SERVERS`, and `paramserver server` takes them too."""
 
 
 def detours(text: str) -> dict[str, str]:
-    """`host:port=host:port,...`: an address, and the one to connect to instead."""
+    """Parse `host:port=host:port,...`. Each pair maps a node's address to the address to connect to instead."""
     found: dict[str, str] = {}
     for one in (part.strip() for part in text.split(",")):
         address, equals, instead = one.partition("=")
@@ -344,7 +369,7 @@ STALENESS = Flag("--staleness", "with --mode ssp: how many steps a rank may be a
 
 
 def mode_of(values: Values, problems: list[str]) -> str:
-    """The value of --mode. Adds to `problems` a --staleness that it would ignore."""
+    """Return the value of --mode. Append a problem if --staleness was given for a mode that would ignore it."""
     mode: str = values["mode"] or "bsp"
     if "staleness" in values.given and mode != "ssp":
         problems.append(f"--staleness needs --mode ssp, but the mode is {mode}")

@@ -1,7 +1,7 @@
-"""A server's data folder, for commands that read it without the server.
+"""Opens a server's data directory for the commands that read it directly, such as `wal verify`.
 
-Owns the checks before anything in it is read. Invariants: nothing is written; a folder that a server is using is read
-all the same, and the output says so. Must not import anything heavy.
+This module checks that the path is a data directory, and never writes to it. A directory can be read while its server
+is running, and the commands then print a warning. Storage modules are imported late, so that commands start quickly.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 IN_USE = "a server is using this directory, so its newest write may look incomplete"
 LOOKS_MAX = 3
-"""How often a log is read that looks damaged, perhaps only because a server is writing to it."""
+"""The maximum number of attempts to read a log. A log can look corrupt only because a running server is writing it."""
 HINT_RUNNING = "the running server is changing the log: try again, or stop the server first"
 HINT = "a node cannot rejoin without its log: replace it as described in docs/operate/disks.md"
 
 
 class DataFolder:
-    """Raises `CommandError` if it is not a data folder."""
+    """A read-only view of a data directory. The constructor raises `CommandError` if `path` is not one."""
 
     def __init__(self, path: str) -> None:
         from paramserver.consensus.storage.filesystem import ReadOnlyFileSystem, in_use
@@ -55,7 +55,7 @@ class DataFolder:
         self.in_use = in_use(path)
 
     def identity(self) -> tuple[Identity | None, str]:
-        """The node that the folder belongs to, and the problem of the file that says so; empty if there is none."""
+        """Read the identity file, which names the directory's node. Return `(identity, "")` or `(None, error)`."""
         from paramserver.consensus.storage.errors import IdentityMismatch, StorageFailed, UnknownFormat
         from paramserver.consensus.storage.identity import read_identity
         from paramserver.consensus.storage.interface import Identity
@@ -68,8 +68,11 @@ class DataFolder:
         return Identity(cluster=cluster, node=found["node"], node_uuid=uuid), ""
 
     def look(self, read: Callable[[], T], whole: Callable[[T], bool]) -> T:
-        """Call `read`, and again if the result is not `whole` and a server is using the folder, for it may have written
-        meanwhile. Raises `CommandError` for what cannot be read."""
+        """Call `read` and return its result. `whole` returns whether a result shows no corruption.
+
+        While a server is using the directory, a concurrent write can cause a false error, so the read is retried.
+        Raises `CommandError` if the directory cannot be read.
+        """
         from paramserver.consensus.storage.errors import StorageError
 
         for left in reversed(range(LOOKS_MAX)):

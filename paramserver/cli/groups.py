@@ -1,7 +1,7 @@
-"""`paramserver group list|show|transfer|move|cancel`.
+"""Implements `paramserver group list|show|transfer|move|cancel`.
 
-Owns the texts and flags of each command, how groups are shown, and when a change is done. Must not know: how a request
-is sent.
+This module defines the flags, formats the Raft groups and decides when each change is complete. `changes` sends the
+change requests and waits for them.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def _list(values: flags.Values) -> int:
 
 
 def underway(view: ClusterView) -> list[str]:
-    """A line for each move, and for each replica that waits to be deleted."""
+    """Return a line for each replica move in progress, and for each replica that is waiting to be deleted."""
     out = []
     for move in view.moves:
         state = "being cancelled" if move.cancelled else STAGES[move.stage]
@@ -71,7 +71,7 @@ def _member(node: int, role: str) -> str:
 
 
 def _show(values: flags.Values) -> int:
-    """Asks every node, so that it works even without group 0."""
+    """Show one group. This queries every node, so it works even if the metadata group (group 0) has no leader."""
     from paramserver.admin import status
     from paramserver.admin.stopped_groups import stopped
     from paramserver.common.errors import Refusal
@@ -98,7 +98,7 @@ def _show(values: flags.Values) -> int:
 
 
 def unanswered(answers: Sequence[Answer]) -> CommandError:
-    """Where no node told anything."""
+    """Return the error to raise when no node has responded."""
     from paramserver.admin import status
 
     causes = "; ".join(f"{one.address}: {one.cause}" for one in answers if isinstance(one, status.UnreachableNode))
@@ -112,7 +112,7 @@ def unanswered(answers: Sequence[Answer]) -> CommandError:
 
 
 def lines(group: int, holding: list[tuple[NodeSnapshot, GroupSnapshot]]) -> list[str]:
-    """The group for people. Members and match indexes are those that the leader of the highest term reports."""
+    """Format one group as text. Members and match indexes come from the leader with the highest term, if any."""
     node, best = max(holding, key=lambda pair: (pair[1].leads, pair[1].term, pair[1].configuration_index))
     led = f"node {node.node} (replica {best.replica})" if best.leads else "none reachable"
     out = [f"group {group}: leader {led}, term {best.term}"]
@@ -136,7 +136,10 @@ def lines(group: int, holding: list[tuple[NodeSnapshot, GroupSnapshot]]) -> list
 
 
 def stops(answers: Sequence[Answer], group: int | None = None) -> list[str]:
-    """A line for each group that has stopped, or for that one, with the arithmetic and what to do."""
+    """Return a line for each group that has stopped, explaining why it has no quorum and what to do.
+
+    If `group` is given, only that group is reported.
+    """
     from paramserver.admin.stopped_groups import stopped, unrecoverable
 
     return [f"! {_stop(one)}" for one in stopped(answers) if group in (None, one.group)] + [
@@ -174,7 +177,7 @@ def _stop(one: Stopped) -> str:
 
 
 def marks(state: GroupSnapshot) -> str:
-    """Everything unusual about a replica."""
+    """Return the warnings and unusual states of a replica, separated by commas."""
     found = []
     if state.problem:
         found.append("DAMAGED")
@@ -185,7 +188,7 @@ def marks(state: GroupSnapshot) -> str:
     if state.forgetful:
         found.append("FORGETFUL")
     if state.distrusted:
-        # `storage_stalled` is set then, too, because the core treats both the same.
+        # `storage_stalled` is also set for a distrusted replica, because the consensus core treats both alike.
         found.append("STATE WRONG (being rebuilt)")
     elif state.storage_stalled:
         found.append("DISK STALLED")

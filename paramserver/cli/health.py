@@ -1,6 +1,7 @@
-"""`paramserver health`: whether every group serves, as an exit code for scripts.
+"""Implements `paramserver health`, whose exit code tells scripts whether every Raft group is serving requests.
 
-Invariant: 0 only if a leader that serves was seen for each group that the cluster has. Must not import anything heavy.
+The command exits with 0 only if it has seen a serving leader for every group of the cluster. Slow modules are imported
+inside the functions, so that the command starts quickly.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ FLAGS = (
 )
 CATALOGUE_GROUP = 0
 PAUSE_S = 0.25
-"""Between two looks."""
+"""The interval between polls."""
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
@@ -53,7 +54,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
     while True:
         answers, groups = look(values["servers"], values["timeout"])
         silent = [answer for answer in answers if isinstance(answer, status.UnreachableNode)]
-        # A replica that is a moment behind under load has caught up with what was committed at the look before.
+        # Under load, followers always trail the leader slightly. So a follower counts as caught up if it has all
+        # entries that were committed at the previous poll.
         before, committed = committed, commits(answers)
         bound = bound_to(answers, values["without"], before if before is not None else committed)
         healthy = bool(status.reached(answers)) and all(groups.values()) and not bound
@@ -64,7 +66,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         found = {"healthy": healthy, "groups": groups, "silent": [answer.address for answer in silent]}
         print(json.dumps({**found, "need_node": bound, "critical_zones": zones.critical_zones(answers)}))
     elif not values["quiet"]:
-        for group, node in groups.items() if status.reached(answers) else ():  # otherwise nobody knows
+        for group, node in groups.items() if status.reached(answers) else ():  # unknown if no node responded
             print(f"group {group}: {f'served by node {node}' if node else 'NOT SERVED'}")
         for answer in silent:
             print(f"no answer from {escape(answer.address)}: {escape(answer.cause)}")
@@ -78,7 +80,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
 
 def look(servers: Sequence[str], timeout_s: float) -> tuple[Sequence[Answer], dict[int, int]]:
-    """What the nodes say, and `serving` of it."""
+    """Query all nodes. Return their responses and the result of `serving` for those responses."""
     from paramserver.admin import status
     from paramserver.cli.status import SURVEY_S, placement
     from paramserver.common.errors import Refusal
@@ -93,8 +95,10 @@ def look(servers: Sequence[str], timeout_s: float) -> tuple[Sequence[Answer], di
 
 
 def serving(answers: Sequence[Answer], view: ClusterView | None) -> dict[int, int]:
-    """Group -> the node that leads it and serves; 0: none does. Of all groups that group 0 knows, or that any node
-    hosts."""
+    """Map each group to the node of its serving leader, or to 0 if it has no such leader.
+
+    The result covers every group that the metadata group (group 0) lists or that any node hosts.
+    """
     from paramserver.admin import status
 
     groups = {state.group for node in status.reached(answers) for state in node.groups} | {CATALOGUE_GROUP}
@@ -110,13 +114,17 @@ def serving(answers: Sequence[Answer], view: ClusterView | None) -> dict[int, in
 
 
 def commits(answers: Sequence[Answer]) -> dict[int, int]:
-    """Group -> what its leader has committed."""
+    """Map each group to the commit index of its leader."""
     return {state.group: state.commit_index for state in leading(answers)}
 
 
 def bound_to(answers: Sequence[Answer], node: int | None, committed: Mapping[int, int]) -> list[int]:
-    """Groups that lack a majority once `node` stops: too few others have all that was `committed`, or the group is
-    between two configurations."""
+    """Return the groups that could lose their majority if `node` stopped.
+
+    A group is at risk if `node` is one of its voters and too few other voters have reached the index in `committed`.
+    For example, a group with voters 1, 2 and 3 needs node 2 while node 3 is down or behind. During a membership change
+    (joint consensus), a group is assumed to need all of its voters.
+    """
     from paramserver.admin import status
 
     up = {one.node for one in status.reached(answers)} - {node}
@@ -130,7 +138,7 @@ def bound_to(answers: Sequence[Answer], node: int | None, committed: Mapping[int
 
 
 def leading(answers: Sequence[Answer]) -> list[GroupSnapshot]:
-    """Each group as its leader sees it."""
+    """Return the state of each group as its leader reports it."""
     from paramserver.admin import status
 
     leaders = status.leaders(answers)

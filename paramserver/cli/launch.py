@@ -1,7 +1,8 @@
-"""`paramserver launch`: a training script N times on this machine, which may be one of several.
+"""Implements `paramserver launch`, which runs N copies of a training script on this machine.
 
-Owns how a `JobPlan` is made from flags and the environment, and the folder for session files if none was named. Must
-not know: processes and signals.
+A job on several machines runs one launcher on each. This module builds a `JobPlan` from the flags and the environment,
+chooses the directory for session files, and connects the parts. The `launcher` package handles the processes and
+signals.
 """
 
 from __future__ import annotations
@@ -80,11 +81,11 @@ FLAGS = (
     *machines.FLAGS,
 )  # fmt: skip
 REMOTE_FLAGS = (flags.SERVERS, *flags.TLS)
-"""These describe an existing cluster, so they conflict with --local-servers."""
+"""These flags describe an existing cluster, so they conflict with --local-servers."""
 
 
 def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
-    """With --local-servers, REMOTE_FLAGS are optional and their environment variables are ignored."""
+    """Make `REMOTE_FLAGS` optional and ignore their environment variables if --local-servers is given."""
     if parsed.local_servers is None:
         return known
     return tuple(flag._replace(required=False, environment="") if flag in REMOTE_FLAGS else flag for flag in known)
@@ -174,14 +175,14 @@ def _own_servers(
     if not values["local_servers"]:
         return None
     directory = folder(values["local_servers"], "--local-servers")
-    os.environ.pop("PARAMSERVER_ACCESS_TOKEN", None)  # it belongs to another cluster
+    os.environ.pop("PARAMSERVER_ACCESS_TOKEN", None)  # an inherited token would belong to another cluster
     if place.hosts:
         return HostServer(directory, place, stack, say, server_flags(values))
     return LocalServers(directory, stack, say, server_flags(values))
 
 
 def folder(path: str, flag: str) -> Path:
-    """Made if it is not there."""
+    """Create the directory if it does not exist, with access only for its owner. Errors mention `flag`."""
     return paths.made(Path(path), f"{flag} '{escape(path)}'", mode=0o700)
 
 

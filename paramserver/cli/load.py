@@ -1,7 +1,4 @@
-"""The part of `paramserver status` that shows bytes and load, by group and by node.
-
-Must not know: how the status is requested.
-"""
+"""Formats the data sizes and traffic rates that `paramserver status` shows for each group and node."""
 
 from __future__ import annotations
 
@@ -15,12 +12,15 @@ if TYPE_CHECKING:
     from paramserver.admin.status import Answer, LoadSnapshot
 
 RATES = ("blocks in/s", "in/s", "back/s", "pulled/s")
-"""Over the last ten seconds: blocks and bytes received from pushes, bytes of updated weights sent back, and bytes sent
-to pulls."""
+"""The headings of the rate columns, which are averages over the last ten seconds.
+
+In order, they show the blocks pushed to the server, the bytes pushed, the bytes of updated weights sent back to the
+pushing workers, and the bytes sent in response to pulls.
+"""
 
 
 def as_json(answers: Sequence[Answer]) -> dict[str, Any]:
-    """`groups` and `nodes`: what they hold, lead and do, with counters since their processes began, and rates."""
+    """Return the sizes, rates and counters of each group and node. Counters start at 0 when a server starts."""
     from paramserver.admin import loads
 
     return {
@@ -30,7 +30,7 @@ def as_json(answers: Sequence[Answer]) -> dict[str, Any]:
 
 
 def lines(answers: Sequence[Answer], width: int | None = None) -> list[str]:
-    """The picture for people, in lines of at most `width` columns."""
+    """Format the load of groups and nodes as two tables that are at most `width` columns wide."""
     from paramserver.admin import loads
 
     groups, nodes = loads.by_group(answers), loads.by_node(answers)

@@ -1,9 +1,14 @@
-"""Runs the command of `paramserver lock`, and stops it before the lock can pass to another client.
+"""Runs the user's command for `paramserver lock`, and stops it before the lock can pass to another client.
 
-The command has its own process group, so that signals reach its children too. It gets the terminal when it asks for it.
-The lock is held until all its descendants have exited, which the keeper (`lock_keeper.py`) follows. If this process is
-killed, the keeper kills them. A shell kills the command's group too, because `pkill python` would also end the keeper.
-Must not know: flags, servers.
+The command has its own process group, so that signals also reach its children. It becomes the terminal's foreground
+group when it tries to use the terminal. The lock is held until the command and all of its descendants have exited.
+
+Two helper processes make sure that the command does not outlive this process:
+
+- The keeper (`lock_keeper.py`) is the command's parent and tracks its descendants. If this process is killed, the
+  keeper kills them all.
+- A small shell script (`WATCHDOG`) also kills the command's process group in that case. It is needed because
+  `pkill python` would kill the keeper too.
 """
 
 from __future__ import annotations
@@ -29,18 +34,21 @@ if TYPE_CHECKING:
     from paramserver.worker.api.locks import Lock
 
 TERMINATE_AT = 0.25
-"""The command gets SIGTERM when this part of the lease is left, and SIGKILL at its end."""
+"""The command gets SIGTERM when this fraction of the lease remains, and SIGKILL just before the lease expires.
+
+For example, a 10 s lease that cannot be renewed leads to SIGTERM after 7.5 s.
+"""
 REPORT_AFTER_S = 1.0
-"""How long the command's background processes may run before the wait for them is reported."""
+"""After the command exits, a message is printed if its background processes still run after this long."""
 ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 NOT_EXECUTABLE, NOT_FOUND = 126, 127
-"""Exit codes, as in a shell."""
+"""The exit codes that a shell uses for these two errors."""
 LOST_HINT = "check the servers with `paramserver status`, or raise --ttl"
 WATCHDOG = 'read group || exit; read _; kill -s KILL -- "-$group"'
 
 
 class _Command:
-    """The command and its descendants. `daemons`: whether those in other sessions count."""
+    """Tracks the command and its descendants. Descendants in other sessions are included only if `daemons` is True."""
 
     def __init__(self, channel: socket.socket, keeper: subprocess.Popen[bytes], *, daemons: bool) -> None:
         self._channel = channel
@@ -49,7 +57,7 @@ class _Command:
         self.group = 0
 
     def report(self, timeout_s: float | None) -> int | None:
-        """The keeper's next number, or None if it has sent none in time."""
+        """Return the next number that the keeper sends (a process ID, error or wait status), or None on a timeout."""
         if not select.select([self._channel], [], [], timeout_s)[0]:
             return None
         with self._channel.makefile("rb", buffering=0) as lines:
@@ -86,7 +94,7 @@ class _Command:
 
 @contextlib.contextmanager
 def _started(words: Sequence[str], environment: dict[str, str], *, daemons: bool) -> Iterator[_Command]:
-    """Leaving the block kills whatever is left of the command."""
+    """Start the command under the keeper. Leaving the `with` block kills any of its processes that remain."""
     ours, theirs = socket.socketpair()
     script = [sys.executable, "-I", "-S", lock_keeper.__file__, str(theirs.fileno()), str(daemons), *words]
     with (
@@ -108,7 +116,10 @@ def _started(words: Sequence[str], environment: dict[str, str], *, daemons: bool
 
 
 def run(lock: Lock, words: Sequence[str], *, leave_daemons: bool = False) -> int:
-    """Return the command's exit code, or 128 plus the signal that ended it. Raises `CommandError`."""
+    """Run the command `words` while `lock` is held. Return its exit code, or 128 + N if signal N killed it.
+
+    Raises `CommandError` if the command cannot start, or was stopped because the lease was not renewed.
+    """
     environment = {**os.environ, "PARAMSERVER_LOCK_NAME": lock.name, "PARAMSERVER_LOCK_TOKEN": str(lock.token)}
     with _signals() as received:
         lock.check()
@@ -125,14 +136,14 @@ def run(lock: Lock, words: Sequence[str], *, leave_daemons: bool = False) -> int
 
 
 def _supervise(lock: Lock, command: _Command, received: list[int]) -> tuple[int, bool]:
-    """Wait for the command. Returns its `returncode`, and whether it was stopped because of the lease."""
+    """Wait for the command. Return its `returncode`, and whether it was stopped because the lease was expiring."""
     stopping, ending = False, 0
     while True:
         status = command.report(POLL_S)
         if status is not None and not os.WIFSTOPPED(status):
             if stopping or not lock.held:
                 command.signal_all(signal.SIGKILL)
-            elif ending:  # Until now, it was the command's job to pass the signal on.
+            elif ending:  # The command has exited, so it can no longer forward the signal to its descendants.
                 command.signal_other_groups(ending)
             return os.waitstatus_to_exitcode(status), stopping
         if status is not None and os.WSTOPSIG(status) != signal.SIGSTOP:
@@ -144,7 +155,7 @@ def _supervise(lock: Lock, command: _Command, received: list[int]) -> tuple[int,
 
 
 def _outlast_descendants(lock: Lock, command: _Command, received: list[int]) -> bool:
-    """Wait for the processes that the command left behind. Returns whether they were stopped because of the lease."""
+    """Wait for the command's remaining descendants. Return True if they were stopped because of the lease."""
     stopping, killing, report_s = False, False, time.monotonic() + REPORT_AFTER_S
     while command.running():
         if time.monotonic() > report_s:
@@ -154,7 +165,7 @@ def _outlast_descendants(lock: Lock, command: _Command, received: list[int]) -> 
                 "Ctrl-C kills it, and --leave-daemons would not wait for a daemon",
                 file=sys.stderr,
             )
-        while received:  # a shell's background processes ignore SIGINT
+        while received:  # Ctrl-C escalates to SIGKILL, because a shell's background jobs ignore SIGINT
             killing |= (number := received.pop(0)) == signal.SIGINT
             command.signal_all(number)
         if killing:
@@ -165,7 +176,7 @@ def _outlast_descendants(lock: Lock, command: _Command, received: list[int]) -> 
 
 
 def _follow_lease(lock: Lock, command: _Command, *, stopping: bool) -> bool:
-    """Signal all processes if the lease runs out. Returns whether they are being stopped."""
+    """Signal all processes if the lease is about to expire. Return whether they are being stopped."""
     remaining_s = lock.remaining
     if remaining_s <= POLL_S:
         command.signal_all(signal.SIGKILL)
@@ -177,17 +188,22 @@ def _follow_lease(lock: Lock, command: _Command, *, stopping: bool) -> bool:
 
 
 def _follow_stop(lock: Lock, command: _Command, number: int) -> None:
-    """Job control: the command wants the terminal, or was suspended with Ctrl-Z. The shell sees only this process."""
+    """Handle job control when signal `number` has suspended the command.
+
+    If the command tried to use the terminal, move it to the foreground. After Ctrl-Z, or if this process is in the
+    background itself, suspend this process too, because the user's shell sees only this process.
+    """
     if number == signal.SIGTSTP or not _pass_terminal(os.getpgrp(), command.group):
         _pass_terminal(command.group, os.getpgrp())
-        command.signal_other_groups(signal.SIGSTOP)  # The lease is not renewed while this process is stopped.
+        # Suspend the other descendants too, because the lease is not renewed while this process is suspended.
+        command.signal_other_groups(signal.SIGSTOP)
         os.kill(os.getpid(), signal.SIGSTOP)
     if lock.held:
         command.signal_all(signal.SIGCONT)
 
 
 def _pass_terminal(owner: int, to: int) -> bool:
-    """Make `to` the terminal's foreground process group, if `owner` is."""
+    """Make `to` the terminal's foreground process group if `owner` is currently. Return True on success."""
     earlier = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     try:
         with contextlib.suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
@@ -201,7 +217,7 @@ def _pass_terminal(owner: int, to: int) -> bool:
 
 @contextlib.contextmanager
 def _signals() -> Iterator[list[int]]:
-    """Collect the signals to forward."""
+    """Install handlers for the signals to forward, and yield the list to which they append each received signal."""
     received: list[int] = []
     numbers = lock_keeper.forwarded_signals()
     earlier = {one: signal.signal(one, lambda number, _: received.append(number)) for one in numbers}

@@ -1,10 +1,11 @@
-"""The parent process of the command of `paramserver lock`. It runs as a script, and uses only the standard library.
+"""Runs the user's command for `paramserver lock` as its parent process (the keeper), and tracks its descendants.
 
-On Linux it is a subreaper: it adopts the command's orphans, so no descendant can leave its tree. It exits when the last
-descendant has exited. If `paramserver lock` is killed, their socket closes, and the keeper kills all descendants.
+This file runs as a script and uses only the standard library. On Linux the keeper is a subreaper: it adopts orphaned
+processes, so no descendant can leave its process tree. It exits after the last descendant has exited.
 
-It writes one number per line to that socket: the command's process ID or a negative error number, and then each wait
-status of the command. Must not know: locks, leases.
+A socket connects the keeper to `paramserver lock`, which holds the lock. The keeper writes one number per line to it.
+The first number is the command's process ID, or a negative errno if the command could not start. Each later number is a
+wait status of the command. If `paramserver lock` is killed, the socket closes and the keeper kills all descendants.
 """
 
 from __future__ import annotations
@@ -24,12 +25,15 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 
 def forwarded_signals() -> list[signal.Signals]:
-    """Ignored signals stay ignored, as under `nohup`."""
+    """Return the signals to forward to the command. Signals that are ignored, as under `nohup`, stay ignored."""
     return [one for one in (signal.Signals[name] for name in FORWARDED) if signal.getsignal(one) != signal.SIG_IGN]
 
 
 def descendants(root: int, *, daemons: bool) -> dict[int, int]:
-    """The process group of each descendant, by process ID. A daemon is a process in another session than the caller."""
+    """Map the process ID of each descendant of `root` to its process group.
+
+    Daemons, which are processes in a different session from the caller, are included only if `daemons` is True.
+    """
     children: dict[int, list[tuple[int, int, int]]] = {}
     for name in os.listdir("/proc") if sys.platform == "linux" else ():
         if name.isdigit():
@@ -46,7 +50,7 @@ def descendants(root: int, *, daemons: bool) -> dict[int, int]:
 
 
 def send(target: int, number: int) -> None:
-    """Signal a process, or a process group if `target` is negative."""
+    """Send a signal to a process, or to a process group if `target` is negative."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.kill(target, number)
 
@@ -54,7 +58,8 @@ def send(target: int, number: int) -> None:
 def _kill_when_closed(channel: int, *, daemons: bool) -> None:
     with contextlib.suppress(OSError):
         os.read(channel, 1)
-    # A search can miss a process that is just being forked. With `daemons`, only `main` decides that none is left.
+    # A scan can miss a process that is being forked. So with `daemons`, keep scanning until `main` has no child left to
+    # wait for and exits.
     while (found := descendants(os.getpid(), daemons=daemons)) or daemons:
         for pid in found:
             send(pid, signal.SIGKILL)
@@ -67,7 +72,9 @@ def main(channel: int, command: list[str], *, daemons: bool) -> None:
         with contextlib.suppress(OSError):
             os.write(channel, b"%d\n" % number)
 
-    for number in forwarded_signals():  # A service manager signals all processes. The command gets the default action.
+    # A service manager signals every process of the service, and the keeper must survive that. A handler is used
+    # instead of SIG_IGN, which the command would inherit.
+    for number in forwarded_signals():
         signal.signal(number, lambda *_: None)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     if sys.platform == "linux" and ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1), 0, 0, 0):

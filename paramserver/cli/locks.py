@@ -1,4 +1,7 @@
-"""`paramserver lock NAME -- COMMAND` and `paramserver locks`: flags, texts and output."""
+"""Implements `paramserver lock NAME -- COMMAND` and `paramserver locks`.
+
+This module acquires and lists the locks. `lock_command` runs the user's command while a lock is held.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ def _lock(values: flags.Values) -> int:
     from paramserver.cli import lock_command
     from paramserver.worker.errors import DeadlineExceeded, LockLost
 
-    for number in (signal.SIGTERM, signal.SIGHUP):  # leave the queue, as after Ctrl-C
+    for number in (signal.SIGTERM, signal.SIGHUP):  # on these signals, leave the lock's queue, as after Ctrl-C
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, _interrupt)
     timeout = math.inf if values["timeout"] is None else values["timeout"]

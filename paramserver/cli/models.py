@@ -1,6 +1,7 @@
-"""`paramserver model list|show|save|load|grow|delete`.
+"""Implements `paramserver model list|show|rounds|save|load|grow|delete`.
 
-Owns the texts and flags of each command, and how models are shown. Must not know: how a model is saved and loaded.
+This module defines the flags and formats the output. The client library does the work. Other commands that use the
+client library share the helpers `connected` and `told`.
 """
 
 from __future__ import annotations
@@ -44,13 +45,15 @@ MAX_ROWS = Flag(
 YES = Flag("--yes", "do not ask for confirmation")
 FORCE = Flag("--force", "delete the model even if workers hold ranks")
 TENSORS_SHOWN = 40
-"""Tensors of a model that are listed; --json has all."""
+"""The maximum number of tensors that `model show` prints. --json lists all of them."""
 
 
 @contextlib.contextmanager
 def connected(values: flags.Values, timeout_s: float | None = None) -> Iterator[Client]:
-    """A connected client. `timeout_s`: of calls that name none; None: --timeout. Errors of its calls end the command,
-    with a cause, a hint and an exit code."""
+    """Yield a client that is connected to --servers, and convert its errors into a `CommandError`.
+
+    `timeout_s` is the client's default timeout for calls. It defaults to --timeout.
+    """
     import paramserver
 
     with told(), paramserver.connect(values["servers"], timeout=timeout_s or values["timeout"]) as client:
@@ -59,7 +62,7 @@ def connected(values: flags.Values, timeout_s: float | None = None) -> Iterator[
 
 @contextlib.contextmanager
 def told() -> Iterator[None]:
-    """Errors of the client library end the command, as in `connected`. For what is checked before servers are asked."""
+    """Convert errors of the client library into a `CommandError` with the matching exit code."""
     from paramserver.worker import errors
 
     try:
@@ -76,15 +79,18 @@ def told() -> Iterator[None]:
 
 
 def say_if_missing(client: Client, name: str) -> None:
-    """For commands that wait for what they read: a name that was mistyped never comes, and one whose first version was
-    refused may not."""
+    """Print a notice if `name` does not exist or has no version yet.
+
+    Commands that wait for weights call this first. Otherwise they could wait forever without any output, for example if
+    the name is mistyped or the servers rejected its first version.
+    """
     from paramserver.model.spec import Mode
     from paramserver.worker.errors import DeadlineExceeded, NotFound, Unavailable
     from paramserver.worker.types.spec import check_name
 
     check_name("name", name)
     try:
-        with contextlib.suppress(DeadlineExceeded, Unavailable):  # they are waited for, too
+        with contextlib.suppress(DeadlineExceeded, Unavailable):  # the caller also waits for unreachable servers
             described = client.fragments(name)[0]
             if described.spec.mode is Mode.PUBLISHED and not described.published:
                 say(f"{escape(name)} has no version yet; waiting for one")
@@ -93,14 +99,17 @@ def say_if_missing(client: Client, name: str) -> None:
 
 
 def say(line: str) -> None:
-    """A line for the log of a command that runs for long."""
+    """Print a timestamped log line to standard error."""
     from paramserver.logs import now
 
     print(f"{now()} paramserver: {line}", file=sys.stderr, flush=True)
 
 
 def _runs(client: Client, models: list[ModelSummary]) -> dict[str, list[str]]:
-    """The names of the fragments of each run that has several."""
+    """Map each training run that is split into several models (fragments) to the names of those models.
+
+    For example, the run "lm" may consist of the models "lm.0" and "lm.1".
+    """
     from paramserver.worker.errors import NotFound
 
     names, runs = {one.name for one in models}, {}
@@ -258,7 +267,7 @@ def _save(values: flags.Values) -> int:
 
 
 def _round(one: Round) -> str:
-    """Its number, and which blocks had it with these members if not all had."""
+    """Format the round's number. If the round's list of members applies to only some blocks, name those blocks."""
     if one.blocks is None:
         return str(one.round)
     runs = ", ".join(str(first) if count == 1 else f"{first}-{first + count - 1}" for first, count in one.blocks)
@@ -323,7 +332,7 @@ def _delete(values: flags.Values) -> int:
 
 
 def _confirm(client: Client, name: str) -> None:
-    """Ask at the terminal. Raises CommandError unless the answer is yes, or if there is no terminal."""
+    """Ask the user to confirm the deletion. Raise `CommandError` if the user declines or there is no terminal."""
     parameters = sum(one.spec.parameters for one in client.fragments(name))
     if not sys.stdin.isatty():
         raise CommandError(
@@ -339,7 +348,10 @@ def _confirm(client: Client, name: str) -> None:
 
 @contextlib.contextmanager
 def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
-    """A progress bar on standard error, if that is a terminal and rich is installed."""
+    """Yield a callback `(done, total)` that draws a progress bar on standard error.
+
+    The callback does nothing unless standard error is a terminal and the `rich` package is installed.
+    """
     import importlib.util
 
     if not sys.stderr.isatty() or importlib.util.find_spec("rich") is None:

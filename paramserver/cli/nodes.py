@@ -1,6 +1,6 @@
-"""`paramserver node list|add|remove|replace|drain`.
+"""Implements `paramserver node list|add|remove|replace|drain`.
 
-Owns the texts and flags of each command, and when its change is done. Must not know: how a request is sent.
+This module defines the flags and decides when each change is complete. `changes` sends the requests and waits for them.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def _list(values: flags.Values) -> int:
 
 
 def answers(node: NodeView) -> str:
-    """Whether the node answers; a removed one is not expected to."""
+    """Return the text for the "reachable" column. A removed node is not expected to respond, so it is not "DOWN"."""
     return "up" if node.up else "-" if node.state == "removed" else "DOWN"
 
 

@@ -1,7 +1,9 @@
-"""Standard output and error of a command, whose reader may leave at any time, as `head` does.
+"""Protects commands from a closed output pipe, as in `paramserver status | head`.
 
-Invariant: a reader that leaves changes neither the work nor the exit code. `launch` passes its workers' bytes on
-beside this, and ends its job. Must not import anything heavy.
+A closed pipe changes neither what a command does nor its exit code. The exception is `paramserver launch`, which writes
+its workers' output directly to the underlying byte streams and stops the job if they are closed.
+
+Every command imports this module at startup, so it must not import slow modules.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from typing import Any, TextIO
 
 
 class _Stream:
-    """A text stream that drops what is written once its reader is gone."""
+    """A text stream that discards output after the reader has closed the pipe."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -43,22 +45,22 @@ class _Stream:
 
 @contextlib.contextmanager
 def outlasting_readers() -> Iterator[None]:
-    """Inside it no text that is printed raises BrokenPipeError."""
+    """Wrap standard output and standard error so that printing never raises BrokenPipeError."""
     with contextlib.redirect_stdout(_Stream(sys.stdout)), contextlib.redirect_stderr(_Stream(sys.stderr)):
         yield
 
 
 def unread() -> bool:
-    """Whether the reader of standard output is gone. A command that does nothing but print may end then."""
+    """Return whether the reader of standard output has closed the pipe. A command that only prints can then stop."""
     return isinstance(sys.stdout, _Stream) and sys.stdout.unread
 
 
 def drop(stream: TextIO) -> None:
-    """Send the rest of a stream to the null device, or Python would complain at exit."""
+    """Redirect a stream to /dev/null, so that Python reports no error when it flushes the stream at exit."""
     try:
         number = stream.fileno()
     except (OSError, ValueError):
-        return  # not a file: a test's
+        return  # the stream has no descriptor, for example because a test captures it
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, number)
     os.close(null)

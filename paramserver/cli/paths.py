@@ -1,6 +1,6 @@
-"""Checks and makes files and folders that a command line names. Errors name the path and the cause.
+"""Checks and creates the paths given on a command line. Each error names the path and the cause.
 
-Must not import anything heavy.
+Commands import this module at startup, so it must not import slow modules.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from paramserver.cli.codes import CommandError, UsageProblems
 
 
 def not_empty(path: Path, flag: str) -> list[str]:
-    """Problems, if `path` is neither new nor an empty folder. Makes nothing."""
+    """Return a list with one problem if `path` exists and is not an empty directory, or else an empty list."""
     try:
         if path.is_dir():
             return [f"{flag} {path}: exists and is not an empty directory"] if any(path.iterdir()) else []
@@ -26,14 +26,16 @@ def not_empty(path: Path, flag: str) -> list[str]:
 
 
 def no_folder(path: Path, flag: str) -> list[str]:
-    """Problems, if a file stands where this folder is to be, or on the way to it. Makes nothing."""
+    """Return a list with one problem if `path` or one of its parents is a file, or else an empty list."""
     file = next((one for one in (path, *path.parents) if os.path.isfile(one)), None)
     return [] if file is None else [f"{flag} {file}: is a file, expected a directory"]
 
 
 def made(path: Path, called: str, mode: int = 0o777) -> Path:
-    """Make the folder if it does not exist, and check that it can be written to. `called`: how errors name it, with
-    flag and value. Raises UsageProblems."""
+    """Create the directory if needed, and check that it is writable. Raise `UsageProblems` on failure.
+
+    `called` is the name to use in the error message, such as "--out results".
+    """
     try:
         path.mkdir(parents=True, exist_ok=True, mode=mode)
         tempfile.TemporaryFile(dir=path).close()
@@ -46,7 +48,7 @@ def made(path: Path, called: str, mode: int = 0o777) -> Path:
 
 @contextlib.contextmanager
 def writing(path: Path) -> Iterator[None]:
-    """Turns an error of the system inside it into a CommandError with the path and the cause."""
+    """Convert an OSError in the `with` block into a `CommandError` that names `path` and the cause."""
     try:
         yield
     except OSError as error:

@@ -1,4 +1,4 @@
-"""`paramserver plan`: the servers, groups, memory and disk that a model needs."""
+"""Implements `paramserver plan`, which estimates the servers, groups, memory and disk that a model needs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _SUFFIXES = {"K": 1e3, "M": 1e6, "B": 1e9}
 
 
 def count(text: str) -> int:
-    """`1500000`, `1.5e6` or `1.5M`"""
+    """Parse a count such as `1500000`, `1.5e6` or `1.5M`."""
     factor = _SUFFIXES.get(text[-1:].upper())
     try:
         value = float(text[:-1]) * factor if factor else float(text)
@@ -45,7 +45,7 @@ def optimizer_slots(text: str) -> int:
 
 
 def tables(text: str) -> tuple[TableSpec, ...]:
-    """`ROWSxDIM[:OPTIMIZER],...`"""
+    """Parse embedding tables in the form `ROWSxDIM[:OPTIMIZER],...`."""
     from paramserver.numerics.tables.optimizers import ROW_OPTIMIZERS, row_optimizer
     from paramserver.numerics.tables.spec import described
 

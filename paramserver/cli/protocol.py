@@ -1,4 +1,4 @@
-"""The `--protocol` flag of the commands that start servers of their own."""
+"""Defines the `--protocol` flag for the commands that start their own servers."""
 
 from paramserver.cli import flags
 from paramserver.cli.flags import Flag
@@ -9,5 +9,8 @@ PROTOCOL = Flag("--protocol", "consensus protocol: raft or paxos", flags.choice(
 
 
 def server_flags(values: flags.Values) -> tuple[str, ...]:
-    """Without the flag, servers use their own default or PARAMSERVER_PROTOCOL."""
+    """Return the arguments that pass --protocol on to a server.
+
+    If the user did not give the flag, the result is empty, and the server uses PARAMSERVER_PROTOCOL or its default.
+    """
     return (PROTOCOL.name, values[PROTOCOL.key]) if PROTOCOL.key in values.given else ()

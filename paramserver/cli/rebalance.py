@@ -1,7 +1,8 @@
-"""`paramserver rebalance`, and the rounds of a `node drain` of several nodes.
+"""Implements `paramserver rebalance`, and `paramserver node drain` when it drains several nodes.
 
-The metadata group's leader plans each round from the current state. This command only repeats its request and prints
-the progress, so it can be interrupted, repeated or run twice at once.
+Replicas are moved in rounds. The leader of the metadata group plans each round from the cluster's current state. This
+command only repeats its request and prints the progress, so it is safe to interrupt it, repeat it or run it twice at
+once.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ RESUME = "moves that have started continue in the background; repeat the command
 
 
 def in_rounds(values: flags.Values, wanted: Any) -> int:
-    """Request rounds until nothing is left to do."""
+    """Request rebalancing rounds until no work is left or --timeout passes. Return the exit code."""
     from paramserver.admin.requests import AdminError
 
     stream = sys.stderr if values["json"] else sys.stdout
@@ -60,7 +61,7 @@ def in_rounds(values: flags.Values, wanted: Any) -> int:
 
 
 def _run(admin: Admin, wanted: Any, deadline: float, stream: TextIO) -> tuple[PlannedChange, RebalanceRound]:
-    """Returns all steps that were taken, and the last round."""
+    """Repeat the request until the cluster is balanced or the deadline passes. Return all steps and the last round."""
     from paramserver.admin.requests import PlannedChange, RebalanceRound, RequestRejected, Unreachable
 
     taken, said = PlannedChange((), (), ()), set[str]()

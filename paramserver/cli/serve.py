@@ -1,6 +1,7 @@
-"""`paramserver serve`: answers requests from the newest version of published weights, or of a model that is trained.
+"""Implements `paramserver serve`, which serves predictions over HTTP from the newest version of a model's weights.
 
-Owns the flags, and what each error is told as. Must not know: HTTP, how weights are read.
+The weights can be published weights, a model that is being trained, or an exported file. This module checks the flags
+and turns errors into messages and exit codes. `paramserver.serving` handles HTTP and loads the weights.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ FLAGS = (
 
 
 def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
-    """With --weights, no servers are needed."""
+    """Make --servers optional if --weights is given."""
     if parsed.weights is None:
         return known
     return tuple(flag._replace(required=False) if flag is flags.SERVERS else flag for flag in known)
@@ -129,7 +130,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.serving.sources import FileSource
 
     log_to_stderr()
-    raise_limit()  # the usual 1,024 are less than its connections
+    raise_limit()  # the service's connections need more than the usual 1,024 file descriptors
     make = _maker(values)
     try:
         service = Service(
@@ -177,7 +178,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
 
 def _tls_problem(servers: Sequence[str]) -> str:
-    """Why TLS fails with the servers; empty unless it fails with all of them."""
+    """Return the reason why TLS fails, if it fails with every server. Otherwise return ""."""
     from paramserver.net import tls, tls_problems
 
     problems = [tls_problems.explain(address, tls.certificates(tls.from_environment())) for address in servers]

@@ -1,9 +1,10 @@
-"""`paramserver server`: one node of a cluster.
+"""Implements `paramserver server`, which runs one node of a cluster.
 
-Owns how a `NodeConfig` is made from flags. Invariant: before all flags and the configuration were checked, and their
-problems reported together, nothing is bound or written, and nothing is imported that starts something. Problems that
-show only later, such as a port that is taken or a folder of another node, `paramserver.server.process` reports before
-it serves.
+This module builds a `NodeConfig` from the flags, the environment and the configuration file, and reports all of their
+problems together. Until these checks pass, it binds no port, writes no file and imports no module that starts anything.
+
+Some problems appear only at startup, such as a port that is in use or a data directory that belongs to another node.
+`paramserver.server.process` reports those before it serves requests.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ Each flag is also an environment variable (PARAMSERVER_DATA_DIR) and a key of th
 Flags override variables, which override the file.
 """
 GROUPS_MAX = 256
-"""As in catalogue.bootstrap, which must not be imported before the flags are checked."""
+"""A copy of the limit in `server.catalogue.bootstrap`, which must not be imported before the flags are checked."""
 
 
 def _address(name: str, text: str) -> Flag:
@@ -61,7 +62,7 @@ def _section(title: str, *members: Flag) -> list[Flag]:
 
 
 def _default(flag: Flag) -> str:
-    """The flag's default for `--help`."""
+    """Return the flag's default as text for `--help`."""
     value = getattr(defaults, flag.key.upper(), None)
     if not value:
         return ""
@@ -137,11 +138,14 @@ FLAGS = (*COMMON, *flags.TLS, *SECURITY, *TUNING)
 OF_THE_COMMAND = ("config", "check_config")
 KEYS = tuple(flag.key for flag in FLAGS if flag.key not in OF_THE_COMMAND)
 PLACE = "127.0.0.1:1"
-"""Used in place of addresses that could not be read, so that the rest of the configuration is still checked."""
+"""A placeholder for a missing or invalid address, so that the rest of the configuration can still be checked."""
 
 
 def elsewhere(parsed: argparse.Namespace) -> tuple[dict[str, FlagDefault], list[str]]:
-    """What the environment and the file say. Raises `UsageProblems` for a file that cannot be read."""
+    """Return the settings from the environment and the --config file, and the problems with the file's keys.
+
+    Raises `UsageProblems` if the file cannot be read.
+    """
     variables = settings.from_environment([flag for flag in FLAGS if flag.key != "check_config"])
     path = parsed.config or (variables["config"].text if "config" in variables else "")
     if not path or path == flags.NO_VALUE:
@@ -154,23 +158,26 @@ def run(values: flags.Values, problems: list[str]) -> int:
     blas.one_thread()
     from paramserver.common.allocator import collect_seldom
 
-    collect_seldom()  # before the imports: they make so many objects that lasting ones were walked again and again
+    # Do this before the imports. They create so many objects that the garbage collector would scan the long-lived ones
+    # repeatedly.
+    collect_seldom()
     from paramserver.net.tls import BadCertificates, from_environment
     from paramserver.server.config import NodeConfig
 
     files = {flag.key for flag in flags.TLS}
     settings = values.set_ones(key for key in KEYS if key not in files)
-    # A missing or invalid value is among the problems already. A valid one in its place lets the others be found, too.
+    # A missing or invalid required flag is already in `problems`. Substitute a valid value, so that `validate` can find
+    # the remaining problems.
     if "members" not in settings:
         settings["members"] = {settings.get("node", 1): PLACE}
     if "node" not in settings:
         settings["node"] = min(settings["members"])
     settings.setdefault("data_dir", "data")
-    with contextlib.suppress(BadCertificates):  # which is among the problems, too
+    with contextlib.suppress(BadCertificates):  # this error is already in `problems`
         settings["tls"] = from_environment()
     config = NodeConfig(**settings)
     problems += [in_flags(problem) for problem in config.validate()]
-    if values["check_config"]:  # a start finds it out by itself
+    if values["check_config"]:  # a real start detects this problem when it opens the directory
         problems += paths.no_folder(Path(config.data_dir), "--data-dir")
     flags.raise_problems(problems, "server")
     if values["check_config"]:
@@ -183,7 +190,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
 
 def in_flags(problem: str) -> str:
-    """The problem, with the names of flags in place of those of fields."""
+    """Replace field names in a message with flag names, such as `data_dir` with `--data-dir`."""
     for flag in FLAGS:
         if "_" in flag.key:
             problem = re.sub(rf"(?<![\w-]){flag.key}\b", flag.name, problem)

@@ -1,8 +1,10 @@
-"""Settings of a command from elsewhere than its flags: a file in TOML, and variables of the environment.
+"""Reads the values of flags from environment variables and from a TOML configuration file.
 
-Owns how both name a flag: `--data-dir` is `data-dir` (or `data_dir`) in the file, and PARAMSERVER_DATA_DIR. Invariants:
-a flag that was given counts more than its variable, and that more than the file; a value is text until its flag
-converts it, so that all three are judged alike. Must not import anything heavy.
+For example, `--data-dir` is PARAMSERVER_DATA_DIR in the environment, and `data-dir` or `data_dir` in the file. A flag
+overrides its variable, and the variable overrides the file. Values stay strings until the flag's converter parses them,
+so all three sources are validated in the same way.
+
+Commands import this module at startup, so it must not import slow modules.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ BYTES_MAX = 1 << 20
 
 
 def from_environment(flags: Sequence[Flag], environment: Mapping[str, str] = os.environ) -> dict[str, FlagDefault]:
-    """Variables that are empty count as not set."""
+    """Return the flag values that the environment sets, by key. An empty variable counts as unset."""
     found = {}
     for flag in flags:
         name = flag.environment or PREFIX + flag.key.upper()
@@ -30,8 +32,10 @@ def from_environment(flags: Sequence[Flag], environment: Mapping[str, str] = os.
 
 
 def from_file(path: str, flags: Sequence[Flag]) -> tuple[dict[str, FlagDefault], list[str]]:
-    """What the file sets, and what is wrong with its keys. Raises `UsageProblems` for a file that cannot be read: what
-    it would have set cannot be judged."""
+    """Return the flag values that the file sets, and a list of problems with its keys.
+
+    An unreadable file raises `UsageProblems` immediately, because the configuration cannot be checked without it.
+    """
     import tomllib
 
     from paramserver.common.textfiles import TextFileError, read_text, typeset
@@ -63,7 +67,7 @@ def from_file(path: str, flags: Sequence[Flag]) -> tuple[dict[str, FlagDefault],
 
 
 def _text(value: Any) -> str:
-    """As a flag takes it: a list with commas, a table as NAME=VALUE,..."""
+    """Convert a TOML value to flag syntax. A list becomes `a,b`, and a table becomes `NAME=VALUE,...`."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, list):

@@ -1,8 +1,7 @@
-"""How training is shown: a live panel on a terminal that can, lines everywhere else.
+"""Displays training progress and the final result, as a live panel on a terminal or as plain lines elsewhere.
 
-Owns the choice between the two, and the box with the verdict. Invariants: rich is used only if it is installed and the
-stream is a terminal; text from outside is never read as markup; nothing is shown by colour alone. Must not know:
-clusters and workers, only what they report.
+The live panel uses the `rich` package, and only if it is installed and the stream is a terminal. Text from servers or
+users is never interpreted as markup. No information is conveyed by colour alone.
 """
 
 from __future__ import annotations
@@ -22,31 +21,31 @@ PLAIN_EVERY_S = 2.0
 LIVE_PER_S = 8
 BAR_WIDTH = 30
 LINE_BAR_WIDTH = 8
-"""In a plain line, which is to fit into 80 columns."""
+"""The width of the progress bar in a plain line, which should fit in 80 columns."""
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """One moment of training."""
+    """The state of training at one moment."""
 
     title: str
     step: int
     steps: int
-    """0: it is not known how many there will be."""
+    """The total number of steps, or 0 if it is unknown."""
     loss: float | None = None
     accuracy: float | None = None
     steps_per_s: float = 0.0
     servers: Sequence[str] = ()
-    """For each server, what it is doing."""
+    """One short status text per server."""
     notes: Sequence[str] = ()
-    """What is down, and what training waits for."""
+    """Warnings to display, such as a server that is down or the reason why training is waiting."""
     unit: str = "step"
     workers: Sequence[str] = ()
-    """For each worker, what it is doing, where they come and go."""
+    """One short status text per worker, used for elastic training."""
 
 
 class Screen(Protocol):
-    """Call `update` as often as you like, and `event` for lines that are to stay on the screen."""
+    """A progress display. `update` may be called at any rate, and `event` prints a line that stays on the screen."""
 
     def update(self, facts: Facts) -> None: ...
 
@@ -60,7 +59,7 @@ class Screen(Protocol):
 
 
 def screen(stream: TextIO, *, plain: bool = False, dated: bool = False) -> Screen:
-    """`dated`: plain lines begin with the time, as those of a log."""
+    """Return the best display for `stream`. If `dated` is True, plain lines start with a timestamp."""
     return LiveScreen(stream) if can_be_live(stream, plain=plain) else PlainScreen(stream, dated=dated)
 
 
@@ -71,8 +70,10 @@ def can_be_live(stream: TextIO, *, plain: bool = False) -> bool:
 
 
 class PlainScreen:
-    """A line for each event, and one every two seconds while training goes on. If the reader is gone, training goes on
-    without the lines."""
+    """Prints a line for each event, and a progress line at most every two seconds.
+
+    If the reader closes the pipe, training continues without output (see `paramserver.cli.output`).
+    """
 
     def __init__(self, stream: TextIO, every_s: float = PLAIN_EVERY_S, *, dated: bool = False) -> None:
         self._stream = stream
@@ -119,14 +120,14 @@ def one_line(facts: Facts) -> str:
 
 
 def bar(facts: Facts, width: int) -> str:
-    """In ASCII: it reads without colour, on any background and in any encoding."""
+    """Return a progress bar in ASCII, which is readable without colour, on any background and in any encoding."""
     done = min(1.0, facts.step / facts.steps) if facts.steps else 0.0
     full = int(done * width)
     return f"[{'#' * full}{'-' * (width - full)}]"
 
 
 class LiveScreen:
-    """rich's live panel at the bottom, events scroll above it."""
+    """Shows a live `rich` panel at the bottom of the terminal. Events scroll above the panel."""
 
     def __init__(self, stream: TextIO) -> None:
         from rich.console import Console
@@ -175,7 +176,7 @@ def _panel(facts: Facts) -> Any:
 
 
 def box(title: str, rows: Sequence[tuple[str, str]], stream: TextIO, *, plain: bool, good: bool) -> None:
-    """The last thing on the screen: names and figures."""
+    """Print the final result as a title and rows of (name, value), with a frame if the terminal supports it."""
     if can_be_live(stream, plain=plain):
         from rich.console import Console
         from rich.panel import Panel

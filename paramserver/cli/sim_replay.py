@@ -1,6 +1,6 @@
-"""`paramserver sim replay SEED`: one seed of the simulator again, exactly.
+"""Implements `paramserver sim replay SEED`, which repeats one run of the deterministic simulator.
 
-Owns how it is asked for and shown. Invariant: the same seed and flags give the same trace hash.
+The same seed and flags always produce the same events, and therefore the same trace hash.
 """
 
 from __future__ import annotations

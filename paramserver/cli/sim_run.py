@@ -1,7 +1,7 @@
-"""`paramserver sim run`: many seeds of the simulator.
+"""Implements `paramserver sim run`, which runs the deterministic simulator on a range of seeds.
 
-Owns how it is asked for and shown. Invariants: the last line on standard output is one JSON object, however the
-campaign ends; progress goes to standard error.
+The last line of standard output is always one JSON object, even if seeds fail or the user interrupts the run. Progress
+goes to standard error.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ NODES_MAX = 9
 JOBS_MAX = 256
 PROGRESS_S = 5.0
 FAILURES_SHOWN = 3
-"""Failing seeds that are shrunk and shown in full."""
+"""The number of failing seeds that are shrunk (reduced to a smaller failing case) and printed in full."""
 KINDS = (
     "all",
     "ledger",
@@ -45,7 +45,7 @@ KINDS = (
 
 
 def seed_range(text: str) -> range:
-    """`A:B`, half-open."""
+    """Parse `A:B`, a range that includes A and excludes B."""
     first, colon, below = text.partition(":")
     whole = first.isascii() and first.isdigit() and below.isascii() and below.isdigit()
     if not colon or not whole or len(text) > 40 or int(below) > SEED_MAX:
@@ -101,7 +101,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
 
 class SweepProgress:
-    """Lines on standard error, now and then and for each failure."""
+    """Prints a line to standard error every `PROGRESS_S` seconds, and one for each failing seed."""
 
     def __init__(self, seeds: int) -> None:
         self._seeds = seeds
@@ -128,7 +128,7 @@ def _say(line: str) -> None:
 
 
 def _explain(totals: Totals, kind: str, nodes: int | None, protocol: str) -> bool:
-    """Show the first failing seeds, shrunk. True when interrupted."""
+    """Shrink and print the first failing seeds. Return True if the user interrupted this."""
     from paramserver.lab.simulation import campaign
 
     try:

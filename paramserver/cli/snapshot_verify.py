@@ -1,7 +1,7 @@
-"""`paramserver snapshot verify`: whether a node's snapshot files are whole, without its server.
+"""Implements `paramserver snapshot verify`, which checks a node's snapshot files without contacting its server.
 
-Owns how the finding is shown. Invariants: every byte of every file is read; it writes nothing. Exit code 1 when a file
-does not verify, or the one that the log names is missing.
+The command reads every byte of every snapshot and writes nothing. It exits with 1 if a file is corrupt, or if a
+snapshot that the write-ahead log refers to is missing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""`paramserver status`: the state of every node and group.
+"""Implements `paramserver status`, which shows the state of every node, Raft group and model.
 
-Owns how it is shown. Invariant: a node that does not answer gets a line like the others; the command fails only if none
-answers.
+A node that does not respond is listed as unreachable. The command fails only if no node responds.
 """
 
 from __future__ import annotations
@@ -40,10 +39,13 @@ FLAGS = (
 )
 CATALOGUE_GROUP = 0
 SURVEY_S = 1.5
-"""How much longer group 0's leader may take than other nodes: it asks all nodes, and waits a second for silent ones."""
+"""The extra time allowed for the request to the leader of the metadata group (group 0).
+
+That leader queries all nodes before it responds, and waits one second for unresponsive nodes.
+"""
 ROLES_SHOWN = ("voter", "learner", "incoming", "outgoing")
 DIGEST_SHOWN = 12
-"""Characters of a digest in tables; --json has all."""
+"""The number of characters of a digest that tables show. --json prints the complete digest."""
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
@@ -62,7 +64,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     elif status.reached(answers):
         width = terminal_width()
         shown = lines(answers, blocks=values["blocks"], view=view, width=width)
-        if sys.stdout.isatty():  # elsewhere a sentence stays whole, for those who search
+        if sys.stdout.isatty():  # in a pipe or file, keep each message on one line for grep
             shown = [part for line in shown for part in wrapped(line, width)]
         print("\n".join(shown))
     if not status.reached(answers):
@@ -71,7 +73,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
 
 def placement(leader: str, timeout_s: float) -> ClusterView | None:
-    """The cluster as group 0's leader sees it; None if it does not answer."""
+    """Return the cluster as the leader of the metadata group sees it, or None if that leader does not respond."""
     from paramserver.admin.requests import Admin, AdminError
 
     try:
@@ -81,10 +83,17 @@ def placement(leader: str, timeout_s: float) -> ClusterView | None:
 
 
 def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[str, Any]:
-    """`nodes`: snapshots of those that answered; `unreachable`: the others, with the reason; `leaders`: group -> node;
-    `placement`: nodes with their states, members of groups and moves, as group 0's leader sees them (null: nobody
-    leads it); `stopped`: groups that lack a majority of voters that may vote; `load`: what groups and nodes hold, lead
-    and do; `tables`: the rows, memory and counters of each embedding table."""
+    """Return the object that --json prints. It has these keys:
+
+    - `placement`: the nodes, group members and replica moves that the metadata group's leader reports, or null if that
+      group has no leader.
+    - `nodes`: the status of each node that responded.
+    - `unreachable`: the other nodes, each with the reason.
+    - `leaders`: the leader's node for each group.
+    - `stopped`: the groups in which fewer than a majority of the voters can vote.
+    - `load`: the data sizes and traffic of each group and node.
+    - `tables`: the rows, memory and counters of each embedding table.
+    """
     from paramserver.admin import status
     from paramserver.admin.stopped_groups import stopped
 
@@ -102,7 +111,7 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
 def lines(
     answers: Sequence[Answer], *, blocks: bool = False, view: ClusterView | None = None, width: int | None = None
 ) -> list[str]:
-    """The status for people. Tables are at most `width` columns wide; a sentence is one line."""
+    """Format the status as text. Tables are at most `width` columns wide, but messages are not wrapped."""
     from paramserver.admin import status, zones
 
     nodes = status.reached(answers)
@@ -137,7 +146,8 @@ def lines(
         f"! node {node.node}: {escape(alarm, SENTENCE_MAX)}"
         for node in nodes
         for alarm in node.alarms
-        if not any(group.problem and group.problem in alarm for group in node.groups)  # told already
+        # Skip alarms that were listed above.
+        if not any(group.problem and group.problem in alarm for group in node.groups)
     ]
     if problems:
         out += ["", *problems]
@@ -145,7 +155,7 @@ def lines(
 
 
 def _loads(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
-    """How late each node's loop was in the last minute, what is open there, and its memory beside what bounds it."""
+    """Format each node's event loop lag over the last minute, its open requests, and its memory use and limit."""
     head = ("node", "lag ms p50", "p99", "max", "push streams", "pulls", "calls", "memory", "bound")
     rows = [
         (
@@ -163,7 +173,7 @@ def _loads(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
 def _members(
     nodes: Sequence[NodeSnapshot], leaders: dict[int, int], view: ClusterView | None, width: int | None
 ) -> list[str]:
-    """The members of each group, from the replica with the latest configuration, and the moves under way."""
+    """Format each group's members, as reported by its most up-to-date replica, and the replica moves in progress."""
     rows = []
     for group in sorted({state.group for node in nodes for state in node.groups if state.members}):
         known = [state for node in nodes for state in node.groups if state.group == group and state.members]
@@ -184,7 +194,7 @@ def _listed(nodes: Sequence[int]) -> str:
 
 
 def _removed(answers: Sequence[Answer], view: ClusterView | None) -> list[tuple[str, ...]]:
-    """Removed nodes, which are not asked any more."""
+    """Return table rows for the removed nodes, which are no longer queried."""
     asked = {answer.address for answer in answers}
     nodes = view.nodes if view is not None else ()
     return [
@@ -234,7 +244,7 @@ def _group(node: NodeSnapshot, group: GroupSnapshot) -> tuple[str, ...]:
 
 
 def _models(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
-    # Every replica of group 0 lists the models. The one that has applied most is the most recent.
+    # Every replica of the metadata group lists the models. Use the replica with the highest applied index.
     telling = [node for node in nodes if node.models]
     if not telling:
         return ["", "no models yet"]
@@ -263,7 +273,7 @@ def _models(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
 
 
 def _ranks(ranks: Sequence[RankSnapshot]) -> str:
-    """`0:held 1-7:free`"""
+    """Summarize which ranks are held by a worker, for example as `0:held 1-7:free`."""
     out = []
     for held, some in itertools.groupby(ranks, key=lambda rank: rank.held):
         numbers = [rank.rank for rank in some]
@@ -273,7 +283,7 @@ def _ranks(ranks: Sequence[RankSnapshot]) -> str:
 
 
 def _digests(blocks: Sequence[BlockSnapshot]) -> str:
-    """Whether replicas that show the same version of a block show the same digest."""
+    """Describe whether all replicas that have the same version of a block also have the same digest for it."""
     seen: dict[tuple[int, int], set[str]] = {}
     for block in blocks:
         if block.digest:

@@ -1,4 +1,4 @@
-"""Shows the size and activity of embedding tables in `status` and `model show`, and reads their limits."""
+"""Formats the size and activity of embedding tables for `status` and `model show`, and parses `--max-rows`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def usage(answers: Sequence[Answer]) -> list[TableUsage]:
 
 
 def row_limits(text: str) -> dict[str, int]:
-    """The value of `--max-rows`. Raises ValueError with the expected form."""
+    """Parse the value of `--max-rows`, which is `TABLE=ROWS,...`. Raise ValueError if it is malformed."""
     pairs = [pair.rpartition("=") for pair in text.split(",")]
     limits = {name: int(rows) for name, _, rows in pairs if name and rows.isdecimal() and len(rows) < 20}
     if len(limits) != len(pairs):

@@ -1,6 +1,6 @@
-"""Tables and wrapped lines on a terminal, measured in its columns.
+"""Formats tables and wraps lines for a terminal. All widths are measured in terminal columns.
 
-What comes from outside passes `escape` before it gets here.
+Callers must first pass any text from servers or users through `escape`, which replaces control characters.
 """
 
 from __future__ import annotations
@@ -14,29 +14,32 @@ from paramserver.text import WIDTH_MAX, columns, escape
 __all__ = ["SENTENCE_MAX", "WIDTH_MAX", "escape", "listing", "table", "terminal_width", "wrapped"]
 
 SENTENCE_MAX = 1000
-"""As `WIDTH_MAX`, for a sentence from a server. It is longer because the end of such a sentence says how to repair
-it."""
+"""The length limit to pass to `escape` for a message from a server.
+
+It is larger than the default, `WIDTH_MAX`, because such a message often ends with the instructions for a fix.
+"""
 CELL_MIN = 14
-"""Cells are not made narrower than this, so that numbers and short names are not broken."""
+"""A column is never shrunk below this width, so that numbers and short names stay on one line."""
 GAP = "  "
 
 
 def terminal_width() -> int:
-    """Columns of the terminal that standard output goes to; 80 where it is none."""
+    """Return the width of the terminal on standard output, or 80 if there is no terminal."""
     return max(40, shutil.get_terminal_size((80, 24)).columns)
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]], width: int | None = None, keys: int = 1) -> list[str]:
-    """Aligned columns, two spaces between; nothing at the end of a line.
+    """Format a table with two spaces between columns and no trailing spaces.
 
-    No line is wider than `width`: long cells continue on the next line, and columns for which there is still no room
-    follow below, in another table that repeats the first `keys` columns."""
+    No line is wider than `width`. Long cells wrap onto the next line. Columns that still do not fit move to another
+    table below, which repeats the first `keys` columns.
+    """
     cells = [[_as_written(cell) for cell in row] for row in (head, *rows)]
     widths = [max(map(columns, column)) for column in zip(*cells, strict=True)]
     if width is None or _total(widths) <= width:
         return _drawn(cells, widths)
     least = [_least(column) for column in zip(*cells, strict=True)]
-    least[0] = max(least[0], min(widths[0], width // 3))  # names are copied into the next command
+    least[0] = max(least[0], min(widths[0], width // 3))  # avoid wrapping names, which users copy and paste
     out: list[str] = []
     for part in _parts(least, width, keys):
         if out:
@@ -47,12 +50,12 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]], width: int | None 
 
 
 def listing(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """A table that keeps to the width of a terminal; in a pipe or file each row is one line."""
+    """Format a table that fits the terminal. If standard output is a pipe or a file, each row stays on one line."""
     return table(head, rows, terminal_width() if sys.stdout.isatty() else None)
 
 
 def wrapped(text: str, width: int | None, indent: str = "  ") -> list[str]:
-    """Lines of at most `width` columns, all but the first one indented."""
+    """Wrap text into lines of at most `width` columns, and indent all lines except the first."""
     text = _as_written(text)
     if width is None or columns(text) <= width:
         return [text]
@@ -61,7 +64,7 @@ def wrapped(text: str, width: int | None, indent: str = "  ") -> list[str]:
 
 
 def _as_written(text: str) -> str:
-    """The text as standard output will show it, with escapes for characters that its encoding lacks."""
+    """Return the text as standard output will print it, with escapes for characters that it cannot encode."""
     if text.isascii():
         return text
     encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
@@ -73,14 +76,14 @@ def _total(widths: Sequence[int]) -> int:
 
 
 def _least(column: Sequence[str]) -> int:
-    """How narrow a column may get: heads are broken between words, cells only when they are long."""
+    """Return a column's minimum width. A heading may wrap between words, and a cell only beyond `CELL_MIN`."""
     head, *cells = column
     longest = max(map(columns, cells), default=0)
     return max(*(columns(word) for word in head.split(" ")), min(longest, CELL_MIN))
 
 
 def _parts(least: Sequence[int], width: int, keys: int) -> list[list[int]]:
-    """The columns of each table: as few tables as possible, and these about equally wide."""
+    """Divide the columns among as few tables as possible, of about equal width. Return each table's column indexes."""
 
     def filled(limit: int) -> list[list[int]]:
         parts = [list(range(keys))]
@@ -98,7 +101,7 @@ def _parts(least: Sequence[int], width: int, keys: int) -> list[list[int]]:
 
 
 def _fitted(widths: list[int], least: Sequence[int], width: int) -> list[int]:
-    """Make the widest columns narrower until the table fits."""
+    """Shrink the widest columns until the table fits or every column has its minimum width."""
     while _total(widths) > width:
         able = [at for at in range(len(widths)) if widths[at] > least[at]]
         if not able:
@@ -119,7 +122,7 @@ def _drawn(rows: Sequence[Sequence[str]], widths: Sequence[int]) -> list[str]:
 
 
 def _broken(text: str, width: int) -> Iterator[str]:
-    """Break it between words if possible, otherwise after the punctuation in names and addresses."""
+    """Wrap text at spaces if possible, or else after a punctuation mark inside a name or address."""
     while columns(text) > width:
         end = taken = 0
         while end < len(text) and taken + columns(text[end]) <= width:

@@ -1,7 +1,7 @@
-"""`paramserver token create|list|revoke`.
+"""Implements `paramserver token create|list|revoke`, which manage access tokens.
 
-Owns the texts and flags of each. Invariant: a token is printed once, alone on standard output, and nowhere else. Must
-not know: how a token is stored.
+A token's secret is printed only once, when it is created. The secret goes to standard output and all messages go to
+standard error, so that scripts can capture it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LIFE_S_MAX = 3650 * 86_400
 
 
 def life(text: str) -> int:
-    """In seconds."""
+    """Parse a duration such as `30d` or `45m`, and return it in seconds."""
     found = re.fullmatch(r"([0-9]{1,9})([smhd])", text)
     life_s = int(found[1]) * SECONDS[found[2]] if found else 0
     if not 0 < life_s <= LIFE_S_MAX:
@@ -96,7 +96,7 @@ def _date(unix_s: int) -> str:
 
 
 def token_id(text: str) -> str:
-    """The id, also of a whole token."""
+    """Return the token's id, given either the id or the complete token (`pst_ID_...`)."""
     return flags.text_value(text.split("_")[1] if text.startswith("pst_") else text)
 
 

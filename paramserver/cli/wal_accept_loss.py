@@ -1,7 +1,11 @@
-"""`paramserver wal accept-loss`: the last resort of a group whose majority is forgetful.
+"""Implements `paramserver wal accept-loss`, the last resort for a Raft group that cannot elect a leader.
 
-Owns what an operator is told before and after. Invariants: the folder's lock is held; without `--keep-up-to` nothing in
-the log changes; with it only the loss that it names is accepted. Must not know: the log's format.
+A replica that may have lost acknowledged entries is called forgetful, and may not vote. If a majority is forgetful, the
+group stops until an operator accepts the loss with this command.
+
+The command holds the data directory's lock, so the server must be stopped. Without `--keep-up-to`, it only reports what
+the replica still has. With that flag, it accepts only the loss of the entries above the given index.
+`paramserver.consensus.storage.accept_loss` reads and changes the log.
 """
 
 from __future__ import annotations
@@ -71,7 +75,7 @@ def _identity(folder: DataFolder) -> Identity:
 
     owner, trouble = folder.identity()
     if owner is None:
-        raise folder.unreadable(ValueError(trouble))  # None is made here.
+        raise folder.unreadable(ValueError(trouble))  # stop here, or `load_or_create` could create a new identity
     try:
         return load_or_create(OsFileSystem(), folder.path, owner.cluster, owner.node).identity()
     except StorageError as error:
@@ -79,6 +83,7 @@ def _identity(folder: DataFolder) -> Identity:
 
 
 def _held(folder: DataFolder, owner: Identity, values: flags.Values) -> SurvivingLog:
+    """Return what the replica's log still holds. With --keep-up-to, also accept the loss."""
     from paramserver.consensus.storage.accept_loss import accept_loss, held
     from paramserver.consensus.storage.errors import LossRefused, NoSuchGroup, StorageError, StorageFailed, StorageFull
     from paramserver.consensus.storage.filesystem import OsFileSystem
@@ -111,6 +116,7 @@ def command(path: str, found: SurvivingLog) -> str:
 
 
 def told(found: SurvivingLog, path: str) -> list[str]:
+    """Describe what the replica still has, and how to accept the loss."""
     replica = f" (replica {found.replica})" if found.replica else ""
     return [
         f"group {found.group}{replica} in {escape(path, 400)}: FORGETFUL, excluded from votes and commits",

@@ -1,7 +1,7 @@
-"""`paramserver wal dump`: the records of a node's log, one a line, without its server.
+"""Implements `paramserver wal dump`, which prints a node's write-ahead log without contacting its server.
 
-Owns how records are shown. Invariants: it writes nothing; of payloads only the size is shown. Exit code 1 if a place in
-the log is damaged, or if there is no record of the group that was named.
+The command prints one line per record, shows only the size of each payload, and writes nothing to the data directory.
+It exits with 1 if the log is corrupt, or if it has no record of the group given with --group.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 GROUP_MAX = 2**32 - 1
 HEAD = "head"
-"""A record of all groups."""
+"""The kind of the record at the start of a log segment. That record does not belong to any one group."""
 DESCRIPTION = "Print the records of a node's write-ahead log in replay order. The command is read-only."
 EPILOG = "example:\n  paramserver wal dump data/1 --group 1\n"
 FLAGS = (
@@ -40,7 +40,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     folder = DataFolder(values["DATA_DIR"])
     group, bad, shown = values["group"], 0, 0
     seen: set[int] = set()
-    """Groups with records."""
+    """The groups that have records in the log."""
     if folder.in_use and not values["json"]:
         print(f"! {IN_USE}")
     for left in reversed(range(LOOKS_MAX)):
@@ -58,7 +58,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
                 if output.unread():
                     break
             break
-        except (StorageError, FileNotFoundError) as error:  # a server may recycle a segment at any moment
+        except (StorageError, FileNotFoundError) as error:  # a running server may recycle a segment at any time
             if shown or not left or not folder.in_use:
                 raise folder.unreadable(error) from None
     if group is not None and group not in seen:

@@ -1,7 +1,7 @@
-"""`paramserver wal verify`: whether a node's log is whole, without its server.
+"""Implements `paramserver wal verify`, which checks a node's write-ahead log without contacting its server.
 
-Owns how the result is shown. Invariants: it judges the log as the server would at its start; it writes nothing. Exit
-code 1 if anything that was durable is damaged.
+The command applies the same checks as a server at startup, and writes nothing. It exits with 1 if any data that had
+been synced to disk is corrupt.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""`paramserver weights list|publish|follow|mirror|rollback`.
+"""Implements `paramserver weights list|publish|follow|mirror|rollback`, the commands for published weights.
 
-Owns the texts and flags of each command, and how versions are shown. Must not know: how a version is sent, read or
-written to files.
+This module defines the flags and prints the versions. `paramserver.worker.publish` uploads, downloads and writes them.
 """
 
 from __future__ import annotations
@@ -58,7 +57,8 @@ def _list(values: flags.Values) -> int:
     from paramserver.worker.publish.parts import size_of
 
     with connected(values) as client:
-        # A published model has one element; the weights are in models of their own.
+        # The servers represent each published name as a model with one parameter, which lists the versions. The weights
+        # are stored in separate models, whose names contain "@".
         small = [client.describe(one.name) for one in client.models() if one.parameters == 1]
     published = {model.spec.name: model for model in small if model.spec.mode is Mode.PUBLISHED}
     found = [model for name, model in published.items() if "@" not in name]
@@ -121,7 +121,7 @@ def _rollback(values: flags.Values) -> int:
 
     name = values["NAME"]
     with connected(values) as client:
-        client.describe(name)  # a publisher would create it
+        client.describe(name)  # fails for an unknown name, whereas a Publisher would create it
         with Publisher(client, name) as publisher:
             made = publisher.rollback(values["to"])
     _say(values, name, made)
@@ -170,7 +170,7 @@ def _versions(client: Client, values: flags.Values) -> Iterator[Weights]:
 
 
 def _say(values: flags.Values, name: str, one: Any) -> None:
-    """`one`: has version, epoch and digest."""
+    """Print one version. `one` is any object with the attributes `version`, `epoch` and `digest`."""
     if values["json"]:
         print(json.dumps({"name": name, "version": one.version, "epoch": one.epoch, "digest": one.digest}), flush=True)
     else:

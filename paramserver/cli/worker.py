@@ -1,7 +1,7 @@
-"""`paramserver worker`: one rank that trains a bundled network on handwritten digits or a folder of images.
+"""Implements `paramserver worker`, which trains a bundled image classifier as one rank of a data-parallel run.
 
-Owns how a `TrainConfig` is made from flags, how training is shown, and the exit code of each error. Must not know:
-steps and streams.
+This module builds a `TrainConfig` from the flags, displays and records the progress, and maps errors to exit codes. The
+training loop is in `paramserver.worker.bundled.training`.
 """
 
 from __future__ import annotations
@@ -99,17 +99,16 @@ FLAGS = (
     Flag("--plain", "print plain lines, even on a terminal"),
 )  # fmt: skip
 RATE_STEPS = 50
-"""Steps over which steps/s is shown."""
-
-
-# Records what a worker does in a file. `paramserver.lab.records` describes the lines, and reads them.
-#
-# Invariants: each line is one write, so it may be cut off, but is never mixed with another; a worker that was killed
-# and starts again appends to the file, on a new line.
+"""The number of recent steps over which the displayed steps/s is averaged."""
 
 
 class Recorder:
-    """Without a path it writes nothing."""
+    """Appends the worker's events to a file as JSON lines, or does nothing if `path` is None.
+
+    `paramserver.lab.records` describes and reads the format. Each line is written with one system call, so it may be
+    truncated but is never interleaved with another line. A worker that was killed and restarted continues on a new
+    line.
+    """
 
     def __init__(self, path: Path | None) -> None:
         self._file: int | None = None
@@ -125,7 +124,7 @@ class Recorder:
             raise CommandError(f"--record {path}: {error.strerror}", "choose another file", code=USAGE) from None
 
     def write(self, event: str, time_s: float | None = None, **fields: Any) -> None:
-        """`time_s` is CLOCK_MONOTONIC, one clock for all processes of the machine (None: now)."""
+        """Append one event. `time_s` defaults to now, and uses CLOCK_MONOTONIC, which all local processes share."""
         if self._file is not None:
             line = json.dumps({"event": event, "time": time.monotonic() if time_s is None else time_s, **fields}) + "\n"
             try:
@@ -145,7 +144,7 @@ class Recorder:
 def run(values: flags.Values, problems: list[str]) -> int:
     import os
 
-    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # gRPC's own lines would stand between ours
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # keep gRPC's log lines out of our output
     blas.one_thread()
     config = config_of(values, problems)
     flags.raise_problems(problems, "worker")
@@ -171,7 +170,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
 
 def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
-    """Adds to `problems` what is wrong with the flags together."""
+    """Build the training configuration from the flags, and append any invalid settings to `problems`."""
     from paramserver.model.spec import RANKS_DEFAULT, codec_named, gradient_codec_named
     from paramserver.numerics.optimizers import OPTIMIZERS
     from paramserver.worker.bundled.data import digits
@@ -197,7 +196,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
         problems.append(f"--elastic cannot be used with --mode {mode}; asp already lets workers join and leave")
         mode = "bsp"
     config = TrainConfig(
-        # Flags that could not be read are a problem already; the rest is checked all the same.
+        # An invalid flag is already in `problems`. Substitute a valid value, so that the rest is still checked.
         servers=",".join(values["servers"] or ("127.0.0.1:1",)),
         model_name=values["model_name"],
         rank=values["rank"] if "rank" in given or not (elastic or mode == "asp") else None,
@@ -267,7 +266,7 @@ def tell(result: TrainResult, stream: TextIO, *, as_json: bool) -> None:
 
 
 def evaluation_lines(evaluation: Evaluation) -> list[str]:
-    """The evaluation on the held-out images; a dash for a figure that is not defined."""
+    """Format the evaluation on the held-out images. An undefined precision or recall is shown as a dash."""
     rows = [
         (str(one.label), _share(one.precision), _share(one.recall), str(one.images), str(one.taken))
         for one in evaluation.classes
@@ -285,7 +284,7 @@ def _rounded(value: float | None) -> float | None:
 
 
 def command_error(error: ParameterServerError) -> CommandError:
-    """The exit code says where to look: at the command line, or at the servers."""
+    """Convert a client error into a `CommandError` whose exit code tells usage errors from unreachable servers."""
     from paramserver.worker import errors
 
     if isinstance(error, errors.Unavailable | errors.DeadlineExceeded):
@@ -301,19 +300,22 @@ def command_error(error: ParameterServerError) -> CommandError:
 
 
 class EventReporter:
-    """Records each event of the training loop, and then shows it. In this order, because showing may be slow, and a
-    step must be recorded even if the process is killed."""
+    """Records each event of the training loop, and then displays it.
+
+    Recording comes first because displaying can be slow, and a finished step must be recorded even if the process is
+    killed.
+    """
 
     def __init__(self, shown: Screen, config: TrainConfig, record: Recorder) -> None:
         self._shown = shown
         self._config = config
         self._record = record
         self._leaders: dict[int, str] = {}
-        """Group -> who leads it."""
+        """Maps each Raft group to a description of its leader, such as "node 2"."""
         self._times: deque[float] = deque(maxlen=RATE_STEPS)
         self._rank = config.rank
         self._step: int | None = None
-        """None until this worker has its rank: before that the model's step is not known."""
+        """The current step. It is None until this worker has acquired its rank and learned the model's step."""
         self._loss: float | None = None
         self._accuracy: float | None = None
         self._waiting = ""
@@ -338,7 +340,8 @@ class EventReporter:
                 session = f"; session {event.session_file}" if event.session_file else ""
                 self._shown.event(f"gradients with {event.device} ({event.hardware}){session}")
             case events.Started():
-                # A failover leaves cyclic garbage. Collecting it must not walk the imported modules, which takes 60 ms.
+                # A failover leaves cyclic garbage. Freeze the existing objects so that collecting it does not scan all
+                # imported modules, which takes 60 ms.
                 gc.freeze()
                 self._step, self._rank = event.first_step, event.rank
                 again = f", resuming at step {event.first_step}" if event.first_step else ""
@@ -400,13 +403,13 @@ class EventReporter:
             loss=self._loss,
             accuracy=self._accuracy,
             steps_per_s=(len(self._times) - 1) / span if span > 0 else 0.0,
-            servers=() if self._waiting else leading(self._leaders),  # those heard of last may be dead
+            servers=() if self._waiting else leading(self._leaders),  # the last known leaders may be down
             notes=(f"waiting: {self._waiting}",) if self._waiting else (),
         )
 
 
 def leading(leaders: Mapping[int, str]) -> list[str]:
-    """Who leads how many groups: there may be hundreds of them."""
+    """Return one text per leader with its number of groups. A cluster can have too many groups to list them all."""
     counts = sorted(Counter(leaders.values()).items())
     return [f"{who} leads {count} group{'s' * (count > 1)}" for who, count in counts]
 

@@ -1,6 +1,10 @@
-"""The launcher's agent: it holds the node rank, admits a rebuilt server, and runs the watchdog.
+"""Runs the launcher's agent, a helper process that makes all of the launcher's calls to the servers.
 
-It gets its settings as a JSON argument and writes one JSON event per line. One line on standard input makes it leave.
+The agent has three tasks. It holds the lock for this machine's node rank (see `rendezvous`). It has this machine's
+server rebuilt after the loss of its disk. It also runs the `watchdog`, which detects hung workers.
+
+`agent_link` starts the agent and passes its settings as one JSON argument. The agent writes one JSON event per line to
+standard output. When a line arrives on standard input, the agent leaves the job and exits.
 """
 
 from __future__ import annotations
@@ -24,15 +28,17 @@ from paramserver.cli.codes import CommandError
 from paramserver.common.errors import Refusal
 from paramserver.v1 import paramserver_pb2 as pb
 
-# Rebuilds this machine's server when it has started with an empty disk, as `paramserver node replace` does.
-
 STARTING_POLL_S, POLL_S = 0.5, 2.0
 STARTING_S = 30.0
 
 
 def admit_when_empty(servers: Sequence[str], node_rank: int, say: Callable[[str], None]) -> NoReturn:
-    """A server reports that it is waiting only if the others know its node with another data directory. The servers
-    reject the replacement unless every group has a majority without it, so it cannot lose a committed step."""
+    """Watch this machine's server, and rebuild it if it starts with an empty disk, as `paramserver node replace` does.
+
+    A server reports the state "waiting" only if the other servers know its node number under a different data
+    directory. The servers reject the replacement unless every group has a majority without this node, so no committed
+    step can be lost.
+    """
     node, address = node_rank + 1, servers[node_rank]
     others = [one for one in servers if one != address]
     say_once, rebuilding, started_s = cache(say), False, time.monotonic()
@@ -67,7 +73,7 @@ def _in_background(work: Callable[[], object]) -> None:
             work()
         except Exception:
             traceback.print_exc()
-            os._exit(codes.INTERNAL)  # the launcher starts another agent
+            os._exit(codes.INTERNAL)  # the launcher then starts a new agent
 
     threading.Thread(target=run, daemon=True).start()
 

@@ -1,6 +1,6 @@
-"""The launcher's side of its agent, the process that talks to the servers (see agent.py).
+"""Starts and supervises the launcher's agent, the helper process that calls the servers (see `agent.py`).
 
-The agent is a separate process because gRPC starts threads, and the launcher forks.
+The agent is a separate process because gRPC starts threads, and the launcher must have only one thread to fork safely.
 """
 
 from __future__ import annotations
@@ -25,10 +25,12 @@ from paramserver.cli.launcher.workers import READ_BYTES, how_it_ended
 from paramserver.processes.child import tied
 
 RELEASE_S = 3.0
-"""How long a launcher that is stopping waits for its agent to release the node rank."""
+"""How long a stopping launcher waits for its agent to release the lock on this machine's node rank."""
 
 
 class AgentLink:
+    """Starts the agent, handles its events and restarts it if it exits. It implements `job.ChildService`."""
+
     def __init__(self, plan: JobPlan, place: MachineRole, watchdog_s: float | None, say: Callable[[str], None]) -> None:
         self._say, self._place = say, place
         group = " --process-group" * (plan.master_port is not None)
@@ -58,8 +60,11 @@ class AgentLink:
         return {self._process.pid}
 
     def join(self, check: Callable[[], None]) -> str:
-        """Wait until this launcher holds its node rank, and call `check` meanwhile. Returns the identifier of the
-        launch that the machines share, which is empty for a single machine. Raises CommandError."""
+        """Wait until the agent holds the lock on this machine's node rank, and call `check` periodically meanwhile.
+
+        Return the launch identifier that all machines of the job share, or "" if the job has no other launchers to
+        meet. Raise `CommandError` if the agent fails.
+        """
         while True:
             code = self._process.poll()
             events = self._events(TICK_S)
@@ -68,7 +73,7 @@ class AgentLink:
                 if kind == "failed":
                     raise CommandError(fields[1], fields[2], code=fields[0])
                 if kind == "joined":
-                    self._settings["launch"] = fields[0]  # for an agent that is restarted
+                    self._settings["launch"] = fields[0]  # a restarted agent must join the same launch
                     return launch_id(self._place.job_id, fields[0]) if fields[0] else ""
             if code is not None:
                 raise CommandError(f"the launcher's agent {how_it_ended(code)}", code=codes.INTERNAL)
@@ -92,7 +97,7 @@ class AgentLink:
         self._say(f"{event}: restart {self._restarts} of {RESTARTS_MAX}, process {self._process.pid}")
 
     def leave(self, job: Job, check: Callable[[], None]) -> None:
-        """Release the node rank, and wait while other machines' workers may need this machine's server."""
+        """Tell the agent to release the node rank, and wait while other machines may still need this one's server."""
         grace_s = max(0.0, (job.deadline_s or 0.0) - time.monotonic())
         with contextlib.suppress(BrokenPipeError):
             os.write(self._input, json.dumps([job.code is None, grace_s]).encode() + b"\n")
@@ -115,7 +120,7 @@ class AgentLink:
             self._process.kill()
 
     def _events(self, timeout_s: float) -> list[list[Any]]:
-        """The agent's new events. Lines for the user are printed here."""
+        """Return the agent's new events, and print those that are messages for the user."""
         if select.select([self._output], [], [], timeout_s)[0]:
             self._rest += os.read(self._output, READ_BYTES)
         *lines, self._rest = self._rest.split(b"\n")

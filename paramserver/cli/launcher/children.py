@@ -1,7 +1,7 @@
-"""Keeps the launcher's servers running for as long as its workers need them.
+"""Keeps the servers that the launcher started running for as long as its workers need them.
 
-Slurm and systemd send SIGTERM to every process of a job at once. A server that obeyed would stop before the workers'
-last save, so servers run with that signal blocked, and the launcher stops them with SIGINT.
+Slurm and systemd send SIGTERM to every process of a job at once. If the servers stopped then, the workers could not
+save a final checkpoint. So the servers run with SIGTERM blocked, and the launcher later stops them with SIGINT.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from paramserver.processes.child import TERMINATE_TIMEOUT_S, Child
 from paramserver.processes.errors import ProcessError
 
 RESTARTS_MAX = 10
-"""Per server and launch."""
+"""The maximum number of restarts of each server during one run of the launcher."""
 RELAY_AFTER_S = 1.0
-"""A SIGTERM was meant for one server alone if the launcher has not received its own within this time."""
+"""If a server receives SIGTERM and the launcher does not within this time, the signal was meant for that server."""
 _SHIELD = """
 import os, signal, sys
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2})
@@ -33,15 +33,15 @@ os.execv(sys.argv[1], sys.argv[1:])
 
 
 def shielded(module: str, *words: str) -> list[str]:
-    """A command that runs one of our modules with the signals that a scheduler sends to a job blocked."""
-    # -P keeps the user's modules in the working directory from shadowing those that we import.
+    """Return a command that runs `python -m module` with the signals blocked that a scheduler sends to a job."""
+    # -P prevents the user's modules in the working directory from shadowing the modules that we import.
     flags = () if Path(paramserver.__file__).parents[1] == Path.cwd() else ("-P",)
     return [sys.executable, "-I", "-S", "-c", _SHIELD, sys.executable, *flags, "-m", module, *words]
 
 
 @contextlib.contextmanager
 def interruptible() -> Iterator[None]:
-    """Outside the job, which has its own handlers, turn the first stopping signal into a CommandError."""
+    """Turn the first SIGINT, SIGTERM or SIGHUP into a `CommandError`. A running `Job` overrides these handlers."""
     received: list[int] = []
 
     def interrupt(number: int, _: object) -> None:
@@ -57,7 +57,7 @@ def interruptible() -> Iterator[None]:
 
 
 class Servers:
-    """`running` loses a server that stays down."""
+    """Restarts and stops server processes. A server that will not be restarted is removed from `running`."""
 
     def __init__(self, servers: Sequence[Child], say: Callable[[str], None]) -> None:
         self.running = list(servers)
@@ -69,7 +69,7 @@ class Servers:
         return {server.pid for server in self.running}
 
     def restart_exited(self, *, stopping: bool) -> None:
-        """Restart servers that have exited, without waiting for them. `stopping`: the job is being stopped."""
+        """Restart any servers that have exited, without waiting. Pass `stopping=True` if the job is being stopped."""
         for server in list(self.running):
             if (code := server.code) is None:
                 if not stopping:
@@ -86,7 +86,10 @@ class Servers:
                 self.running.remove(server)
 
     def stop(self) -> None:
-        """Stop the servers one by one. Call this inside `interruptible`; signals no longer interrupt it."""
+        """Stop the servers one at a time, and ignore further stop signals.
+
+        Call this inside `interruptible`, which restores the signal handlers afterwards.
+        """
         for number in STOPPING:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, lambda *_: None)
@@ -99,6 +102,7 @@ class Servers:
                 server.kill()
 
     def _relay_sigterm(self, server: Child) -> None:
+        """Stop a server with SIGINT if a blocked SIGTERM has been pending on it for `RELAY_AFTER_S` seconds."""
         with contextlib.suppress(OSError, IndexError):
             pending = int(Path(f"/proc/{server.pid}/status").read_text().split("ShdPnd:")[1].split()[0], 16)
             if not pending & 1 << (signal.SIGTERM - 1):

@@ -1,7 +1,10 @@
 """Finds the processes that workers have started, including those that left their session or lost their parent.
 
-The launcher adopts orphans (PR_SET_CHILD_SUBREAPER), and every worker has `MARK` in its environment. Run as a script,
-this file is the guard that kills the marked processes if the launcher is killed, so it imports nothing of ours.
+The launcher adopts orphaned processes (PR_SET_CHILD_SUBREAPER). Every worker also has the variable `MARK` in its
+environment, and its descendants inherit it.
+
+The launcher also runs this file as a script, called the guard. If the launcher is killed, the guard kills all marked
+processes. The script runs without site packages, so this file must import only the standard library.
 """
 
 from __future__ import annotations
@@ -13,19 +16,21 @@ import sys
 from collections.abc import Collection, Iterable, Mapping
 
 MARK = "PARAMSERVER_WORKER_MARK"
-"""Its value is the launcher's random id, a colon, and the worker's local rank."""
+"""The variable that marks a worker's processes. Its value is `LAUNCHER_ID:LOCAL_RANK`, with a random launcher id."""
 
 Table = Mapping[int, tuple[int, int, bool]]
-"""By process id: the parent, the session, and whether the process is still running."""
+"""Maps each process id to the parent's id, the session id, and whether the process is still running."""
 
 
 def table() -> Table:
+    """Read all processes of this machine from /proc."""
     found = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb", buffering=0) as file:
             fields = file.read(4096).rpartition(b")")[2].split()
             state, parent, _, session = fields[:4]
-            # A process whose main thread has exited shows as a zombie while its other threads still hold its files.
+            # A process whose main thread has exited appears as a zombie, but its other threads may still hold its files
+            # open. Field 17 is the number of threads.
             found[int(name)] = int(parent), int(session), state != b"Z" or int(fields[17]) > 1
     return found
 
@@ -37,7 +42,7 @@ def mark_of(pid: int) -> str:
 
 
 def below(processes: Table, roots: Collection[int]) -> set[int]:
-    """The running processes among the roots and their descendants."""
+    """Return the processes among `roots` and their descendants that are still running."""
     found, generation = set(roots), set(roots)
     while generation:
         generation = {pid for pid, (parent, _, _) in processes.items() if parent in generation} - found
@@ -52,13 +57,16 @@ def send(pids: Iterable[int], number: int) -> None:
 
 
 def _guard(launch: str, directory: str, message: str) -> None:
-    """Wait for the launcher to exit. It writes a byte first unless it was killed."""
+    """Wait for the launcher to exit, and clean up if it was killed.
+
+    A launcher that exits normally first writes one byte to the guard's standard input.
+    """
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     if os.read(0, 1):
         return
     killed: set[int] = set()
-    while True:  # a process may fork between the search and the signal
+    while True:  # repeat, because a process may fork between the scan and the signal
         processes = table()
         marked = {pid for pid in processes if mark_of(pid).startswith(f"{launch}:")}
         if not (new := below(processes, marked) - killed):

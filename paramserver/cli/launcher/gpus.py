@@ -1,8 +1,9 @@
-"""Counts the GPUs that workers on this machine see, and says which rank uses which.
+"""Counts the GPUs that this machine's workers can see, and reports which rank uses which GPU.
 
-Each worker selects the GPU of its LOCAL_RANK itself, as scripts for torchrun do. So all workers must see all GPUs: with
-CUDA_VISIBLE_DEVICES set for each, that number would name none. Must not know: processes, and CUDA, which would start
-threads here.
+Each worker selects the GPU whose index is its LOCAL_RANK, as scripts for torchrun do. So every worker must see all
+GPUs. If the launcher set CUDA_VISIBLE_DEVICES to one GPU per worker, any index above 0 would be invalid.
+
+This module must not initialize CUDA, because CUDA would start threads in the launcher.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from collections.abc import Mapping
 from pathlib import Path
 
 DRIVER = Path("/proc/driver/nvidia/gpus")
-"""Has a folder for each GPU, in a container for each that it may use."""
+"""This directory has one subdirectory per GPU. In a container, it lists only the GPUs that the container may use."""
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 def visible(environment: Mapping[str, str] = os.environ, driver: Path = DRIVER) -> int:
-    """The number of GPUs, as CUDA counts them. Raises nothing."""
+    """Return the number of GPUs that CUDA would find, or 0 if there is no driver."""
     try:
         there = sum(1 for _ in driver.iterdir())
     except OSError:
@@ -27,7 +28,8 @@ def visible(environment: Mapping[str, str] = os.environ, driver: Path = DRIVER) 
         return there
     count = 0
     for one in chosen.split(","):
-        # CUDA stops at the first invalid one. There may be more parts of GPUs (MIG-...) than folders of the driver.
+        # CUDA ignores the list from the first invalid entry on. Identifiers are not checked against the driver's count,
+        # because there may be more GPU partitions (MIG-...) than GPUs.
         if not one.strip().startswith(("GPU-", "MIG-")) and not (one.strip().isdigit() and int(one) < there):
             break
         count += 1
@@ -35,7 +37,7 @@ def visible(environment: Mapping[str, str] = os.environ, driver: Path = DRIVER) 
 
 
 def line(workers: int, gpus: int) -> str | None:
-    """Which GPU is whose; None on a machine without one."""
+    """Return a message that tells the user which rank uses which GPU, or None if the machine has no GPU."""
     if not gpus:
         return None
     if workers > gpus:

@@ -1,6 +1,6 @@
-"""This machine's server and certificates under `paramserver launch --hosts ... --local-servers DIR`.
+"""Runs this machine's server and creates its certificates for `paramserver launch --hosts ... --local-servers DIR`.
 
-Every file that belongs to one machine has its number in its name, so DIR may be on a shared file system.
+The name of every per-machine file contains the machine's node number, so DIR may be on a shared file system.
 """
 
 from __future__ import annotations
@@ -27,11 +27,13 @@ _NOT_INHERITED = ("CONFIG", "JOIN", "REQUIRE_TLS")
 
 
 class HostServer:
-    """Locks this node rank's part of `directory` until `stack` closes, and puts the client certificate into the
-    environment. A machine that is not among the hosts runs no server.
+    """Manages the server on this machine. A machine that is not listed in --hosts runs no server.
+
+    The constructor locks this machine's files in `directory` until `stack` closes. It also sets the environment
+    variables that point workers to the client certificate.
 
     Raises:
-        UsageProblems: The directory is in use, or holds a cluster for one machine.
+        UsageProblems: Another launcher is using these files, or the directory holds a single-machine cluster.
     """
 
     def __init__(
@@ -67,7 +69,7 @@ class HostServer:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Start the server, and stop it on exit. It becomes ready when the other machines have started theirs."""
+        """Start the server, and stop it on exit. The server becomes ready once the other machines' servers are up."""
         try:
             for server in self._children.running:
                 server.start()
@@ -83,7 +85,7 @@ class HostServer:
         return self._children.pids()
 
     def check(self) -> None:
-        """Supervise the server while no job runs. Raises CommandError if it cannot start."""
+        """Supervise the server before and after the workers run. Raise `CommandError` if it cannot start."""
         if self._server.code in (codes.USAGE, codes.STORAGE) and "ready node=" not in self._server.output():
             place, lines = self._place, self._server.last_words().splitlines()
             cause = next((line for line in reversed(lines) if not line.startswith("hint: ")), "")
@@ -96,7 +98,10 @@ class HostServer:
         self._children.restart_exited(stopping=False)
 
     def supervise(self, job: Job) -> None:
-        """The job continues if this server stays down, because the other machines may still have a majority."""
+        """Restart the server if it has exited.
+
+        The job continues even if this server stays down, because the other servers may still form a majority.
+        """
         self._children.restart_exited(stopping=job.code is not None)
 
     def _lock(self, stack: ExitStack) -> None:

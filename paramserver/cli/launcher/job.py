@@ -1,8 +1,12 @@
-"""Runs this machine's workers: restarts those that fail, forwards signals, and stops them all together.
+"""Runs this machine's workers, restarts those that fail, forwards signals to them, and stops them together.
 
-Invariants: there is one thread; no worker or descendant of a worker is left when `Job.run` has ended in any way, or
-when this process was killed. A rank restarts only when all processes of its previous run are gone. There are at most
-`max_restarts` restarts, and none once the job is stopping. Must not know: flags, servers, other machines.
+`Job` is a single-threaded event loop with these guarantees:
+
+- No worker, and no descendant of a worker, survives the end of `Job.run`. This holds even if the launcher is killed.
+- A rank restarts only after all processes of its previous run have exited.
+- There are at most `max_restarts` restarts in total, and none after the job has begun to stop.
+
+This module knows nothing about servers or other machines. They are supervised through the `ChildService` interface.
 """
 
 from __future__ import annotations
@@ -30,26 +34,26 @@ from paramserver.cli.launcher.workers import READ_BYTES, Worker, how_it_ended, l
 
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
-"""Schedulers announce a preemption with these. They are forwarded, and the job continues."""
+"""Schedulers send these signals to announce a preemption. The launcher forwards them, and the job continues."""
 TICK_S = 0.2
 ENDING_TICK_S = 0.02
 """The polling interval while a worker's descendants are exiting."""
 STACK_S = 2.0
-"""How long a hung worker has to print its stack."""
+"""The time that a hung worker gets to print its stack before it is killed."""
 _PR_SET_CHILD_SUBREAPER = 36
 
 
 class ChildService(Protocol):
-    """Other children of the launcher, such as servers."""
+    """Manages child processes of the launcher that are not workers, such as servers."""
 
     def pids(self) -> set[int]: ...
 
     def supervise(self, job: Job) -> None:
-        """Called at least every `TICK_S`. It must not wait."""
+        """Check on the processes without blocking. The job calls this at least every `TICK_S` seconds."""
 
 
 class Job:
-    """Runs once, on the main thread. `say` is called with a line for each event."""
+    """Supervises the workers. Call `run` once, on the main thread. `say` receives a log line for each event."""
 
     def __init__(
         self,
@@ -59,25 +63,29 @@ class Job:
         services: Sequence[ChildService] = (),
     ) -> None:
         self.code: int | None = None
-        """The exit code, once the job is stopping."""
+        """The launcher's exit code. It is None until the job begins to stop."""
         self.deadline_s: float | None = None
-        """When the grace period ends, if a signal stopped the job."""
+        """The monotonic time at which the grace period ends, if a signal stopped the job."""
         self._plan, self._outputs, self._say, self._services = plan, outputs, say, services
         self._id = secrets.token_hex(8)
         self._selector = selectors.DefaultSelector()
         self._starters: list[standby.Starter] = []
         self._workers: dict[int, Worker] = {}
-        """By local rank. A worker stays here until its descendants have exited too."""
+        """The workers by local rank. A worker stays in this map until its descendants have exited too."""
         self._due: dict[int, str] = {}
-        """The local ranks to restart, with the line that reports it."""
+        """The local ranks that are waiting for a restart, each with the log line to print for it."""
         self._restarts = 0
         self._received: list[signal.Signals] = []
         self._child_exited = False
         self._foreign: set[int] = set()
-        """Children of this process that are unrelated to the workers."""
+        """The children of this process that do not belong to any worker, and must not be treated as orphans."""
 
     def run(self) -> int:
-        """Returns 0, the exit code of the first worker that failed permanently, or 128 + the stopping signal."""
+        """Run the workers until all have exited, and return the launcher's exit code.
+
+        The code is 0 on success, or 128 + N if signal N stopped the job. Otherwise it is the exit code of the first
+        worker that failed with no restart left.
+        """
         sessions = self._session_versions()
         with self._selector, self._signals(), self._guarded() as directory:
             try:
@@ -91,7 +99,7 @@ class Job:
         return self.code or 0
 
     def fail(self, code: int, cause: str) -> None:
-        """Stop the workers, unless they are already stopping, and exit with this code."""
+        """Stop the workers and make `run` return `code`. This does nothing if the job is already stopping."""
         if self.code is None:
             self.code = code
             running = sum(worker.code is None for worker in self._workers.values())
@@ -99,7 +107,11 @@ class Job:
             self._stop(signal.SIGTERM)
 
     def abort_hung(self, local: int, waited_s: float, cause: str) -> None:
-        """Make a worker print its stack and fail, if it has been running for the time that others waited."""
+        """Make a hung worker print its Python stack and abort.
+
+        `waited_s` is how long the other ranks have waited for it. A worker that started more recently than that is left
+        alone.
+        """
         worker, now_s = self._workers.get(local), time.monotonic()
         if worker is None or worker.kill_at_s is not None or now_s - worker.started_s < waited_s:
             return
@@ -113,7 +125,7 @@ class Job:
             descendants.send(members, signal.SIGCONT)
             hung.kill_at_s = now_s + STACK_S
 
-    # --- the loop
+    # --- the event loop
 
     def _start_all(self, directory: Path) -> None:
         plan, say_once = self._plan, cache(self._say)
@@ -183,7 +195,8 @@ class Job:
             self._due |= dict.fromkeys(range(plan.workers) if plan.master_port else (), "")
             self._due[local] = f"{how}: restart {self._restarts} of {plan.max_restarts}"
             for one in (self._workers[due] for due in self._due if due in self._workers):
-                # After a preemption warning, a process may still be saving although its wrapper script has exited.
+                # Kill the remaining processes now, unless a preemption warning was forwarded recently. After a warning,
+                # a process may still be saving a checkpoint although its wrapper script has exited.
                 if one.kill_at_s is None:
                     one.kill_at_s = now_s if one.warned_s is None else one.warned_s + plan.grace_s
 
@@ -200,7 +213,7 @@ class Job:
                 self._say(f"{line}, {'the process group is now processes' if group else 'process'} {pids}{warm}")
 
     def _orphans(self, processes: descendants.Table) -> set[int]:
-        """The children that the launcher has adopted from its workers."""
+        """Return the orphaned descendants of workers that the launcher has adopted as its children."""
         known = self._foreign.union(*(service.pids() for service in self._services))
         known |= {worker.process.pid for worker in self._workers.values()}
         known |= {starter.standby.pid for starter in self._starters if starter.standby}
@@ -208,7 +221,7 @@ class Job:
         return {pid for pid, one in processes.items() if one[0] == own and one[1] != session} - known
 
     def _members(self, worker: Worker, processes: descendants.Table) -> set[int]:
-        """The worker's running processes. An orphan of unknown origin counts for the last worker that is left."""
+        """Return the running processes of a worker. The last remaining worker also gets all unattributed orphans."""
         leader, mark = worker.process.pid, f"{self._id}:{worker.rank - self._plan.rank(0)}"
         orphans = self._orphans(processes)
         if len(self._workers) > 1:
@@ -216,7 +229,7 @@ class Job:
         return descendants.below(processes, {leader, *orphans})
 
     def _collect(self) -> None:
-        """Reap orphans, kill the workers whose time is over, and forget those that have no process left."""
+        """Reap orphans, kill workers that are past their deadline, and remove workers that have no process left."""
         processes, overdue = descendants.table(), []
         for pid in self._orphans(processes):
             with contextlib.suppress(ChildProcessError):
@@ -226,7 +239,7 @@ class Job:
                 continue
             members = self._members(worker, processes)
             if worker.code is not None and not members:
-                # A second look finds a child that was forked during the first, just before its parent exited.
+                # Scan again, because the first scan can miss a child that was forked just before its parent exited.
                 if not self._members(worker, descendants.table()):
                     self._forget(local)
             elif members and time.monotonic() >= worker.kill_at_s:
@@ -255,12 +268,15 @@ class Job:
                 try:
                     os.kill(pid, signal.SIGKILL)
                     os.waitpid(pid, 0)
-                except OSError:  # it runs as another user
+                except OSError:  # the process runs as another user, so it cannot be killed
                     self._foreign.add(pid)
 
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[Path]:
-        """Adopt orphans, and run the guard that kills them if this process is killed. Yields a private directory."""
+        """Adopt orphaned processes, and start the guard process, which kills the workers if the launcher is killed.
+
+        Yields a private temporary directory.
+        """
         message = (
             f"paramserver launch: the launcher on {socket.gethostname()} (process {os.getpid()}) was killed, so its "
             "workers were killed too; run the same command again to resume"
@@ -282,7 +298,7 @@ class Job:
 
     @contextlib.contextmanager
     def _signals(self) -> Iterator[None]:
-        """Make signals wake the selector. Ignored signals stay ignored, as under nohup."""
+        """Install signal handlers that wake the selector. Signals that are ignored, as under nohup, stay ignored."""
         read, write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._selector.register(read, selectors.EVENT_READ, "signals")
         numbers = [one for one in (*STOPPING, *WARNINGS) if signal.getsignal(one) is not signal.SIG_IGN]
@@ -312,7 +328,7 @@ class Job:
                 for worker in self._workers.values():
                     worker.warned_s = time.monotonic()
                     worker.process.signal(number)
-            elif number == signal.SIGINT and self.code is not None:  # a second Ctrl-C
+            elif number == signal.SIGINT and self.code is not None:  # a second Ctrl-C kills at once
                 self.deadline_s = 0.0
                 for worker in self._workers.values():
                     worker.kill_at_s = 0.0
@@ -332,12 +348,16 @@ class Job:
     def _ask_to_stop(self, worker: Worker, number: int, processes: descendants.Table) -> None:
         members, worker.asked_to_stop = self._members(worker, processes), True
         descendants.send(members, number)
-        descendants.send(members, signal.SIGCONT)  # a paused process would not handle the other signal
+        descendants.send(members, signal.SIGCONT)  # a suspended process must resume to handle the first signal
 
-    # --- workers that never connected
+    # --- detecting workers that never connected
 
     def _session_versions(self) -> list[tuple[int, int] | None]:
-        """Identifies each rank's session file. A client replaces the file whenever it connects."""
+        """Return the inode and modification time of each rank's session file, or None if it is missing.
+
+        A client replaces its session file whenever it connects, so an unchanged file means that the worker never
+        connected.
+        """
         versions: list[tuple[int, int] | None] = []
         for local in range(self._plan.workers):
             try:
@@ -350,7 +370,7 @@ class Job:
     def _warn_about_unused_sessions(self, before: Sequence[tuple[int, int] | None]) -> None:
         plan, versions = self._plan, self._session_versions()
         unused = [str(plan.rank(local)) for local, version in enumerate(versions) if version == before[local]]
-        # Only the first process of a process group connects.
+        # In a process group, only the first process connects, so unused session files are normal.
         if (len(unused) == plan.workers and plan.nodes > 1) or (len(unused) > 1 and not plan.master_port):
             self._say(
                 f"warning: ranks {', '.join(unused)} exited without using their session files. Unless the script "

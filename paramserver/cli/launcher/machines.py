@@ -1,4 +1,7 @@
-"""The flags for a job on several machines, and this machine's place in it. Must not import anything heavy."""
+"""Defines the launcher's flags for jobs on several machines, and determines this machine's role in the job.
+
+This module is imported before the flags are checked, so it must not import slow modules.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _MAKE_SECRET = "create one with: (umask 077; openssl rand -hex 32 > secret)"
 
 
 def _hosts(text: str) -> tuple[str, ...]:
-    """Commas or white space separate the hosts, so the output of `scontrol show hostnames` is accepted."""
+    """Parse hosts separated by commas or whitespace, such as the output of `scontrol show hostnames`."""
     names = text.replace(",", " ").split()
     if any("[" in name[1:] for name in names):
         raise ValueError('expected single hosts; expand the ranges with "$(scontrol show hostnames)"')
@@ -50,18 +53,23 @@ FLAGS = tuple(flag._replace(section="several machines") for flag in (
 
 
 class MachineRole(NamedTuple):
+    """This machine's role in the job. As in torchrun, a node is a machine, and its node rank counts from 0."""
+
     nodes: int
     node_rank: int
     workers: int
     job_id: str
     join_timeout_s: float
     hosts: tuple[str, ...] = ()
-    """The addresses of the servers that the first launchers run."""
+    """The server addresses from --hosts. The launcher with node rank K runs the server at `hosts[K]`."""
     secret: bytes | None = None
 
 
 def read(values: flags.Values, problems: list[str]) -> MachineRole:
-    """Adds what is wrong to `problems`. The secret is removed from the environment, so workers do not inherit it."""
+    """Determine this machine's role from the flags and the environment, and append any errors to `problems`.
+
+    This also removes the secret from the environment, so that workers do not inherit it.
+    """
     hosts, environment = values["hosts"] or (), os.environ
     workers = values["workers"] if "workers" in values.given else values["nproc_per_node"] or 1
     alone = values["local_servers"] and not hosts
@@ -98,7 +106,10 @@ def _given(values: flags.Values, flag: str) -> bool:
 
 
 def _slurm_nodes(environment: Mapping[str, str]) -> int:
-    """The machines of an srun step with one task on each. A launcher in the batch script itself is alone."""
+    """Return the number of machines in the current `srun` step if it runs one task on each, or else 0.
+
+    A launcher that the batch script starts without `srun` is in no step, so it gets 0.
+    """
     nodes = environment.get("SLURM_STEP_NUM_NODES", "")
     return int(nodes) if nodes.isdecimal() and nodes == environment.get("SLURM_STEP_NUM_TASKS") else 0
 

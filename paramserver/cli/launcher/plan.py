@@ -1,4 +1,4 @@
-"""What a launcher runs on its machine, and the environment of each worker."""
+"""Describes what the launcher runs on this machine, and builds each worker's environment."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ from pathlib import Path
 
 
 def launch_id(job: object, number: int) -> str:
-    """Identifies a launch. The part before the dot is the same whenever that job is launched."""
+    """Return the identifier of one launch, as `HASH.NUMBER`. The hash is the same for every launch of `job`."""
     return f"{zlib.crc32(ascii(job).encode()):08x}.{number}"
 
 
 @dataclass(frozen=True, slots=True)
 class JobPlan:
-    """`command[0]` is looked up on PATH. Workers are numbered by their local rank, from 0 to `workers - 1`."""
+    """The settings of a job on this machine.
+
+    `command[0]` is looked up on PATH. Workers are numbered by their local rank, from 0 to `workers - 1`.
+    """
 
     command: tuple[str, ...]
     workers: int
@@ -25,27 +28,29 @@ class JobPlan:
     grace_s: float
     """The time between the signal to stop and SIGKILL."""
     log_folder: Path | None = None
-    """If set, the workers' output goes to files there."""
+    """If set, each worker's output goes to a file in this directory."""
     gpus: str | None = None
-    """A line that reports which rank has which GPU."""
+    """A log line that reports which rank uses which GPU."""
     nodes: int = 1
     node_rank: int = 0
     master_port: int | None = None
-    """If set, this machine's workers form one process group, which holds one rank of the model."""
+    """The value of MASTER_PORT. If set, this machine's workers form one `torch.distributed` process group, and the
+    servers see the entire group as one rank.
+    """
     warm: bool = True
     watchdog: bool = False
     launch: str = ""
-    """Identifies this run of the launcher, and of the job's other launchers, for `torch.distributed` calls."""
+    """The result of `launch_id`, which all launchers of the job share. `init_process_group("paramserver")` uses it."""
 
     def rank(self, local: int) -> int:
-        """The worker's number in the entire job, which messages and file names use."""
+        """Return the worker's rank in the entire job, which appears in messages and file names."""
         return self.node_rank * self.workers + local
 
     def session_file(self, local: int) -> Path:
         return self.session_folder.absolute() / f"rank{self.rank(local)}.session"
 
     def environment(self, local: int, restarts: int, base: Mapping[str, str]) -> dict[str, str]:
-        """The worker's environment after this many restarts: `base`, our variables, and torchrun's."""
+        """Return a worker's environment, which is `base` plus our variables and those that torchrun would set."""
         rank, ranks = self.rank(local), self.nodes * self.workers
         told: dict[str, object] = {
             "PARAMSERVER_SERVERS": self.servers,
@@ -68,8 +73,8 @@ class JobPlan:
         elif self.launch:
             told["PARAMSERVER_LAUNCH"] = self.launch
         if self.watchdog:
-            told["PYTHONFAULTHANDLER"] = 1  # Python then prints its stacks on SIGABRT
-        usual = {"PYTHONUNBUFFERED": "1"}  # so that lines arrive as soon as they are printed
+            told["PYTHONFAULTHANDLER"] = 1  # makes Python print its stacks on SIGABRT
+        usual = {"PYTHONUNBUFFERED": "1"}  # so that output lines arrive as soon as they are printed
         if self.workers > 1:
             usual["OMP_NUM_THREADS"] = "1"  # as torchrun does, because the workers share the cores
         return {**usual, **base, **{name: str(value) for name, value in told.items()}}

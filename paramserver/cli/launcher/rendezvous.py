@@ -1,9 +1,15 @@
-"""Lets the launchers of one job find each other on the servers. See docs/adr/0047-one-launcher-per-machine.md.
+"""Lets the launchers of one job find each other, using locks and barriers on the servers.
 
-Each launcher holds the lock `JOB.node-K`, under a client name that contains its host and flags. So the list of locks
-shows which machines are present, and whether they agree. If the launchers run the servers, they meet at the barrier
-`JOB.finished` before they stop them. Each launcher also holds `JOB.launch-N.K`, from which a later one learns the
-number N of the running launch. The barrier `JOB.left-K` stores the last launch that a machine has finished.
+This code runs in the launcher's agent process. A launch is one run of the job, and its number N is the same on all
+machines. In the following names, JOB is --rdzv-id and K is a machine's node rank.
+
+- Each launcher holds the lock `JOB.node-K`, under a client name that contains its host and flags. So the list of locks
+  shows which machines are present and whether their flags agree.
+- Each launcher also holds the lock `JOB.launch-N.K`. A launcher that starts later reads N from these lock names.
+- The barrier `JOB.left-K` stores the number of the last launch that machine K has finished.
+- If the launchers run the servers themselves, they all wait at the barrier `JOB.finished` before they stop them.
+
+See docs/adr/0047-one-launcher-per-machine.md for the design.
 """
 
 from __future__ import annotations
@@ -29,15 +35,18 @@ from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, Lock
 
 LEASE_S = 4.0
 RENEWALS = 3
-"""A holder is alive if its lease grows this often. An election extends the lease of a dead holder too."""
+"""A lock holder counts as alive after its lease has been extended this many times.
+
+One extension is not enough, because a leader election also extends the lease of a dead holder.
+"""
 CALL_S = 3.0
 POLL_S, STAY_POLL_S = 0.2, 1.0
 REPORT_AFTER_S = 5.0
-"""Machines never start at the same moment, so a shorter absence at the start is not reported."""
+"""A missing machine is reported only after this long, because machines never start at exactly the same time."""
 DEPARTURE_S = 3.0
-"""After the barrier, how long a server stays up so that the other launchers can release their locks."""
+"""How long a server stays up after the final barrier, so that the other launchers can release their locks."""
 RANK_LEASE_S = 15.0
-"""How long a replacement machine waits for the ranks of its predecessor. The servers' default lease is 10 s."""
+"""How long a replacement machine waits for its predecessor's rank leases to expire. They last 10 s by default."""
 _TLS_PROBLEM = re.compile(r"\bCA\b|certificate|handshake")
 
 
@@ -45,7 +54,7 @@ _TLS_PROBLEM = re.compile(r"\bCA\b|certificate|handshake")
 class JobSettings:
     servers: list[str]
     colocated: bool
-    """The first launchers run the servers."""
+    """True if the launchers run the servers themselves (--hosts)."""
     nodes: int
     node_rank: int
     job_id: str
@@ -53,15 +62,17 @@ class JobSettings:
     flags: str
     timeout_s: float
     ranks: int
-    """The number of ranks of the job's models."""
+    """The number of ranks that the job's models have."""
     sessions: list[str]
     """The session files of this machine's workers."""
     launch: int = 0
-    """The number of the launch, if an earlier agent of this launcher has joined it."""
+    """The number of the launch that an earlier agent of this launcher joined, or 0 for the first agent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
+    """The launcher that holds the lock on a node rank, with its fencing token and its remaining lease."""
+
     launcher: str
     flags: str
     token: int
@@ -69,6 +80,8 @@ class Holder:
 
 
 class Rendezvous:
+    """This machine's membership in a job. Call `join`, `stay` and `leave` in that order."""
+
     def __init__(self, settings: JobSettings, say: Callable[[str], None]) -> None:
         self._settings, self._say = settings, say
         self._started_s = time.monotonic()
@@ -84,7 +97,10 @@ class Rendezvous:
         self._reported: set[str] = set()
 
     def join(self) -> None:
-        """Take the node rank, and check the flags against those of the earlier launchers. Raises CommandError."""
+        """Acquire the lock on this machine's node rank, and compare its flags with those of earlier launchers.
+
+        Raises `CommandError` if the node rank is taken, the flags differ or the servers stay unreachable.
+        """
         own = self._settings
         while True:
             try:
@@ -103,7 +119,11 @@ class Rendezvous:
         self._say(f"node rank {own.node_rank} of {own.nodes} has joined job {own.job_id!r}")
 
     def stay(self, orders: SimpleQueue[tuple[bool, float]]) -> tuple[bool, float]:
-        """Keep the node rank and report other machines until an order arrives. Raises CommandError."""
+        """Keep the node rank and report machines that join or leave, until the launcher asks the agent to leave.
+
+        Return the launcher's request from `orders`, which holds the arguments for `leave`. Raise `CommandError` if
+        another launcher has taken the node rank.
+        """
         while True:
             with contextlib.suppress(ParameterServerError):
                 self._look()
@@ -111,7 +131,11 @@ class Rendezvous:
                 return orders.get(timeout=STAY_POLL_S)
 
     def leave(self, finished: bool, grace_s: float) -> None:
-        """If the workers have `finished`, wait for those of the other machines; otherwise wait at most `grace_s`."""
+        """Release the locks. If the launchers run the servers, also wait while other machines need this one's server.
+
+        If this machine's workers have `finished`, wait until the other machines' workers finish too. Otherwise wait at
+        most `grace_s` seconds.
+        """
         serves = self._settings.colocated
         if finished:
             with contextlib.suppress(ParameterServerError):
@@ -137,14 +161,14 @@ class Rendezvous:
         return calls.result(calls.start(list_locks(catalogue), CALL_S, "listing the machines"))
 
     def _join_launch(self) -> None:
-        """Take the number of the launch from another launcher, or begin a launch, and publish the number as a lock."""
+        """Adopt the number of a running launch or start a new launch, and advertise the number in a lock name."""
         if self._launch_lock is not None and self._launch_lock.held:
             return
         own, prefix = self._settings, f"{self._settings.job_id}.launch-"
         with self._client.lock(f"{own.job_id}.launch", lease=LEASE_S) as turn:
             found, pattern = self._locks(), re.compile(rf"{re.escape(prefix)}(\d+)\.\d+")
             running = (int(match[1]) for one in found.locks if one.queue and (match := pattern.fullmatch(one.name)))
-            # Slower machines may still be in a launch that this machine has finished.
+            # Do not rejoin a launch that this machine has finished, even if slower machines are still in it.
             finished = max([0, *(one.passed_step for one in found.barriers if one.name == self._left)])
             self.launch = self.launch or max((one for one in running if one > finished), default=turn.token)
             lock = self._client.lock(f"{prefix}{self.launch}.{own.node_rank}", lease=LEASE_S, timeout=2 * LEASE_S)
@@ -163,7 +187,7 @@ class Rendezvous:
         return holders
 
     def _is_alive(self, node_rank: int, holder: Holder) -> bool:
-        """Watch the holder until it has renewed its lease several times, or has lost the lock."""
+        """Wait until a lock holder has renewed its lease `RENEWALS` times. Return False if it loses the lock."""
         renewals = 0
         while renewals < RENEWALS:
             time.sleep(POLL_S)
@@ -209,7 +233,11 @@ class Rendezvous:
                 )
 
     def _await_free_ranks(self) -> None:
-        """Workers without their predecessors' session files cannot open a model until the old leases have expired."""
+        """Wait until the rank leases of this node rank's previous workers have expired.
+
+        A worker needs its predecessor's session file to take over a rank immediately. Without that file, for example on
+        a replacement machine, it cannot open the model until the old lease expires.
+        """
         own, end_s = self._settings, time.monotonic() + RANK_LEASE_S
         count = own.ranks // own.nodes
         ranks = [own.node_rank * count + local for local in range(count) if not os.path.exists(own.sessions[local])]
@@ -227,7 +255,7 @@ class Rendezvous:
             time.sleep(POLL_S)
 
     def _look(self) -> None:
-        """Report the machines that have come or gone, and take the node rank again if its lease has expired."""
+        """Report machines that have joined or left, and reacquire the node rank's lock if its lease has expired."""
         own = self._settings
         if not self._lock.held:
             with contextlib.suppress(LockLost):
@@ -259,7 +287,8 @@ class Rendezvous:
         own, step, complete_s, told = self._settings, None, time.monotonic(), False
         while True:
             with contextlib.suppress(ParameterServerError):
-                if step is None:  # the barrier cannot pass without this launcher, so all launchers read the same step
+                # The barrier cannot pass without this launcher, so every launcher computes the same step.
+                if step is None:
                     self._holders()
                     step = self._passed + 1
                 with contextlib.suppress(DeadlineExceeded):
@@ -282,7 +311,7 @@ class Rendezvous:
                 return
             time.sleep(POLL_S)
 
-    # --- explaining a wait
+    # --- reporting why the launcher is waiting
 
     def _called(self, node_rank: int) -> str:
         own = self._settings
@@ -298,7 +327,7 @@ class Rendezvous:
         return len(status.reached(status.ask_all(self._settings.servers))) > len(self._settings.servers) // 2
 
     def _explain_wait(self, error: ParameterServerError) -> None:
-        """Report why the servers are not ready. Raises CommandError if this machine should give up."""
+        """Report why the servers are not ready. Raise `CommandError` if this machine should give up."""
         own, waited_s = self._settings, time.monotonic() - self._started_s
         problems, mismatches = self._host_problems() if own.colocated else ({}, set())
         for node_rank, problem in problems.items():
@@ -317,7 +346,7 @@ class Rendezvous:
             )
 
     def _host_problems(self) -> tuple[dict[int, str], set[int]]:
-        """What is wrong with each host's server, and the hosts whose settings differ from this machine's."""
+        """Return the problem with each node rank's server, and the node ranks whose settings differ from ours."""
         answers = dict(enumerate(status.ask_all(self._settings.servers)))
         cluster = getattr(answers.get(self._settings.node_rank), "cluster", None)
         problems, mismatches = {}, set()

@@ -1,8 +1,9 @@
-"""The three loopback servers of `paramserver launch --local-servers DIR`.
+"""Runs the three loopback servers of `paramserver launch --local-servers DIR`.
 
-Invariants: nothing is written to a directory unless it is empty or holds the state file of an earlier launch; one
-launcher at a time runs a cluster; no server outlives this process (see `paramserver.processes.child`). Starts no thread
-and does not import gRPC, because the launcher forks its workers.
+The launcher writes to DIR only if it is empty or contains the state file of an earlier launch. Only one launcher at a
+time can run a given cluster. No server outlives the launcher (see `paramserver.processes.child`).
+
+This module must not start threads or import gRPC, because the launcher forks its workers.
 """
 
 from __future__ import annotations
@@ -29,16 +30,16 @@ from paramserver.processes.ports import ReservedPorts
 
 NODES = 3
 READY_TIMEOUT_S = 300.0
-"""After a crash a server verifies its log before it is ready, which takes long for a large model."""
+"""The limit is high because a server verifies its log after a crash, which takes a long time for a large model."""
 STATE_FILE = "local-servers.json"
 _NEW_STATE_FILE = f"{STATE_FILE}.new"
 _NOT_INHERITED = ("CONFIG", "JOIN", "LISTEN", "PEER_LISTEN", "LANE_LISTEN", "METRICS_LISTEN", "DIAL", "REQUIRE_TLS")
-"""PARAMSERVER_* settings that cannot apply to three plain-text servers on loopback. Servers inherit all others."""
+"""The PARAMSERVER_* variables that do not apply to unencrypted loopback servers. The servers inherit all others."""
 
 
 @dataclass(frozen=True, slots=True)
 class _State:
-    """The contents of STATE_FILE. `bootstrapped`: all servers have been ready at least once."""
+    """The contents of `STATE_FILE`. `bootstrapped` is True once all servers have been ready at least once."""
 
     token: str
     ports: tuple[int, ...]
@@ -46,10 +47,13 @@ class _State:
 
 
 class LocalServers:
-    """Locks `directory`, which must exist, and reserves ports until `stack` closes. Use it on the main thread.
+    """Manages the three servers. Use this class only on the main thread.
+
+    The constructor locks `directory`, which must exist, and reserves the servers' ports. Both are released when `stack`
+    closes.
 
     Raises:
-        UsageProblems: The directory holds other files, or another launcher runs its cluster.
+        UsageProblems: The directory contains unrelated files, or another launcher is running its cluster.
     """
 
     def __init__(
@@ -96,7 +100,7 @@ class LocalServers:
         return self._children.pids()
 
     def check(self) -> None:
-        """Supervise the servers while no job runs."""
+        """Restart servers that have exited. The launcher calls this before and after the workers run."""
         self._children.restart_exited(stopping=False)
 
     def supervise(self, job: Job) -> None:
@@ -116,7 +120,7 @@ class LocalServers:
         return Child(f"server {node}", command, self._directory / f"server-{node}.log", environment=unset)
 
     def _await_ready(self) -> None:
-        # Watch all servers together: on the first start, the others wait indefinitely for one that has exited.
+        # Watch all servers at once. On a cluster's first start, if one server exits, the others wait for it forever.
         def failed() -> Child | None:
             return next((server for server in self._servers.values() if not server.running), None)
 
@@ -170,8 +174,12 @@ class LocalServers:
         self._state = state
 
     def _exclude_copies(self, stack: ExitStack) -> None:
-        """A copy of the directory is the same cluster: its servers would connect to the original's and corrupt both.
-        The name of an abstract socket serves as a machine-wide lock that the kernel releases."""
+        """Fail if another launcher on this machine is running a copy of this directory.
+
+        A copy has the same cluster identity, so its servers would connect to the original's servers and corrupt both
+        clusters. An abstract Unix socket serves as a machine-wide lock, which the kernel releases when this process
+        exits.
+        """
         try:
             stack.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0paramserver-launch-{self._state.token}")
         except OSError as error:
@@ -183,7 +191,10 @@ class LocalServers:
             ) from None
 
     def _reserve_ports(self, stack: ExitStack) -> None:
-        """Keep the earlier ports where possible. The reservation also holds a port while its server restarts."""
+        """Reserve the servers' ports, reusing those of the previous launch where possible.
+
+        The reservation also keeps other programs from taking a port while its server restarts.
+        """
         ports = stack.enter_context(ReservedPorts(NODES, preferred=self._state.ports)).numbers
         for node, (old, new) in enumerate(zip(self._state.ports, ports, strict=True), 1):
             if old in (0, new):

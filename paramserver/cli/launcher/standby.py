@@ -1,8 +1,15 @@
-"""Starts one rank's processes: cold the first time, and afterwards from a standby that has imported the libraries.
+"""Starts and restarts the worker process of one rank, using a standby process where possible.
 
-hook/sitecustomize.py is the other side. Invariants: a standby starts only after a worker has shown that the command
-loads the hook, because it would otherwise run the script; a standby is used only while the recorded files are
-unchanged; any failure of a standby leads to a cold restart.
+A cold start runs the command from scratch. A warm restart activates a standby, which is a spare process that has
+already imported the worker's libraries. `hook/sitecustomize.py` is the code that runs inside the worker and the
+standby.
+
+These rules keep warm restarts safe:
+
+- A standby starts only after a worker has shown that the command loads the hook. Without the hook, the standby would
+  run the script immediately.
+- A standby is used only if the source files that the worker loaded have not changed.
+- If a standby fails in any way, the restart is cold.
 """
 
 from __future__ import annotations
@@ -21,14 +28,15 @@ from paramserver.cli.launcher.hook import sitecustomize as hook
 from paramserver.cli.launcher.workers import Process, Streams, how_it_ended, spawn
 
 QUIET_S = 1.0
-"""A standby starts when its worker has imported nothing for this long, so that it does not delay the worker."""
+"""A standby starts only after its worker has imported nothing for this long, so that it does not slow the worker down.
+"""
 FORK_TIMEOUT_S = 10.0
 DEATHS_MAX = 3
 _PYTHON = re.compile(r"(python|pypy)[\d.]*t?")
 
 
 def obstacle(command: Sequence[str]) -> str:
-    """Why this command cannot be restarted warm; empty if it can."""
+    """Return the reason why this command cannot be restarted warm, or "" if it can."""
     words = list(command)
     if not _PYTHON.fullmatch(os.path.basename(words[0])):
         words = []
@@ -55,8 +63,13 @@ def _version(path: str) -> str:
 
 
 class Starter:
-    """`environment` returns the rank's environment after a number of restarts. `record` is a file for the worker's
-    imports; with None, every start is cold. `say` must not repeat a line."""
+    """Starts the worker of one rank, and maintains its standby.
+
+    Args:
+        environment: Returns the rank's environment, given its number of restarts.
+        record: The file in which the worker lists its imports. If None, every start is cold.
+        say: Prints a log line. It must suppress duplicates, because this class may report the same line again.
+    """
 
     def __init__(
         self,
@@ -69,7 +82,7 @@ class Starter:
     ) -> None:
         self.restarts = -1
         self.warm = False
-        """Whether the latest start was warm."""
+        """True if the most recent start was warm."""
         self.standby: Process | None = None
         self._rank, self._command, self._environment = rank, command, environment
         self._record, self._selector, self._say = record, selector, say
@@ -95,7 +108,7 @@ class Starter:
         return process or self._start_cold(streams)
 
     def tend(self) -> None:
-        """Follow the worker's imports, and keep a standby running. This never waits."""
+        """Keep a standby running, and pass the worker's new imports to it. This method never blocks."""
         self._read_record()
         self._receive()
         quiet = self._last not in ("", "importing") and time.monotonic() - self._last_s >= QUIET_S
@@ -105,7 +118,7 @@ class Starter:
             return
         if self._imported < len(self._imports):
             self._busy = True
-            with contextlib.suppress(OSError):  # the next call reports that it died
+            with contextlib.suppress(OSError):  # if the standby has died, the next call reports it
                 self._control.send(os.fsencode("\0".join(["import", *self._imports[self._imported]])))
         elif quiet and not self._announced:
             self._announced = True
@@ -135,7 +148,8 @@ class Starter:
 
     def _start_standby(self) -> None:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        read, write = os.pipe()  # Python notes at its start what kind of file its output is
+        # The standby gets a pipe as its output, because Python checks at startup what kind of file its output is.
+        read, write = os.pipe()
         try:
             environment = self._hooked(self.restarts + 1, theirs.fileno())
             self.standby = spawn(self._command, environment, (write, write), theirs.fileno())
@@ -155,7 +169,7 @@ class Starter:
         self._receive()
         if self._control is None or self.standby is None:
             return None
-        # A standby that is still importing becomes the worker itself, so the launcher does not wait for it.
+        # A standby that is still importing is told to become the worker, so that the launcher need not wait for a fork.
         verb = "become" if self._busy else "fork"
         try:
             socket.send_fds(self._control, [f"{verb}\0{self.restarts}".encode()], streams)

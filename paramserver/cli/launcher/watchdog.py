@@ -1,4 +1,4 @@
-"""Finds a worker of this machine that the other ranks have been waiting for too long."""
+"""Detects a hung worker on this machine by asking the servers which ranks the current step is waiting for."""
 
 from __future__ import annotations
 
@@ -23,8 +23,12 @@ POLL_S_MAX = 5.0
 def run(
     servers: Sequence[str], sessions: Sequence[str], limit_s: float, hung: Callable[[int, float, str], None]
 ) -> NoReturn:
-    """Call `hung` with the local rank, the limit and the cause, for as long as a worker hangs. A worker's session file
-    names its model and rank, which distinguishes it from the workers of other jobs on the same servers."""
+    """Poll the servers forever, and report each local worker that has blocked a step for `limit_s` seconds.
+
+    Every poll calls `hung(local_rank, limit_s, cause)` for each such worker. `sessions` lists the local workers'
+    session files. A session file names the worker's model and rank, which distinguishes it from workers of other jobs
+    on the same servers.
+    """
     since: dict[tuple[str, int, frozenset[str], int], float] = {}
     while True:
         time.sleep(min(limit_s / 4, POLL_S_MAX))
@@ -38,6 +42,7 @@ def run(
 
 
 def statuses(servers: Sequence[str]) -> list[pb.NodeStatus]:
+    """Return the status of every node that responds."""
     answers: list[pb.NodeStatus] = []
     with contextlib.suppress(Refusal):
         for address in status.everybody(servers):

@@ -1,4 +1,4 @@
-"""One run of one worker: its process, its output, and how it ended."""
+"""Starts a worker process, forwards its output line by line, and reports how it exited."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 READ_BYTES = 1 << 16
 DRAIN_BYTES = 1 << 20
-"""The limit on what is read from the pipe of a worker that has ended. It is more than a pipe holds."""
+"""The maximum number of bytes to read from the pipe of a worker that has exited. It exceeds a pipe's capacity."""
 _PR_SET_PDEATHSIG = 1
 libc = ctypes.CDLL(None)
 
@@ -23,18 +23,19 @@ Streams = tuple[int, int]
 """The descriptors that become a process's standard output and error."""
 
 
-# Turns the bytes of a pipe into whole lines with a prefix.
-#
-# Invariants: each line is written by one call, so lines of several workers do not mix; a line without an end is written
-# when it has LINE_BYTES_MAX bytes, so memory is bounded. A carriage return ends a line, too, so that progress bars are
-# shown. Must not know: processes.
-
 LINE_BYTES_MAX = 1 << 16
 _ENDS = re.compile(rb"\r\n|\n|\r(?=.)", re.DOTALL)
-"""A carriage return at the very end does not count yet, because its newline may follow."""
+"""Matches a line ending. A carriage return at the end of the data does not match yet, because a newline may follow."""
 
 
 class LineForwarder:
+    """Splits the bytes from a worker's pipe into lines, and writes each line with a prefix.
+
+    Each line is written in one call, so lines of different workers are never interleaved. A line longer than
+    `LINE_BYTES_MAX` is split, which limits memory use. A carriage return also ends a line, so that progress bars
+    appear.
+    """
+
     def __init__(self, prefix: bytes, out: BinaryIO) -> None:
         self._prefix = prefix
         self._out = out
@@ -46,7 +47,7 @@ class LineForwarder:
         for end in _ENDS.finditer(text):
             line = text[start : end.start()]
             start = end.end()
-            if line or end.group().endswith(b"\n"):  # a progress bar begins with its carriage return
+            if line or end.group().endswith(b"\n"):  # skip the empty line before a progress bar's first "\r"
                 whole.append(line)
         self._rest = text[start:]
         while len(self._rest) > LINE_BYTES_MAX:
@@ -56,7 +57,7 @@ class LineForwarder:
             self._write(whole)
 
     def end(self) -> None:
-        """The pipe has ended: write what is left."""
+        """Write the final incomplete line after the pipe has closed."""
         rest, self._rest = self._rest.rstrip(b"\r"), b""
         if rest:
             self._write([rest])
@@ -67,7 +68,7 @@ class LineForwarder:
 
 
 class Process:
-    """A child of the launcher that leads its own session. `popen` is None if the launcher adopted it."""
+    """A child of the launcher that is the leader of its own session. `popen` is None if the launcher adopted it."""
 
     def __init__(self, pid: int, popen: subprocess.Popen[bytes] | None = None) -> None:
         self.pid = pid
@@ -75,20 +76,23 @@ class Process:
         self._reaped = False
 
     def code(self) -> int | None:
-        """The exit status, negative for a signal. The process is not reaped, so its id is not reused yet."""
+        """Return the exit status, which is negative for a signal, or None if the process is still running.
+
+        This does not reap the process, so its id cannot be reused yet.
+        """
         found = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         if found is None:
             return None
         return found.si_status if found.si_code == os.CLD_EXITED else -found.si_status
 
     def signal(self, number: int) -> None:
-        """Signal its process group."""
+        """Send a signal to the process group."""
         if not self._reaped:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, number)
 
     def kill(self) -> None:
-        """Kill its process group, and reap it."""
+        """Kill the process group, and reap the process."""
         if self._reaped:
             return
         self.signal(signal.SIGKILL)
@@ -115,7 +119,7 @@ def spawn(command: Sequence[str], environment: Mapping[str, str], streams: Strea
         stdout=streams[0],
         stderr=streams[1],
         env=environment,
-        start_new_session=True,  # the launcher receives Ctrl-C and forwards it
+        start_new_session=True,  # only the launcher receives Ctrl-C, and forwards it
         preexec_fn=tie,
         pass_fds=keep,
     )
@@ -123,7 +127,11 @@ def spawn(command: Sequence[str], environment: Mapping[str, str], streams: Strea
 
 
 class Worker:
-    """`start` creates the process. Its output goes to `log`, or with the rank as a prefix to the two `outputs`."""
+    """One run of a worker. The constructor calls `start` to create the process.
+
+    If `log` is set, the worker's output is appended to that file. Otherwise each line gets the rank as a prefix and
+    goes to `outputs`, which holds standard output and standard error.
+    """
 
     def __init__(
         self, rank: int, start: Callable[[Streams], Process], log: Path | None, outputs: Sequence[BinaryIO]
@@ -131,11 +139,11 @@ class Worker:
         self.rank = rank
         self.started_s = time.monotonic()
         self.code: int | None = None
-        """Set when the process has exited. Its descendants may still be running."""
+        """The exit status, once the process has exited. Its descendants may still be running."""
         self.kill_at_s: float | None = None
         self.asked_to_stop = self.killed = False
         self.warned_s: float | None = None
-        """When a preemption warning was last forwarded."""
+        """The monotonic time at which the launcher last forwarded a preemption warning (SIGUSR1 or SIGUSR2)."""
         self.pipes: dict[int, LineForwarder] = {}
         with contextlib.ExitStack() as stack:
             streams = []
@@ -151,13 +159,13 @@ class Worker:
             self.process = start((streams[0], streams[1]))
 
     def forward(self, pipe: int) -> int:
-        """Forward what is in the pipe now. Returns the number of bytes, which is 0 at the end of the pipe."""
+        """Forward the data that is in the pipe now. Return the number of bytes, which is 0 at end of file."""
         data = os.read(pipe, READ_BYTES)
         self.pipes[pipe].feed(data)
         return len(data)
 
     def close(self) -> None:
-        """Forward what is still in the pipes."""
+        """Forward the remaining output, and close the pipes."""
         for pipe, lines in self.pipes.items():
             left = DRAIN_BYTES
             with contextlib.suppress(BlockingIOError):

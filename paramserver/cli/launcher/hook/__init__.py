@@ -1,1 +1,4 @@
-"""The directory that the launcher puts on the PYTHONPATH of a Python worker. It must hold no other module."""
+"""Holds the `sitecustomize` module that makes warm restarts possible.
+
+The launcher puts this directory on the PYTHONPATH of a Python worker, so it must contain no other module.
+"""

@@ -1,11 +1,16 @@
-"""Runs inside a Python worker of `paramserver launch` before its script, and makes warm restarts possible.
+"""Makes warm restarts possible. Python runs this module in each worker of `paramserver launch`, before its script.
 
-A worker records which libraries it imports. A standby runs the same command, imports those libraries, and waits here.
-When it is activated it returns, and the interpreter runs the script as usual. See docs/adr/0046-warm-restarts.md.
+A warm restart skips the slow import of libraries such as PyTorch. A running worker writes the libraries that it imports
+to a file, called the record. The launcher then starts a spare process with the same command, called the standby. The
+standby imports the recorded libraries and waits inside this module. When the worker fails, the standby (or a fork of
+it) returns from this module, and the interpreter runs the script as usual. `launcher/standby.py` is the launcher's
+side, and docs/adr/0046-warm-restarts.md explains the design.
 
-Invariants: a standby executes no module of the user; the script and its subprocesses see neither this directory nor
-the launcher's variable. The worker may use another interpreter than the launcher, and the user's modules may shadow
-the standard library, so this file imports only modules that are built in or already loaded.
+A standby never executes any of the user's modules. The script and its subprocesses see neither this directory on their
+path nor the PARAMSERVER_HOOK variable.
+
+This file imports only modules that are built in or already loaded. The worker may use a different interpreter from the
+launcher, and the user's modules may shadow the standard library.
 """
 
 import _thread
@@ -19,7 +24,8 @@ _PR_SET_PDEATHSIG, _SIGKILL = 1, 9
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _bootstrap = sys.modules["_frozen_importlib"]
 
-# For each global random number generator: how to read its state, and how to seed it from the operating system.
+# Maps each module with a global random number generator to two functions. The first reads the generator's state, and
+# the second reseeds it from the operating system.
 _GENERATORS = {
     "random": (lambda module: module.getstate(), lambda module: module.seed()),
     "numpy.random": (lambda module: _numpy_state(module), lambda module: module.seed()),
@@ -28,7 +34,10 @@ _GENERATORS = {
 
 
 class UserCode(BaseException):
-    """A library imports a module of the user in a standby. `except Exception` in the library does not catch it."""
+    """Raised in a standby when a library tries to import one of the user's modules.
+
+    It derives from BaseException so that `except Exception` in the library does not catch it.
+    """
 
 
 def _numpy_state(module) -> list:
@@ -39,12 +48,12 @@ def _numpy_state(module) -> list:
 def _generator_state(name: str) -> object:
     try:
         return _GENERATORS[name][0](sys.modules[name])
-    except Exception:  # another module has this name
+    except Exception:  # an unrelated module has the same name
         return None
 
 
 def _settings() -> dict:
-    """The process-wide settings that a library may read while it is imported, by their names in messages."""
+    """Return the process-wide settings that a library may read at import time. The keys appear in messages."""
     found: dict = {**os.environ, "sys.argv": sys.argv[1:], "the working directory": os.stat(".")[1:3]}
     torch, jax = sys.modules.get("torch"), sys.modules.get("jax")
     found["the default dtype"] = str(getattr(torch, "get_default_dtype", lambda: "torch.float32")())
@@ -77,25 +86,25 @@ def _is_standard(path: str) -> bool:
 
 
 class Imports:
-    """Observes the imports of the main thread, and appends those that a standby may repeat to the record."""
+    """Observes the main thread's imports, and records those that a standby can safely run ahead of the script."""
 
     def __init__(self, record: str) -> None:
         self.record = record
         self.in_standby = False
         self.initial_states: dict = {}
-        """The state of each generator when its module had been imported."""
+        """The state of each random number generator just after its module was imported."""
         self._owner = os.getpid(), _thread.get_ident()
         self.path: list = []
-        """`sys.path` before the library that is being imported."""
+        """The value of `sys.path` before the current library import began."""
         self._packages: dict = {}
         self._missing: set = set()
-        """Imports that failed. A training loop may try them again at every step."""
+        """The modules that failed to import. They are not observed again, since a loop may retry them every step."""
         self._inside = self._stopped = False
         self._user_module = self._main_file = ""
         self._states: dict = {}
         self._expected = _settings()
         self._used: set = set()
-        """The generators that the script has seeded or drawn from."""
+        """The random number generators that the script has seeded or used."""
         words = sys.orig_argv
         self._program = words[len(words) - len(sys.argv)].removeprefix("-m") if sys.argv[0] == "-m" else ""
         self._console_script = os.path.dirname(sys.argv[0]) == os.path.dirname(sys.executable)
@@ -112,7 +121,7 @@ class Imports:
             finally:
                 self._safely(self._end, name, before)
 
-        # Warnings and tracebacks skip the frames of this file name.
+        # Use importlib's file name for the wrapper, because warnings and tracebacks skip frames with that name.
         find_and_load.__code__ = find_and_load.__code__.replace(co_filename=load.__code__.co_filename)
         vars(_bootstrap)["_find_and_load"] = find_and_load
 
@@ -126,7 +135,11 @@ class Imports:
         return {name: _generator_state(name) for name in self.initial_states}
 
     def _safely(self, observe, *arguments):
-        """An error of the hook, for example while the interpreter exits, must not change the result of an import."""
+        """Call `observe`, and stop recording if it raises. Only a standby propagates the error.
+
+        An error in this hook, for example during interpreter shutdown, must not change the result of the worker's
+        import.
+        """
         try:
             return observe(*arguments)
         except Exception:
@@ -136,15 +149,15 @@ class Imports:
             return None
 
     def _kind(self, name: str) -> str:
-        """Whether the module belongs to the "standard" library, another "library", or the "user"."""
+        """Classify a module as "standard" (the standard library), "library" (third-party code) or "user"."""
         package = name.partition(".")[0]
         if package in self._packages:
             return self._packages[package]
-        inside, self._inside = self._inside, True  # a finder may import modules
+        inside, self._inside = self._inside, True  # the finder may import modules itself
         self._packages[package] = "standard"
         try:
             spec = getattr(sys.modules.get(package), "__spec__", None) or _bootstrap._find_spec(package, None)
-        except Exception:  # the import itself reports this
+        except Exception:  # the real import will report this error
             spec = None
         finally:
             self._inside = inside
@@ -155,14 +168,18 @@ class Imports:
             return "standard"
         if self._console_script and not self._program and not self.in_standby:
             self._program = package
-        # A library may generate a module in a directory that it adds to the path, as some versions of PyTorch do.
+        # A module outside site-packages still counts as a library if another library generated it in a directory that
+        # it added to `sys.path`. Some versions of PyTorch do this.
         generated = (self._inside or self.in_standby) and os.path.dirname(path) in set(sys.path) - set(self.path)
         own = package == self._program.partition(".")[0] or not (_is_installed(path) or generated)
         self._packages[package] = "user" if own and package != "paramserver" else "library"
         return self._packages[package]
 
     def _begin(self, name: str) -> "tuple | None":
-        """Returns the process's state if the script, and not a library, starts importing a library."""
+        """Prepare for an import. Return the process's state if the script itself is importing a library.
+
+        Return None for any other import, such as one that a library makes.
+        """
         kind = self._kind(name)
         if kind == "user":
             if self.in_standby:
@@ -205,7 +222,11 @@ class Imports:
             self._inside = False
 
     def _obstacle(self, settings: dict, states: dict, had_context: bool) -> str:
-        """Why the import that has just ended could have another result before the script; empty if it cannot."""
+        """Return why the import that just ended cannot safely run ahead of the script, or "" if it can.
+
+        For example, if the script sets an environment variable and then imports torch, a standby would import torch
+        without that variable.
+        """
         self._used |= {name for name in states if states[name] != self._states.get(name, self.initial_states[name])}
         self._states = self.generator_states()
         changed = sorted(key for key in {*settings, *self._expected} if settings.get(key) != self._expected.get(key))
@@ -227,12 +248,12 @@ class Imports:
         try:
             with open(self.record, "ab", buffering=0) as file:
                 file.write(os.fsencode("\0".join(map(str, fields))) + b"\0\n")
-        except OSError:  # without the complete record, later imports could be repeated in another order
+        except OSError:  # stop, because a gap in the record could make a standby import libraries in another order
             self._stopped = True
 
 
 class Standby:
-    """Imports the libraries that the launcher names, and waits until it becomes a worker or forks one."""
+    """Imports the libraries that the launcher names, and then waits to become a worker or to fork one."""
 
     def __init__(self, imports: Imports, launcher: int, descriptor: int) -> None:
         import _socket
@@ -248,11 +269,12 @@ class Standby:
         imports.in_standby = True
 
     def wait(self) -> None:
-        """Returns only in the process that must run the script."""
+        """Serve the launcher's requests. This returns only in the process that must run the script."""
         while True:
             try:
                 message, rights, _, _ = self._control.recvmsg(MESSAGE_BYTES, 64)
-            except ConnectionResetError:  # the launcher has left a reply unread, but its last message is still queued
+            except ConnectionResetError:
+                # The launcher closed its end without reading our reply. Its last message is still queued, so retry.
                 continue
             if not message:
                 os._exit(0)
@@ -275,17 +297,23 @@ class Standby:
     def _reply(self, message: str) -> None:
         try:
             self._control.send(os.fsencode(message))
-        except ConnectionError:  # the launcher has activated this process meanwhile
+        except ConnectionError:
+            # The launcher has already told this process to become the worker, and has closed its end.
             return
 
     def _import(self, name: str, path: str, program: str, directory: str) -> str:
-        """Returns what went wrong. The interpreter has not set `sys.argv[0]` and `sys.path[0]` yet."""
+        """Import one library as the script would. Return the reason for a failure, or "" on success.
+
+        The interpreter has not set `sys.argv[0]` and `sys.path[0]` yet, so they are temporarily set to `program` and
+        `directory`.
+        """
         environ = type(os.environ)
         get, iterate = environ.__getitem__, environ.__iter__
         listed: list = []
 
         def noting_get(own, key):
-            if key == RESTART_COUNT and not (listed and listed.pop()):  # a copy of all variables does not count
+            # Note that a library has read the restart count, unless it is merely copying the entire environment.
+            if key == RESTART_COUNT and not (listed and listed.pop()):
                 self._read_restart_count = True
             return get(own, key)
 
@@ -314,24 +342,28 @@ class Standby:
         return "it creates a CUDA context" if _has_cuda_context() else ""
 
     def _can_fork(self) -> bool:
-        """Whether a copy of this process equals a process that has imported the libraries itself."""
+        """Return whether a fork of this process would be equivalent to a process that imported the libraries itself."""
         if self._failed or self._read_restart_count or _thread._count():
             return False
         if self._imports.generator_states() != self._imports.initial_states:
             return False
-        if len(os.listdir("/proc/self/fd")) > self._descriptors + 2:  # two have just been received
+        if len(os.listdir("/proc/self/fd")) > self._descriptors + 2:  # allow for the two output streams just received
             return False
-        if len(os.listdir("/proc/self/task")) > 1:  # OpenBLAS stops its threads before a fork, so try one
+        if len(os.listdir("/proc/self/task")) > 1:  # OpenBLAS stops its threads on fork, so fork once and recount
             os.waitpid(os.fork() or os._exit(0), 0)
         return len(os.listdir("/proc/self/task")) == 1
 
     def _fork(self) -> bool:
-        """Create a child of the launcher, which adopts orphans. Returns whether this is the new process."""
+        """Fork a worker. Return True in the worker and False in the standby.
+
+        The fork goes through an intermediate process that exits at once. The launcher adopts the orphaned worker and
+        becomes its parent.
+        """
         import ctypes
         import gc
         import time
 
-        gc.freeze()  # otherwise the worker's first full collection would copy every page
+        gc.freeze()  # otherwise the worker's first full garbage collection would copy every shared page
         if middle := os.fork():
             os.waitpid(middle, 0)
             return False
@@ -344,7 +376,9 @@ class Standby:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, _SIGKILL)
         if os.getppid() != self._launcher:
             os._exit(1)
-        for name, state in self._imports.initial_states.items():  # no library has seeded them
+        # Reseed the generators, or every fork would produce the same numbers. `_can_fork` has checked that no library
+        # has seeded them.
+        for name, state in self._imports.initial_states.items():
             if state is not None:
                 _GENERATORS[name][1](sys.modules[name])
         return True
@@ -355,7 +389,7 @@ class Standby:
             os.dup2(new, stream)
             os.close(new)
             if not self._failed:
-                os.write(stream, os.pread(file, MESSAGE_BYTES, 0))  # what the libraries printed
+                os.write(stream, os.pread(file, MESSAGE_BYTES, 0))  # replay what the libraries printed during import
             os.close(file)
         if self._failed:
             os.execve(sys.executable, sys.orig_argv, {**self._environment, RESTART_COUNT: restarts})
@@ -363,7 +397,7 @@ class Standby:
 
 
 def _step_aside() -> None:
-    """Remove this directory from the path, and run the installation's own sitecustomize."""
+    """Remove this directory from the module search path, and run the installation's own sitecustomize, if any."""
     directory, separator, rest = os.environ.pop("PYTHONPATH").partition(os.pathsep)
     if separator:
         os.environ["PYTHONPATH"] = rest
@@ -383,7 +417,8 @@ def _main() -> None:
     must_wait = bool(control)
     try:
         _step_aside()
-        if os.getppid() == int(launcher):  # otherwise a wrapper has started this interpreter, or the launcher is gone
+        # If the parent is not the launcher, a wrapper program started this interpreter, or the launcher has exited.
+        if os.getppid() == int(launcher):
             imports = Imports(record)
             imports.install()
             if control:
@@ -391,7 +426,7 @@ def _main() -> None:
                 must_wait = False
             imports.start_recording()
     finally:
-        if must_wait:  # the interpreter would run the script, even after an error
+        if must_wait:  # a failed standby must exit here, or the interpreter would go on to run the script
             os._exit(70)
 
 
