@@ -217,7 +217,7 @@ def test_a_rank_in_rounds_is_refused_before_the_name_is_taken(client: paramserve
 @pytest.mark.usefixtures("publisher")
 def test_a_published_name_is_neither_saved_nor_opened_as_a_model(client: paramserver.Client, tmp_path: Path) -> None:
     for call in (lambda: client.save("policy", tmp_path / "policy.npz"), lambda: client.model("policy")):
-        with pytest.raises(errors.InvalidArgument, match=r"'policy' is a name of published weights.*weights mirror"):
+        with pytest.raises(errors.InvalidArgument, match=r"'policy' names published weights.*weights mirror"):
             call()
     assert not list(tmp_path.iterdir())
 
@@ -237,7 +237,7 @@ def test_a_file_that_was_saved_of_a_published_name_replaces_no_versions(
         origin="",
     )
     files.write(tmp_path / "kept.npz", placeholder)
-    with pytest.raises(errors.CheckpointError, match="holds none of its weights"):
+    with pytest.raises(errors.CheckpointError, match="contains no weights"):
         client.load(tmp_path / "kept.npz")
     assert paramserver.Subscriber(client, "kept").pull().version == 3
 

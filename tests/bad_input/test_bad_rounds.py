@@ -50,15 +50,17 @@ def test_rounds_that_are_over_or_have_not_begun(client: paramserver.Client) -> N
     with opened(client, "rounds") as model:
         model.join()
         model.contribute(ZEROS).result()
-        with pytest.raises(errors.FailedPrecondition, match="no contribution to round 0: it is over; this one is 1"):
+        with pytest.raises(
+            errors.FailedPrecondition, match="cannot contribute to round 0: it is over; the current round is 1"
+        ):
             model.contribute(ZEROS, of_round=0)
-        with pytest.raises(errors.FailedPrecondition, match="no contribution to round 7: it has not begun"):
+        with pytest.raises(errors.FailedPrecondition, match="cannot contribute to round 7: it has not begun"):
             model.contribute(ZEROS, of_round=7)
 
 
 def test_who_is_no_member_and_who_is_one_already(client: paramserver.Client) -> None:
     with opened(client) as model:
-        with pytest.raises(errors.FailedPrecondition, match="no member of model 'm'; join"):
+        with pytest.raises(errors.FailedPrecondition, match="not a member of model 'm'; join"):
             model.contribute(ZEROS)
         model.join()
         with pytest.raises(errors.FailedPrecondition, match="has joined already"):

@@ -137,7 +137,7 @@ def test_blocks_that_always_arrive_damaged_are_named_at_the_deadline(
     published(cluster, "damaged", elements=300_000)  # just enough for a lane: it is pulled again and again
     monkeypatch.setattr(blocks, "crc32c", lambda payload: -1)
     with paramserver.connect(cluster.endpoints) as client:
-        with pytest.raises(paramserver.errors.DeadlineExceeded, match=r"group 1: block .* arrived damaged"):
+        with pytest.raises(paramserver.errors.DeadlineExceeded, match=r"group 1: block .* arrived corrupted"):
             paramserver.Subscriber(client, "damaged").pull(timeout=5)
 
 

@@ -67,8 +67,8 @@ class Link:
             warnings.warn(f"computing with NumPy, because {self.device.problem}", RuntimeWarning, stacklevel=2)
         if loss_scale is not None and model.spec.non_finite is not NonFinite.SKIP:
             raise InvalidArgument(
-                f"loss_scale, and a model whose policy is {model.spec.non_finite.name.lower()}",
-                "open it with non_finite=NonFinite.SKIP: a step that overflows is left out by all ranks together",
+                f"loss_scale cannot be used with a model whose policy is {model.spec.non_finite.name.lower()}",
+                "open it with non_finite=NonFinite.SKIP, so that all ranks skip a step that overflows",
             )
         self._model = model
         self._steps = steps = steps_of(model)

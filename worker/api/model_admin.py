@@ -336,7 +336,7 @@ class ModelAdmin:
             if max(len(there), len(asked)) > 1 and there != asked:
                 raise SpecMismatch(
                     f"the {len(there)} fragments of {name!r} do not match the {len(asked)} of the checkpoint",
-                    "load it under another name, or delete that one first",
+                    "load it under another name, or delete the existing model first",
                     found=there[0],
                     asked=asked[0],
                 )
@@ -414,7 +414,7 @@ def _read(path: Path) -> tuple[list[Checkpoint], int]:
     checkpoint = fragments[0]
     if checkpoint.spec.mode is Mode.PUBLISHED:  # Loading this file would replace all published versions.
         raise CheckpointError(
-            f"{str(path)!r} was saved of the published name {checkpoint.spec.name!r}, and holds none of its weights",
-            "paramserver weights mirror and paramserver backup create write those to files",
+            f"{str(path)!r} was saved from the published name {checkpoint.spec.name!r} and contains no weights",
+            "to save published weights, use paramserver weights mirror or paramserver backup create",
         )
     return fragments, path.stat().st_size

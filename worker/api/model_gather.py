@@ -54,7 +54,7 @@ class Gathers:
             # A restarted rank could resume between the two calls, and would not know which call it is making.
             raise FailedPrecondition(
                 f"gather() was already called for step {step}, which has not been pushed yet",
-                "give each call a key= of its own",
+                "pass a different key= in each call",
             )
 
         async def work() -> Gathered:

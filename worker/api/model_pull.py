@@ -52,7 +52,10 @@ class Pulls:
         if consistency is not None and not isinstance(consistency, Consistency):
             raise InvalidArgument(f"consistency {consistency!r}", "expected LINEARIZABLE or bounded(age_ms)")
         if version is not None and consistency is not None:
-            raise InvalidArgument("both version and consistency", "an exact version has one value on every replica")
+            raise InvalidArgument(
+                "both version and consistency",
+                "omit consistency, because an exact version is the same on every replica",
+            )
         if version is not None and if_newer_than is not None:
             raise InvalidArgument("both version and if_newer_than", "pass one of them")
         part = None if tensors is None else self._handle.parts.of(tensors)
@@ -86,7 +89,7 @@ class Pulls:
             if out.flat.size != layout.elements or not same:
                 raise InvalidArgument(
                     "out is not a Tensors of this model and these names",
-                    "pass what pull(), push_pull() or buffer() gave",
+                    "pass a result of pull(), push_pull() or buffer()",
                 )
             if isinstance(out, StagedWeights):
                 return out, None

@@ -96,7 +96,7 @@ class ModelRounds:
         """Return the round that this handle may contribute to now. Raises FailedPrecondition if there is none."""
         member = self._member_engine()
         if member.rank is None:
-            raise FailedPrecondition(f"this handle is no member of model {self._handle.name!r}", "join() first")
+            raise FailedPrecondition(f"this handle is not a member of model {self._handle.name!r}", "join() first")
         current = member.step
         if self._steps.in_flight:
             raise FailedPrecondition(f"round {current} is still in flight", "wait for its future first")
@@ -104,7 +104,9 @@ class ModelRounds:
             check_version("of_round", expected)
             if expected != current:
                 why = "it is over" if expected < current else "it has not begun"
-                raise FailedPrecondition(f"no contribution to round {expected}: {why}", f"this one is {current}")
+                raise FailedPrecondition(
+                    f"cannot contribute to round {expected}: {why}", f"the current round is {current}"
+                )
         return current
 
     def _send(
@@ -141,6 +143,6 @@ class ModelRounds:
     def _member_engine(self) -> MemberEngine:
         if not isinstance(self._handle.engine, MemberEngine):
             raise FailedPrecondition(
-                f"model {self._handle.name!r} is trained in steps, not in rounds", "push_pull() is for it"
+                f"model {self._handle.name!r} is trained in steps, not in rounds", "use push_pull() instead"
             )
         return self._handle.engine

@@ -649,7 +649,7 @@ class Handover:
         self._handle.check()
         with self._lock:
             if self._finished:
-                raise FailedPrecondition(f"step {self.step} was finished before", "begin() another one")
+                raise FailedPrecondition(f"step {self.step} is already finished", "begin() another one")
             if self._missing and not partial:
                 named = listed(f"tensor {name!r}: expected a gradient, received nothing" for name in self._missing)
                 raise InvalidArgument(named, "put() it, or finish(partial=True), which counts it as zeros")
@@ -717,7 +717,7 @@ class Handover:
         if name in self._preparer.frozen:
             raise InvalidArgument(f"tensor {name!r}: expected no gradient, because it is frozen")
         raise FailedPrecondition(
-            f"tensor {name!r} was put before in step {self.step}", "sum the gradients first, and put each tensor once"
+            f"tensor {name!r} was already put in step {self.step}", "sum the gradients first, and put each tensor once"
         )
 
     def _copy(self, name: str, gradient: Any) -> None:

@@ -66,7 +66,7 @@ def replay(
     """
     model = spec.named("replayed")
     if model.mode is not Mode.ROUNDS:
-        raise InvalidArgument("a model that is trained in steps", "expected mode=paramserver.rounds()")
+        raise InvalidArgument("cannot replay a model that is trained in steps", "expected mode=paramserver.rounds()")
     sent = gradient_codec_of("codec", codec)
     if isinstance(sent, GradientCodec):
         raise InvalidArgument(f"codec {codec!r}", "expected 'fp32', 'bf16' or 'fp16'")
@@ -78,7 +78,7 @@ def replay(
         if number != expected:
             raise InvalidArgument(
                 f"round {number} in place of round {expected}",
-                "all are needed, and servers keep the latest 1000: list those of a longer run while it goes on",
+                "replay needs all rounds; servers keep the latest 1000, so save the list regularly in a longer run",
             )
         after = Tensors(layout, weights.flat.copy())
         given: dict[int, _Sent | None] = {}
@@ -86,7 +86,7 @@ def replay(
         for one in group:
             had = every if one.blocks is None else blocks_in(one.blocks)
             if not had <= left:
-                raise InvalidArgument(f"round {number} is there twice", "expected each once, as one list has them")
+                raise InvalidArgument(f"round {number} is listed twice", "pass each round only once")
             left -= had
             members = [member for member in one.members if member.weight]
             for member in members:

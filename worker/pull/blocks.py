@@ -38,11 +38,11 @@ def copy_block(frame: BlockFrame, layout: Layout, target: Values | HeldBlocks, c
         # These weights would not be bit-identical to those that other ranks, or this rank after a restart, use.
         raise ProtocolError(
             f"block {frame.block} from a server: {frame.codec.name}, where {codec.name} was asked for",
-            "is every server of a version that knows it?",
+            "check that every server runs a version that supports this codec",
         )
     if crc32c(frame.payload) != frame.crc:
         raise ChecksumMismatch(
-            f"block {frame.block} at version {frame.version} arrived damaged", "it is asked for again"
+            f"block {frame.block} at version {frame.version} arrived corrupted", "it is requested again"
         )
     try:
         put_block(frame.block, frame.payload, layout, target, codec)

@@ -339,7 +339,7 @@ class Puller:
             raise ProtocolError(f"a server sent block {frame.block}, which was not asked for")
         if len(frame.scalars) < want.numbers:
             # The replica has the version, but not the pin yet, which reaches it a moment after the leader.
-            raise Refusal(Reason.GONE, f"block {frame.block} came without what only a pinned version has")
+            raise Refusal(Reason.GONE, f"block {frame.block} arrived without the optimizer state of the pinned version")
         if not want.fits(frame.version):
             raise ProtocolError(f"a server sent block {frame.block} at version {frame.version}", f"expected {want}")
         bound_ms = want.consistency.bounded_ms
@@ -350,7 +350,7 @@ class Puller:
             copy_block(frame, self._layout, target, self._codec)
         elif want.newer_than is None or frame.version > want.newer_than:
             raise ProtocolError(
-                f"a server sent nothing of block {frame.block} at version {frame.version}", f"expected {want}"
+                f"a server sent no weights for block {frame.block} at version {frame.version}", f"expected {want}"
             )
         missing.discard(frame.block)
         return fresh

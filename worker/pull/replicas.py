@@ -166,6 +166,6 @@ def checked_policy(policy: str, zone: str) -> PullPolicy:
         raise InvalidArgument(f"pull_policy {policy!r}", f"expected one of {', '.join(PullPolicy)}") from None
     if known is PullPolicy.NEAREST and not zone:
         raise InvalidArgument(
-            "pull_policy 'nearest' without a zone", "pass zone=..., the label that near servers have as --zone"
+            "pull_policy 'nearest' without a zone", "pass zone=..., the --zone label of the nearby servers"
         )
     return known

@@ -714,7 +714,7 @@ class Engine:
         elif self.model.spec.ranks > 1:
             parts.append(f"other ranks may not have pushed it ({ABSENT_HINT})")
         if self.model.spec.min_workers > 1:
-            parts.append(f"no step is made with fewer than {self.model.spec.min_workers} workers")
+            parts.append(f"training pauses with fewer than {self.model.spec.min_workers} workers")
         return parts
 
     async def absent_ranks(self) -> list[int]:
@@ -730,8 +730,8 @@ class Engine:
         if flight is not None:
             self._fail_flight(
                 OutcomeUnknown(
-                    f"step {flight.step} was given up: the model was closed while it was in flight",
-                    "open the model again: its `step` says whether it was applied, and computing that one is right",
+                    f"step {flight.step} was abandoned: the model was closed while it was in flight",
+                    "open the model again and continue from its `step`, which shows whether this step was applied",
                     step=flight.step,
                     blocks=flight.unacknowledged,
                 )
@@ -768,7 +768,7 @@ class Engine:
         """Reload the model's description after a server rejected its placement epoch. Return whether it changed."""
         described = await self._catalogue.describe_again(self.model)
         if described.shards != self.model.shards or described.generation != self.model.generation:
-            raise FailedPrecondition("the model's blocks were placed anew", "open the model again")
+            raise FailedPrecondition("the placement of the model's blocks has changed", "open the model again")
         changed = described.placement_epoch != self.model.placement_epoch
         self.model = described
         return changed

@@ -181,12 +181,14 @@ class GradientPreparer:
             if not self.accumulated:
                 raise InvalidArgument("gradients: expected a mapping, received none", "and nothing was accumulated")
             if partial:
-                raise InvalidArgument("partial without gradients", "what is accumulated is of all tensors")
+                raise InvalidArgument(
+                    "partial without gradients", "the accumulated sum covers all tensors, so omit partial="
+                )
             self.accumulated = 0
             flat = self._own()
         elif self.accumulated:
             raise InvalidArgument(
-                f"gradients, and {self.accumulated} that were accumulated",
+                f"gradients were passed while {self.accumulated} are accumulated",
                 "push_pull() without gradients pushes the sum, discard() drops it",
             )
         elif partial:
@@ -227,7 +229,7 @@ class GradientPreparer:
         trained = [tensor.name for tensor in tensors if tensor.name not in ours.names]
         if not trained:
             raise InvalidArgument(
-                "frozen: all tensors", "expected at least one that is trained; without a rank none is"
+                "frozen: all tensors", "leave at least one tensor unfrozen, or omit rank= to only pull"
             )
         self._trained = Parts(self._layout).of(trained)
         shared = ours.blocks & self._trained.blocks
@@ -340,7 +342,7 @@ class GradientPreparer:
     def _staged(self, staged: StagedGradient, step: int) -> PreparedGradient:
         if self.accumulated:
             raise InvalidArgument(
-                f"gradients, and {self.accumulated} that were accumulated",
+                f"gradients were passed while {self.accumulated} are accumulated",
                 "push_pull() without gradients pushes the sum, discard() drops it",
             )
         if not isinstance(staged.values, Encoded):

@@ -162,7 +162,7 @@ class Initializer:
     async def _send_and_open(self, model: Description, initial: Initial, epoch: int) -> None:
         layout = Layout(model.spec)
         if self._values is None and not isinstance(initial, SentByCaller):
-            self.state = f"the initial values of model {model.spec.name!r} are being made"
+            self.state = f"the initial values of model {model.spec.name!r} are being computed"
             self._values = await self._aside(lambda: _laid_out(initial, layout))
         self.state = f"the initial values of model {model.spec.name!r} are being sent"
         try:

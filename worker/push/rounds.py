@@ -325,14 +325,14 @@ class MemberEngine(Engine):
         if view.weights and view.first_step >= self.step:
             if self._on(view):
                 return super().why()
-            return f"round {self.step} was begun without this member: it waits for the weights after it"
+            return f"round {self.step} began without this member, which is waiting for the updated weights"
         missing = ", ".join(map(str, standing.missing))
         members = f"member{'s' * (len(standing.missing) > 1)} {missing}"
         if standing.closes_in_ms:
             return f"round {self.step} waits for {members}, at most {standing.closes_in_ms / 1000:.1f} s more"
         if standing.missing:
-            return f"round {self.step} waits for {members}: it takes at least {spec.min_workers} to be ready"
-        return f"round {self.step} waits for more members: it takes at least {spec.min_workers}"
+            return f"round {self.step} waits for {members}: at least {spec.min_workers} must be ready"
+        return f"round {self.step} waits for more members: it needs at least {spec.min_workers}"
 
 
 class _Displaced(Exception):

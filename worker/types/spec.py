@@ -344,7 +344,7 @@ def check_trained(model: ModelSpec) -> None:
     """Raise InvalidArgument if the name belongs to published weights, whose model is only a placeholder."""
     if model.mode is Kind.PUBLISHED:
         raise InvalidArgument(
-            f"{model.name!r} is a name of published weights, not of a model that is trained",
+            f"{model.name!r} names published weights, not a trainable model",
             "a Subscriber reads them; paramserver weights mirror and paramserver backup create write them to files",
         )
 

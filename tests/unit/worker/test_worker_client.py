@@ -121,7 +121,7 @@ def test_closing_ends_a_step_in_flight() -> None:
     model = model_of(client)
     future = model.push_pull(gradients(0))
     client.close()
-    with pytest.raises(errors.OutcomeUnknown, match="step 0 was given up: the model was closed while") as caught:
+    with pytest.raises(errors.OutcomeUnknown, match="step 0 was abandoned: the model was closed while") as caught:
         future.result(30)
     assert (caught.value.step, caught.value.blocks) == (0, tuple(range(BLOCKS)))
 

@@ -324,5 +324,5 @@ def test_a_server_that_keeps_what_is_newer_to_itself_is_noticed() -> None:
         cluster.pull = lying  # type: ignore[method-assign]
         reader = reader_of(client)
         for how in ({"if_newer_than": 0}, {"min_version": 0}):
-            with pytest.raises(errors.ProtocolError, match="sent nothing of block"):
+            with pytest.raises(errors.ProtocolError, match="sent no weights for block"):
                 reader.pull(**how)

@@ -278,7 +278,7 @@ def test_what_a_put_refuses() -> None:
             with pytest.raises(errors.InvalidArgument, match=words):
                 opened.put(name, gradient)
         opened.put("a", np.zeros((40, 50), np.float64))
-        with pytest.raises(errors.FailedPrecondition, match="tensor 'a' was put before in step 0"):
+        with pytest.raises(errors.FailedPrecondition, match="tensor 'a' was already put in step 0"):
             opened.put("a", np.zeros((40, 50), np.float32))
         for call in (
             lambda: model.begin(),
@@ -293,7 +293,7 @@ def test_what_a_put_refuses() -> None:
         opened.put("b", np.zeros(3000, np.float32))
         opened.put("c", np.zeros(1, np.float32))
         opened.finish().result()
-        with pytest.raises(errors.FailedPrecondition, match="step 0 was finished before"):
+        with pytest.raises(errors.FailedPrecondition, match="step 0 is already finished"):
             opened.finish()
         with pytest.raises(errors.FailedPrecondition, match="step 0 is finished"):
             opened.put("a", np.zeros((40, 50), np.float32))

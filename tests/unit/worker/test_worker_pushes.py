@@ -101,7 +101,7 @@ def test_what_accumulation_refuses() -> None:
         with pytest.raises(errors.InvalidArgument, match="weight nan"):
             model.accumulate(gradients(0), weight=float("nan"))
         model.accumulate(gradients(0))
-        with pytest.raises(errors.InvalidArgument, match="1 that were accumulated"):
+        with pytest.raises(errors.InvalidArgument, match="while 1 are accumulated"):
             model.push_pull(gradients(0))
         model.discard()
         cluster.hold = True

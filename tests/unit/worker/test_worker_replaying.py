@@ -40,15 +40,15 @@ def test_each_block_has_the_mean_of_those_that_it_is_listed_with() -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"rounds": [listed(3, {0: 1})]}, "round 3 in place of round 0; all are needed"),
+        ({"rounds": [listed(3, {0: 1})]}, "round 3 in place of round 0; replay needs all rounds"),
         ({"rounds": [listed(0, {0: 1}), listed(2, {0: 1})]}, "round 2 in place of round 1"),
         ({"rounds": [{"round": 0}]}, "expected what `paramserver model rounds --json` prints"),
         ({"rounds": "rounds"}, "expected what `paramserver model rounds --json` prints"),
         ({"rounds": [listed(0, {})]}, "expected what `paramserver model rounds --json` prints"),
         ({"rounds": [listed(0, {0: -1})]}, "expected what `paramserver model rounds --json` prints"),
         ({"rounds": [listed(0, {0: 1}, [[0, 5]])]}, "where the model has 2; expected the list of this model"),
-        ({"rounds": [listed(0, {0: 1}), listed(0, {0: 1})]}, "round 0 is there twice"),
-        ({"rounds": [listed(0, {0: 1}, [[0, 2]]), listed(0, {0: 1}, [[1, 1]])]}, "round 0 is there twice"),
+        ({"rounds": [listed(0, {0: 1}), listed(0, {0: 1})]}, "round 0 is listed twice"),
+        ({"rounds": [listed(0, {0: 1}, [[0, 2]]), listed(0, {0: 1}, [[1, 1]])]}, "round 0 is listed twice"),
         ({"codec": "int8"}, "codec 'int8'; expected 'fp32', 'bf16' or 'fp16'"),
         ({"spec": paramserver.Spec(ZEROS, paramserver.sgd(1.0))}, "a model that is trained in steps"),
         ({"contribution": lambda *_: {"w": np.zeros(3, np.float32)}}, r"tensor 'w': expected shape \(2000,\)"),
