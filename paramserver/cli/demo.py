@@ -1,7 +1,7 @@
-"""`paramserver demo`: runs `paramserver.lab.demos.steps`, and shows it.
+"""Implements `paramserver demo`, which runs a scenario from `paramserver.lab.demos` and prints its verdict.
 
-With --json the last line of standard output is one object with the figures, and the text for people goes to standard
-error.
+A `Demo` describes what differs between the scenarios. With --json, the last line of standard output is the result as
+one JSON object, and all other text goes to standard error.
 """
 
 from __future__ import annotations
@@ -10,20 +10,23 @@ import json
 import math
 import sys
 from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from paramserver.cli import codes, demo_tables, flags, paths
+from paramserver.cli import codes, flags, paths
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 from paramserver.cli.protocol import PROTOCOL, server_flags
 from paramserver.cli.show import Facts, Screen, box, screen
 
 if TYPE_CHECKING:
-    from paramserver.lab.cluster import Cluster
-    from paramserver.lab.demos.rounds import RoundsOutcome, RoundsProgress
-    from paramserver.lab.demos.steps import DemoOptions, DemoOutcome, Progress
-    from paramserver.lab.demos.verdict import FaultFigure, RunResult
+    from paramserver.lab.demos.driver import Outcome, Progress, Reporter
+    from paramserver.lab.demos.rounds import RoundsOutcome
+    from paramserver.lab.demos.steps import DemoOptions, DemoOutcome
+    from paramserver.lab.demos.tables import TablesOutcome
 
 DESCRIPTION = """\
 Start three servers and two workers on this machine and train a network on handwritten digits. During training, kill
@@ -69,118 +72,159 @@ HAPPENINGS = {
     "worker_leaves": "worker {} left",
     "server_killed": "server {} (a leader) killed",
 }
-WITHOUT_ROUNDS = ("mode", "staleness", "model", "steps", "margin", "codec", "transport")
-RUNS = {
-    "training": "train on digits asynchronously, and kill a server and a worker",
-    "run 1 of 2": "train on digits, and kill a server and a worker",
-    "run 2 of 2": "repeat the training without failures",
-}
 
 
-def run(values: flags.Values, problems: list[str], tamper: Callable[[RunResult], RunResult] | None = None) -> int:
-    """`tamper`: see `paramserver.lab.demos.steps.run_demo`."""
-    from paramserver.lab.demos.steps import run_demo
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """The verdict of a demo: the title to print if it passed, the rows below that, and the object for --json."""
+
+    title: str
+    rows: list[tuple[str, str]]
+    figures: dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Demo:
+    """The parts of the command that differ between demos."""
+
+    prepare: Callable[[flags.Values, list[str]], Callable[[Reporter], Outcome]]
+    """Reads the flags, appends their problems to the list, and returns the function that runs the demo."""
+    summarize: Callable[[Any], Summary]
+    """Takes the outcome of that function."""
+    flag: str = ""
+    rejects: tuple[str, ...] = ()
+    """The flags that cannot be combined with `flag`."""
+    needs_digits: bool = True
+
+
+def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.processes.errors import ProcessError
 
-    if values["tables"]:
-        return demo_tables.run(values, problems)
-    if values["rounds"]:
-        return _run_rounds(values, problems)
-    options = options_of(values, problems)
+    demo = TABLES if values["tables"] else ROUNDS if values["rounds"] else STEPS
+    problems += [f"--{one} cannot be used with {demo.flag}" for one in demo.rejects if one in values.given]
+    if (folder := _folder(values)) is not None:
+        problems += paths.not_empty(folder, "--folder")
+    if demo.needs_digits and find_spec("sklearn") is None:
+        problems.append("the digits data set needs scikit-learn: pip install 'paramserver[demo]'")
+    start = demo.prepare(values, problems)
     flags.raise_problems(problems, "demo")
-    if options.folder is not None:
-        paths.made(options.folder, f"--folder {options.folder}")
+    if folder is not None:
+        paths.made(folder, f"--folder {folder}")
     stream = sys.stderr if values["json"] else sys.stdout
     with screen(stream, plain=values["plain"]) as shown:
         try:
-            outcome = run_demo(options, DemoScreen(shown), tamper)
+            outcome = start(DemoScreen(shown))
         except ProcessError as error:
             raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
-    return tell(outcome, stream, plain=values["plain"], as_json=values["json"])
+    return tell(demo, outcome, stream, plain=values["plain"], as_json=values["json"])
+
+
+def tell(demo: Demo, outcome: Outcome, stream: TextIO, *, plain: bool, as_json: bool) -> int:
+    """Print the verdict to `stream` and, with `as_json`, to standard output. Return the exit code."""
+    summary, passed = demo.summarize(outcome), not outcome.problems
+    rows = [*summary.rows, *(("problem", problem) for problem in outcome.problems)]
+    if not passed:
+        rows.append(("logs and data", str(outcome.folder)))
+    box(summary.title if passed else "The demo failed.", rows, stream, plain=plain, good=passed)
+    if as_json:
+        print(json.dumps(summary.figures), flush=True)
+    return codes.OK if passed else codes.CHECK_FAILED
+
+
+class DemoScreen:
+    """A `Reporter` that writes to a screen. It highlights kills, and the start and the end of each run."""
+
+    def __init__(self, shown: Screen) -> None:
+        self._shown = shown
+
+    def progress(self, progress: Progress) -> None:
+        self._shown.update(Facts(**asdict(progress)))
+
+    def event(self, text: str) -> None:
+        self._shown.event(text, strong="kill" in text or text.startswith(("run ", "training:")))
+
+
+def _folder(values: flags.Values) -> Path | None:
+    return Path(values["folder"]) if values["folder"] else None
+
+
+def _shared_options(values: flags.Values) -> dict[str, Any]:
+    """Return the arguments for `driver.Options`. Without --accuracy-min, each demo keeps its own default."""
+    accuracy = {"accuracy_min": values["accuracy_min"]} if "accuracy_min" in values.given else {}
+    return {
+        "seed": values["seed"],
+        "timeout_s": values["timeout"],
+        "folder": _folder(values),
+        "server_flags": server_flags(values),
+        **accuracy,
+    }
+
+
+def _stalled(ms: float) -> str:
+    if not math.isfinite(ms):
+        return "training stalled for the rest of the run"
+    return f"training stalled for {ms:.0f} ms" if ms < 1000 else f"training stalled for {ms / 1000:.2f} s"
+
+
+# --- the default demo
 
 
 def options_of(values: flags.Values, problems: list[str]) -> DemoOptions:
-    """Adds to `problems` what is wrong with the flags together."""
+    """Return the options of the default demo, and append any conflicts between its flags to `problems`."""
     from paramserver.lab.demos.steps import DemoOptions
 
-    folder = _folder(values, problems)
     options = DemoOptions(
         steps=values["steps"],
         margin=values["margin"],
-        seed=values["seed"],
-        accuracy_min=values["accuracy_min"],
-        timeout_s=values["timeout"],
-        folder=folder,
         model=values["model"],
         mode=flags.mode_of(values, problems),
         staleness=values["staleness"] or 0,
         codec=values["codec"] or "fp32",
-        server_flags=server_flags(values),
         worker_flags=(f"--transport={values['transport']}",) if values["transport"] else (),
+        **_shared_options(values),
     )
     problems += options.validate()
     return options
 
 
-def _folder(values: flags.Values, problems: list[str]) -> Path | None:
-    """--folder. Adds to `problems` what both demos need."""
-    from importlib.util import find_spec
+def _prepare_steps(values: flags.Values, problems: list[str]) -> Callable[[Reporter], Outcome]:
+    from paramserver.lab.demos.steps import run_demo
 
-    folder = Path(values["folder"]) if values["folder"] else None
-    if folder is not None:
-        problems += paths.not_empty(folder, "--folder")
-    if find_spec("sklearn") is None:
-        problems.append("the digits data set needs scikit-learn: pip install 'paramserver[demo]'")
-    return folder
+    return partial(run_demo, options_of(values, problems))
 
 
-def _run_rounds(values: flags.Values, problems: list[str]) -> int:
+def _summarize_steps(outcome: DemoOutcome) -> Summary:
+    verdict, once = outcome.verdict, outcome.reference is None
+    compared = "the final weights" if once else "the final weights of both runs"
+    rows = [
+        ("accuracy", f"{verdict.accuracy:.2%} on held-out digits"),
+        ("steps", f"{verdict.steps}, {verdict.steps_per_s:.1f} steps/s"),
+        *((NAMES[fault.kind].format(node=fault.node), _stalled(fault.stall_ms)) for fault in verdict.faults),
+        ("updates lost", str(verdict.lost)),
+        ("updates applied twice", str(verdict.duplicated)),
+        ("bit-identical", f"{'yes' if verdict.bit_identical else 'no'}, {compared} on all servers"),
+    ]
+    shown = "every push was applied exactly once" if once else "the weights are the same with and without failures"
+    return Summary(f"Nothing was lost: {shown}.", rows, verdict.as_json())
+
+
+# --- --rounds
+
+
+def _prepare_rounds(values: flags.Values, _problems: list[str]) -> Callable[[Reporter], Outcome]:
     from paramserver.lab.demos.rounds import RoundsOptions, run_rounds_demo
-    from paramserver.processes.errors import ProcessError
 
-    problems += [f"--{one} cannot be used with --rounds" for one in WITHOUT_ROUNDS if one in values.given]
-    options = RoundsOptions(
-        seed=values["seed"],
-        accuracy_min=values["accuracy_min"],
-        timeout_s=values["timeout"],
-        folder=_folder(values, problems),
-        server_flags=server_flags(values),
-    )
-    flags.raise_problems(problems, "demo")
-    if options.folder is not None:
-        paths.made(options.folder, f"--folder {options.folder}")
-    stream = sys.stderr if values["json"] else sys.stdout
-    with screen(stream, plain=values["plain"]) as shown:
-        try:
-            outcome = run_rounds_demo(options, RoundsScreen(shown))
-        except ProcessError as error:
-            raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
-    return tell_rounds(outcome, stream, plain=values["plain"], as_json=values["json"])
+    return partial(run_rounds_demo, RoundsOptions(**_shared_options(values)))
 
 
-def tell_rounds(outcome: RoundsOutcome, stream: TextIO, *, plain: bool, as_json: bool) -> int:
-    """The verdict for people and, if asked for, for programs. Returns the exit code."""
+def _summarize_rounds(outcome: RoundsOutcome) -> Summary:
     rows = [
         ("accuracy", f"{outcome.accuracy:.2%} on held-out digits"),
         ("rounds", f"{outcome.rounds}, with {outcome.workers} workers in total"),
-        *(
-            (HAPPENINGS[one.what].format(one.number), f"training stalled for {_ms(one.waited_ms)}")
-            for one in outcome.happenings
-        ),
+        *((HAPPENINGS[one.what].format(one.number), _stalled(one.waited_ms)) for one in outcome.happenings),
         ("bit-identical", f"{'yes' if outcome.same_bits else 'no'}, all servers compared with a replay of the rounds"),
     ]
-    rows += [("problem", problem) for problem in outcome.problems]
-    if not outcome.passed:
-        rows.append(("logs and data", str(outcome.folder)))
-    title = "Workers joined, crashed and left, and nothing was lost." if outcome.passed else "The demo failed."
-    box(title, rows, stream, plain=plain, good=outcome.passed)
-    if as_json:
-        print(json.dumps(_rounds_json(outcome)), flush=True)
-    return codes.OK if outcome.passed else codes.CHECK_FAILED
-
-
-def _rounds_json(outcome: RoundsOutcome) -> dict[str, Any]:
-    return {
+    figures = {
         "accuracy": round(outcome.accuracy, 4),
         "rounds": outcome.rounds,
         "workers": outcome.workers,
@@ -191,105 +235,31 @@ def _rounds_json(outcome: RoundsOutcome) -> dict[str, Any]:
         "digest": outcome.digest,
         "bit_identical": outcome.same_bits,
     }
+    return Summary("Workers joined, crashed and left, and nothing was lost.", rows, figures)
 
 
-def tell(outcome: DemoOutcome, stream: TextIO, *, plain: bool, as_json: bool) -> int:
-    """The verdict for people and, if asked for, for programs. Returns the exit code."""
-    verdict, once = outcome.verdict, outcome.reference is None
-    compared = "the final weights" if once else "the final weights of both runs"
+# --- --tables
+
+
+def _prepare_tables(values: flags.Values, _problems: list[str]) -> Callable[[Reporter], Outcome]:
+    from paramserver.lab.demos.tables import TablesOptions, run_tables_demo
+
+    return partial(run_tables_demo, TablesOptions(steps=values["steps"], **_shared_options(values)))
+
+
+def _summarize_tables(outcome: TablesOutcome) -> Summary:
+    table = outcome.table
     rows = [
-        ("accuracy", f"{verdict.accuracy:.2%} on held-out digits"),
-        ("steps", f"{verdict.steps}, {verdict.steps_per_s:.1f} steps/s"),
-        *((_fault_name(fault), f"training stalled for {_ms(fault.stall_ms)}") for fault in verdict.faults),
-        ("updates lost", str(verdict.lost)),
-        ("updates applied twice", str(verdict.duplicated)),
-        ("bit-identical", f"{'yes' if verdict.bit_identical else 'no'}, {compared} on all servers"),
+        ("accuracy", f"{outcome.accuracy:.2%} on held-out clicks ({outcome.baseline:.2%} without a model)"),
+        ("table", f"{table.rows:,} rows; {table.admitted:,} admitted, {table.evicted:,} evicted"),
+        *((f"{one.what} {one.number} killed", f"training stalled for {one.stall_ms:,.0f} ms") for one in outcome.kills),
+        ("bit-identical", f"{'yes' if outcome.bit_identical else 'no'}, rows and weights of both runs on all servers"),
     ]
-    rows += [("problem", problem) for problem in verdict.problems]
-    if not verdict.passed:
-        rows.append(("logs and data", str(outcome.folder)))
-    shown = "every push was applied exactly once" if once else "the weights are the same with and without failures"
-    title = f"Nothing was lost: {shown}." if verdict.passed else "The demo failed."
-    box(title, rows, stream, plain=plain, good=verdict.passed)
-    if as_json:
-        print(json.dumps(verdict.as_json()), flush=True)
-    return codes.OK if verdict.exit_code == 0 else codes.CHECK_FAILED
+    figures = {key: value for key, value in asdict(outcome).items() if key != "folder"}
+    return Summary("Nothing was lost: the table is the same with and without failures.", rows, figures)
 
 
-def _fault_name(fault: FaultFigure) -> str:
-    return NAMES.get(fault.kind, fault.kind + " {node}").format(node=fault.node)
-
-
-def _ms(value: float) -> str:
-    if not math.isfinite(value):
-        return "the rest of the run"
-    return f"{value:.0f} ms" if value < 1000 else f"{value / 1000:.2f} s"
-
-
-class RoundsScreen:
-    """A `Reporter` of the demo in rounds on a screen."""
-
-    def __init__(self, shown: Screen) -> None:
-        self._shown = shown
-
-    def progress(self, progress: RoundsProgress) -> None:
-        self._shown.update(
-            Facts(
-                title="training",
-                step=progress.round,
-                steps=0,
-                loss=progress.loss,
-                accuracy=progress.accuracy,
-                steps_per_s=progress.rounds_per_s,
-                unit="round",
-                workers=progress.workers,
-            )
-        )
-
-    def event(self, text: str) -> None:
-        self._shown.event(text, strong="kill" in text)
-
-
-class DemoScreen:
-    """A `Reporter` of the lab on a screen."""
-
-    def __init__(self, shown: Screen) -> None:
-        self._shown = shown
-        self._servers: tuple[int, ...] = ()
-
-    def begins(self, run: str, steps: int) -> None:
-        self._shown.event(f"{run}: {RUNS[run]}", strong=True)
-        self._shown.event("starting 3 servers and 2 workers on this machine")
-        self._shown.update(Facts(run, 0, steps))
-
-    def ready(self, run: str, cluster: Cluster) -> None:
-        self._servers = tuple(cluster.addresses)
-        self._shown.event(f"servers are ready: {','.join(cluster.addresses.values())}")
-
-    def progress(self, progress: Progress) -> None:
-        facts = Facts(
-            title=progress.run,
-            step=progress.step,
-            steps=progress.steps,
-            loss=progress.loss,
-            accuracy=progress.accuracy,
-            steps_per_s=progress.steps_per_s,
-            servers=[f"{node} {_doing(node, progress)}" for node in self._servers],
-            notes=[f"waiting for {progress.waiting}"] if progress.waiting else (),
-        )
-        self._shown.update(facts)
-
-    def event(self, run: str, text: str) -> None:
-        self._shown.event(text, strong="kill" in text)
-
-    def ended(self, run: str, result: RunResult) -> None:
-        ends = [record.end for record in result.records if record.end is not None]
-        digests = ", ".join(sorted({end.digest for end in ends})) or "none"
-        digests = "" if run == "training" else f", digest of all weights {digests}"  # workers end at different times
-        self._shown.event(f"{run}: done{digests}", strong=True)
-
-
-def _doing(node: int, progress: Progress) -> str:
-    if node in progress.down:
-        return "down"
-    return "leader" if node in progress.leading else "follower"
+_STEPS_ONLY = ("mode", "staleness", "model", "margin", "codec", "transport")
+STEPS = Demo(_prepare_steps, _summarize_steps)
+ROUNDS = Demo(_prepare_rounds, _summarize_rounds, "--rounds", ("steps", *_STEPS_ONLY))
+TABLES = Demo(_prepare_tables, _summarize_tables, "--tables", ("rounds", *_STEPS_ONLY), needs_digits=False)

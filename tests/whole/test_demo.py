@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from paramserver.cli import main
-from paramserver.cli.demo import RoundsScreen, tell, tell_rounds
+from paramserver.cli.demo import ROUNDS, STEPS, DemoScreen, tell
 from paramserver.cli.show import PlainScreen
 from paramserver.lab.demos import steps as demo
 from paramserver.lab.demos.rounds import RoundsOptions, run_rounds_demo
@@ -128,7 +128,7 @@ def test_one_wrong_weight_fails_it(ran: Ran) -> None:
     outcome = demo.conclude(OPTIONS, ran.outcome.faulted, ran.outcome.reference, ran.outcome.folder, flip_one_bit)
     stream = io.StringIO()
     with contextlib.redirect_stdout(io.StringIO()) as out:
-        code = tell(outcome, stream, plain=True, as_json=True)
+        code = tell(STEPS, outcome, stream, plain=True, as_json=True)
     assert code == 1
     assert "bit-identical: no" in stream.getvalue()
     assert "1 of" in stream.getvalue()
@@ -188,8 +188,8 @@ def test_the_demo_in_rounds(tmp_path: Path) -> None:
     out, err = io.StringIO(), io.StringIO()
     options = RoundsOptions(between=2, accuracy_min=0.7, folder=tmp_path)
     with contextlib.redirect_stdout(out), PlainScreen(err) as shown:
-        outcome = run_rounds_demo(options, RoundsScreen(shown))
-        code = tell_rounds(outcome, err, plain=True, as_json=True)
+        outcome = run_rounds_demo(options, DemoScreen(shown))
+        code = tell(ROUNDS, outcome, err, plain=True, as_json=True)
     assert code == 0, err.getvalue()
     told = json.loads(out.getvalue())
     assert told["bit_identical"] is True

@@ -9,46 +9,40 @@ Each event waits for the previous one to take effect and for some more rounds, n
 from __future__ import annotations
 
 import json
-import shutil
 import statistics
 import sys
-import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from paramserver.common.checksum import digest
-from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.cluster import Cluster
+from paramserver.lab.demos.driver import (
+    ONE_THREAD,
+    WORKERS,
+    Options,
+    Progress,
+    Reporter,
+    Run,
+    drive,
+    exited,
+    new_cluster,
+    recent_rate,
+)
 from paramserver.lab.demos.rounds_worker import LOCAL_STEPS, MODEL
 from paramserver.lab.final import FinalState, Replica, read_final
 from paramserver.lab.records import WholeLines
 from paramserver.processes.child import Child
-from paramserver.processes.errors import DeadlinePassed, ProcessError
-from paramserver.processes.patience import Patience
-
-SERVERS = 3
-POLL_S = 0.02
-ONE_THREAD = dict.fromkeys(("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1")
-"""The rounding of a matrix product depends on the number of BLAS threads."""
+from paramserver.processes.errors import ProcessError
 
 
-@dataclass(frozen=True, slots=True)
-class RoundsOptions:
-    """The options of the demo.
-
-    `between` is the number of rounds after each event, and `timeout_s` limits the entire demo. Without `folder`, logs
-    and data go to a temporary directory that is removed if the demo passes.
-    """
-
+@dataclass(frozen=True, kw_only=True)
+class RoundsOptions(Options):
     between: int = 8
-    seed: int = 1
-    accuracy_min: float = 0.95
-    timeout_s: float = 300.0
-    folder: Path | None = None
-    server_flags: tuple[str, ...] = ()
+    """The number of rounds after each event."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,28 +76,6 @@ class RoundsOutcome:
     problems: tuple[str, ...]
     folder: Path
 
-    @property
-    def passed(self) -> bool:
-        return not self.problems
-
-
-@dataclass(frozen=True, slots=True)
-class RoundsProgress:
-    round: int
-    loss: float
-    accuracy: float
-    rounds_per_s: float
-    workers: tuple[str, ...]
-    """The number and state of each worker, such as "2 trains"."""
-
-
-class Reporter(Protocol):
-    """Displays the progress of the demo."""
-
-    def progress(self, progress: RoundsProgress) -> None: ...
-
-    def event(self, text: str) -> None: ...
-
 
 @dataclass(slots=True)
 class _Worker:
@@ -119,36 +91,30 @@ class _Worker:
 
 def run_rounds_demo(options: RoundsOptions, reporter: Reporter) -> RoundsOutcome:
     """Run the demo. Raises ProcessError if a process fails or times out."""
-    folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
-    try:
-        reporter.event("starting 3 servers and 2 workers on this machine")
-        with Cluster(SERVERS, folder=folder, options=ServerOptions(flags=options.server_flags)) as cluster:
-            outcome = _Run(cluster, options, reporter).run()
-    except ProcessError as error:
-        raise ProcessError(error.cause, error.hint or f"logs are in {folder}") from error
-    except KeyboardInterrupt:
-        if options.folder is None:
-            shutil.rmtree(folder, ignore_errors=True)
-        raise
-    if options.folder is None and outcome.passed:
-        shutil.rmtree(folder, ignore_errors=True)
-    return outcome
+
+    def scenario(folder: Path) -> RoundsOutcome:
+        with new_cluster(options, folder, reporter) as cluster:
+            return _Run(cluster, options, reporter).run()
+
+    return drive(options, scenario)
 
 
-class _Run:
+class _Run(Run):
+    unit = "round"
+
     def __init__(self, cluster: Cluster, options: RoundsOptions, reporter: Reporter) -> None:
-        self._cluster, self._options, self._reporter = cluster, options, reporter
+        super().__init__(cluster, options, reporter)
+        self._options = options
         self._workers: dict[int, _Worker] = {}
         self._ended: dict[int, float] = {}
         """The earliest time at which a worker finished each round, keyed by the resulting version."""
-        self._patience = Patience(options.timeout_s)
         self._happened: list[tuple[str, int, int, float]] = []
 
     def run(self) -> RoundsOutcome:
-        for _ in range(2):
+        for _ in range(WORKERS):
             self._start()
-        self._until(lambda: all(one.counted for one in self._workers.values()), "the first rounds")
-        self._say(f"both workers train and synchronize every {LOCAL_STEPS} steps")
+        self.until(lambda: all(one.counted for one in self._workers.values()), "the first rounds")
+        self.say(f"both workers train and synchronize every {LOCAL_STEPS} steps")
         self._some_rounds()
         self._comes()
         self._loses_a_server()
@@ -161,8 +127,8 @@ class _Run:
 
     def _start(self) -> _Worker:
         number = len(self._workers) + 1
-        command = self._program("--servers", self._cluster.endpoints)
-        process = self._cluster.start_child(f"worker {number}", command, ONE_THREAD)
+        command = self._program("--servers", self.cluster.endpoints)
+        process = self.cluster.start_child(f"worker {number}", command, ONE_THREAD)
         worker = self._workers[number] = _Worker(number, process, WholeLines(process.log))
         return worker
 
@@ -171,10 +137,10 @@ class _Run:
 
     def _comes(self) -> None:
         worker = self._start()
-        self._say(f"starting worker {worker.number}, as if a machine had become available")
-        self._until(lambda: worker.counted, f"worker {worker.number} to join")
+        self.say(f"starting worker {worker.number}, as if a machine had become available")
+        self.until(lambda: worker.counted, f"worker {worker.number} to join")
         self._happens("worker_comes", worker.number)
-        self._say(f"worker {worker.number} joined")
+        self.say(f"worker {worker.number} joined")
         self._some_rounds()
 
     def _dies(self, number: int) -> None:
@@ -182,59 +148,45 @@ class _Run:
         self._happens("worker_killed", number)
         worker.gone = "killed"
         worker.process.kill()
-        self._say(f"kill -9 of worker {number}, which is not restarted")
+        self.say(f"kill -9 of worker {number}, which is not restarted")
         self._some_rounds()
 
     def _leaves(self, number: int) -> None:
         worker = self._workers[number]
         self._happens("worker_leaves", number)
         self._leave(worker)
-        self._say(f"worker {number} has left, as if its machine were needed elsewhere")
+        self.say(f"worker {number} has left, as if its machine were needed elsewhere")
         self._some_rounds()
 
     def _leave(self, worker: _Worker) -> None:
         worker.gone = "left"
-        if code := worker.process.terminate(self._options.timeout_s):
-            hint = f"last lines of {worker.process.log}:\n{worker.process.last_words()}"
-            raise ProcessError(f"worker {worker.number} exited with code {code}", hint)
+        if worker.process.terminate(self._options.timeout_s):
+            raise exited(worker.process)
 
     def _loses_a_server(self) -> None:
-        leader = self._cluster.leader_of(0)
+        leader = self.cluster.leader_of(0)
         self._happens("server_killed", leader)
-        self._cluster.kill(leader)
-        self._say(f"kill -9 of server {leader}, which coordinates the rounds")
+        self.cluster.kill(leader)
+        self.say(f"kill -9 of server {leader}, which coordinates the rounds")
         self._some_rounds()
-        self._cluster.start_server(leader, wait=False)
-        self._say(f"restarting server {leader}")
+        self.cluster.start_server(leader, wait=False)
+        self.say(f"restarting server {leader}")
 
     def _happens(self, what: str, number: int) -> None:
-        self._happened.append((what, number, self._round, time.monotonic()))
+        self._happened.append((what, number, self.step, time.monotonic()))
 
     # --- progress
 
     @property
-    def _round(self) -> int:
+    def step(self) -> int:
         return max(self._ended, default=0)
 
-    def _say(self, text: str) -> None:
-        self._reporter.event(f"round {self._round}: {text}")
-
     def _some_rounds(self) -> None:
-        self._look()
-        until = self._round + self._options.between
-        self._until(lambda: self._round >= until, f"round {until}")
+        self.look()
+        until = self.step + self._options.between
+        self.until(lambda: self.step >= until, f"round {until}")
 
-    def _until(self, condition: Callable[[], bool], what: str) -> None:
-        while not condition():
-            if self._patience.over:
-                raise DeadlinePassed(
-                    f"timed out after {self._options.timeout_s:g} s waiting for {what}",
-                    f"logs are in {self._cluster.folder}",
-                )
-            self._look()
-            time.sleep(POLL_S)
-
-    def _look(self) -> None:
+    def look(self) -> None:
         for worker in self._workers.values():
             for line in worker.lines.read().splitlines():
                 if line.startswith(b'{"event": "round"'):
@@ -243,17 +195,18 @@ class _Run:
                     ended_s = self._ended.get(worker.last["round"], worker.last["time"])
                     self._ended[worker.last["round"]] = min(ended_s, worker.last["time"])
             if not worker.gone and not worker.process.running:
-                hint = f"last lines of {worker.process.log}:\n{worker.process.last_words()}"
-                raise ProcessError(f"worker {worker.number} exited with code {worker.process.code}", hint)
+                raise exited(worker.process)
         if not (newest := self._newest):
             return
-        times = [at for at in self._ended.values() if at > time.monotonic() - 5.0]
-        self._reporter.progress(
-            RoundsProgress(
-                round=self._round,
+        self.reporter.progress(
+            Progress(
+                title="training",
+                step=self.step,
+                steps=0,
                 loss=newest["loss"],
                 accuracy=newest["accuracy"],
-                rounds_per_s=(len(times) - 1) / (max(times) - min(times)) if len(times) > 1 else 0.0,
+                steps_per_s=recent_rate(list(self._ended.values())),
+                unit=self.unit,
                 workers=tuple(
                     f"{one.number} {one.gone or ('trains' if one.last else 'starts')}" for one in self._workers.values()
                 ),
@@ -272,20 +225,20 @@ class _Run:
         for worker in self._workers.values():
             if not worker.gone:
                 self._leave(worker)
-        self._look()
-        self._reporter.event(f"all workers left after round {self._round}")
-        listed = self._cluster.command("model", "rounds", MODEL, "--json")
+        self.look()
+        self.reporter.event(f"all workers left after round {self.step}")
+        listed = self.cluster.command("model", "rounds", MODEL, "--json")
         if listed.returncode:
             raise ProcessError("the rounds could not be listed", listed.stderr.strip())
-        file = self._cluster.folder / "rounds.json"
+        file = self.cluster.folder / "rounds.json"
         file.write_text(listed.stdout)
-        self._reporter.event("replaying the recorded rounds without servers")
-        replaying = self._cluster.start_child("replay", self._program("--replay", str(file)), ONE_THREAD)
-        if replaying.wait(max(1.0, self._patience.left_s)):
+        self.reporter.event("replaying the recorded rounds without servers")
+        replaying = self.cluster.start_child("replay", self._program("--replay", str(file)), ONE_THREAD)
+        if replaying.wait(max(1.0, self.patience.left_s)):
             raise ProcessError("the replay failed", replaying.last_words())
         again = json.loads(replaying.output().splitlines()[-1])
-        self._cluster.await_ready(self._cluster.servers)  # The killed server may still be replaying its log.
-        on_servers = _digests(read_final(self._cluster, MODEL, self._round))
+        self.cluster.await_ready(self.cluster.servers)  # The killed server may still be replaying its log.
+        on_servers = _digests(read_final(self.cluster, MODEL, self.step))
         accuracy = self._newest["accuracy"]
         problems = [
             f"server {node} has weights {digest}, but the replay gives {again['digest']}"
@@ -295,14 +248,14 @@ class _Run:
         if accuracy < self._options.accuracy_min:
             problems.append(f"accuracy {accuracy:.2%}, expected at least {self._options.accuracy_min:.2%}")
         return RoundsOutcome(
-            rounds=self._round,
+            rounds=self.step,
             accuracy=accuracy,
             happenings=self._happenings(),
             workers=len(self._workers),
             digest=again["digest"],
             same_bits=set(on_servers.values()) == {again["digest"]},
             problems=tuple(problems),
-            folder=self._cluster.folder,
+            folder=self.cluster.folder,
         )
 
     def _happenings(self) -> tuple[Happening, ...]:

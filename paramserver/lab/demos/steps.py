@@ -6,57 +6,59 @@ given step, never at a fixed time. The verdict depends only on the servers' stat
 
 from __future__ import annotations
 
-import shutil
-import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
 
 from paramserver.admin import status
 from paramserver.lab import records
-from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster, ServerOptions, WorkerOptions, WorkerProcess
+from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster, WorkerOptions, WorkerProcess
+from paramserver.lab.demos.driver import (
+    SERVERS,
+    WORKERS,
+    Options,
+    Progress,
+    Reporter,
+    Run,
+    drive,
+    exited,
+    new_cluster,
+    recent_rate,
+)
 from paramserver.lab.demos.verdict import KILL_LEADER, KILL_WORKER, Fault, Requirements, RunResult, Verdict, judge
 from paramserver.lab.final import find_model, read_final
 from paramserver.lab.records import Step, Tail, Wait
-from paramserver.processes.errors import DeadlinePassed, ProcessError
-from paramserver.processes.patience import Patience
+from paramserver.processes.errors import ProcessError
 
-SERVERS = 3
-WORKERS = 2
-POLL_S = 0.02
 LEADERS_EVERY_S = 0.5
 MODEL_NAME = "digits"
 FAULTED, REFERENCE, ONLY = "run 1 of 2", "run 2 of 2", "training"
 """The names of the runs on the screen."""
+PURPOSES = {
+    ONLY: "train on digits asynchronously, and kill a server and a worker",
+    FAULTED: "train on digits, and kill a server and a worker",
+    REFERENCE: "repeat the training without failures",
+}
 
 
-@dataclass(frozen=True, slots=True)
-class DemoOptions:
+@dataclass(frozen=True, kw_only=True)
+class DemoOptions(Options):
     """The options of the demo.
 
     Attributes:
         margin: The number of steps required before and after each fault.
-        timeout_s: The time limit for each run.
-        folder: The directory for logs, records and server data. None uses a temporary directory, which is removed if
-            the demo passes.
         model: The network, as in `paramserver worker --model`.
         codec: The encoding of gradients, of returned weights and of the sums in the log.
     """
 
     steps: int = 600
     margin: int = 100
-    seed: int = 1
-    accuracy_min: float = 0.95
-    timeout_s: float = 300.0
-    folder: Path | None = None
     model: str = "mlp"
     codec: str = "fp32"
     mode: str = "bsp"
     staleness: int = 3
     worker_flags: tuple[str, ...] = ()
-    server_flags: tuple[str, ...] = ()
 
     def validate(self) -> list[str]:
         problems = []
@@ -96,56 +98,6 @@ class KillSchedule:
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
-    """The state of a run. `leading` lists the servers that lead a data group, and `down` those that were killed."""
-
-    run: str
-    step: int
-    steps: int
-    loss: float | None
-    accuracy: float | None
-    steps_per_s: float
-    leading: frozenset[int]
-    down: tuple[int, ...]
-    waiting: str = ""
-
-
-class Reporter(Protocol):
-    """Displays the progress of the demo."""
-
-    def begins(self, run: str, steps: int) -> None:
-        """Report that the servers of a run are about to start."""
-
-    def ready(self, run: str, cluster: Cluster) -> None: ...
-
-    def progress(self, progress: Progress) -> None: ...
-
-    def event(self, run: str, text: str) -> None:
-        """Report an event, such as a fault, a new leader or a waiting worker."""
-
-    def ended(self, run: str, result: RunResult) -> None: ...
-
-
-class Silent:
-    """A reporter that shows nothing."""
-
-    def begins(self, run: str, steps: int) -> None:
-        pass
-
-    def ready(self, run: str, cluster: Cluster) -> None:
-        pass
-
-    def progress(self, progress: Progress) -> None:
-        pass
-
-    def event(self, run: str, text: str) -> None:
-        pass
-
-    def ended(self, run: str, result: RunResult) -> None:
-        pass
-
-
-@dataclass(frozen=True, slots=True)
 class DemoOutcome:
     """The results of both runs, and the verdict.
 
@@ -158,32 +110,20 @@ class DemoOutcome:
     reference: RunResult | None
     folder: Path
 
+    @property
+    def problems(self) -> tuple[str, ...]:
+        return self.verdict.problems
 
-def run_demo(
-    options: DemoOptions,
-    reporter: Reporter | None = None,
-    tamper: Callable[[RunResult], RunResult] | None = None,
-) -> DemoOutcome:
-    """Train with faults and then without, and compare the results.
 
-    `tamper` may modify the first result before the comparison. A test uses it to show that one wrong bit is detected.
-    """
-    reporter = reporter or Silent()
-    folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
-    try:
+def run_demo(options: DemoOptions, reporter: Reporter) -> DemoOutcome:
+    """Train with faults and then without, and compare the results."""
+
+    def scenario(folder: Path) -> DemoOutcome:
         faulted = train(options, options.plan, folder / "faulted", ONLY if options.asynchronous else FAULTED, reporter)
         reference = None if options.asynchronous else train(options, None, folder / "reference", REFERENCE, reporter)
-    except ProcessError as error:
-        hint = error.hint or f"logs are in {folder}"
-        raise ProcessError(error.cause, hint) from error
-    except KeyboardInterrupt:
-        if options.folder is None:
-            shutil.rmtree(folder, ignore_errors=True)
-        raise
-    outcome = conclude(options, faulted, reference, folder, tamper)
-    if options.folder is None and outcome.verdict.passed:
-        shutil.rmtree(folder, ignore_errors=True)
-    return outcome
+        return conclude(options, faulted, reference, folder)
+
+    return drive(options, scenario)
 
 
 def conclude(
@@ -193,7 +133,10 @@ def conclude(
     folder: Path,
     tamper: Callable[[RunResult], RunResult] | None = None,
 ) -> DemoOutcome:
-    """Compare the results of the two runs, and return the outcome."""
+    """Compare the results of the two runs, and return the outcome.
+
+    `tamper` may modify the first result before the comparison. A test uses it to show that one wrong bit is detected.
+    """
     if tamper is not None:
         faulted = tamper(faulted)
     requirements = Requirements(
@@ -208,9 +151,10 @@ def conclude(
 
 def train(options: DemoOptions, plan: KillSchedule | None, folder: Path, run: str, reporter: Reporter) -> RunResult:
     """Train once with three servers and two workers, and inject the faults of `plan`, if any."""
-    reporter.begins(run, options.steps)
-    with Cluster(SERVERS, folder=folder, options=ServerOptions(flags=options.server_flags)) as cluster:
-        reporter.ready(run, cluster)
+    reporter.event(f"{run}: {PURPOSES[run]}")
+    reporter.progress(Progress(run, 0, options.steps))
+    with new_cluster(options, folder, reporter) as cluster:
+        reporter.event(f"servers are ready: {cluster.endpoints}")
         watch = _Watch(cluster, options, run, reporter)
         watch.start_workers()
         faults = _inject(watch, plan) if plan is not None else ()
@@ -218,9 +162,10 @@ def train(options: DemoOptions, plan: KillSchedule | None, folder: Path, run: st
         cluster.await_ready(cluster.servers)  # The killed server may still be replaying its log.
         final = read_final(cluster, MODEL_NAME, options.steps * (WORKERS if options.asynchronous else 1))
         some = tuple(records.read(worker.record, rank) for rank, worker in sorted(cluster.workers.items()))
-        result = RunResult(some, final, faults)
-        reporter.ended(run, result)
-        return result
+        digests = ", ".join(sorted({record.end.digest for record in some if record.end is not None})) or "none"
+        # Asynchronous workers finish at different versions, so their digests are not comparable.
+        reporter.event(f"{run}: done" if options.asynchronous else f"{run}: done, digest of all weights {digests}")
+        return RunResult(some, final, faults)
 
 
 def _inject(watch: _Watch, plan: KillSchedule) -> tuple[Fault, ...]:
@@ -258,20 +203,19 @@ class _Rank:
     """Whether the worker was restarted and has not completed a step since."""
 
 
-class _Watch:
+class _Watch(Run):
     """Follows the workers' records and the leaders during a run, and passes them to the reporter."""
 
     def __init__(self, cluster: Cluster, options: DemoOptions, run: str, reporter: Reporter) -> None:
-        self.cluster = cluster
+        super().__init__(cluster, options, reporter)
         self._options = options
         self._run = run
-        self._reporter = reporter
         self._ranks: dict[int, _Rank] = {}
         self._leading: frozenset[int] = frozenset()
         self._leaders_asked_s = 0.0
         self._waiting = ""
         """The reason why a worker is waiting, or "" if none is."""
-        self._patience = Patience(options.timeout_s)
+        self._running = True
 
     def start_workers(self) -> None:
         for rank in range(WORKERS):
@@ -302,29 +246,25 @@ class _Watch:
         rank.process.start()
         return killed_s, restarted_s
 
-    def say(self, text: str) -> None:
-        self._reporter.event(self._run, f"step {self.step}: {text}")
-
     @property
     def step(self) -> int:
         """The number of steps that the slowest worker has completed."""
         return min(rank.step + 1 for rank in self._ranks.values())
 
     def steps_now(self) -> int:
-        self._look()
+        self.look()
         return self.step
 
     def until_step(self, step: int) -> None:
-        while self.step < step:
-            if not self._look():
-                raise ProcessError(
-                    f"training ended at step {self.step}, before step {step}",
-                    "use a directory without data from an earlier run",
-                )
+        self.until(lambda: self.step >= step or not self._running, f"step {step}")
+        if self.step < step:
+            raise ProcessError(
+                f"training ended at step {self.step}, before step {step}",
+                "use a directory without data from an earlier run",
+            )
 
     def until_ended(self) -> None:
-        while self._look():
-            pass
+        self.until(lambda: not self._running, "the workers to finish")
         self.cluster.await_workers(1.0)
 
     def data_leader(self) -> tuple[int, int]:
@@ -335,40 +275,31 @@ class _Watch:
 
     def until_new_leader(self, group: int, old: int) -> None:
         killed_s = time.monotonic()
-        while True:
+
+        def replaced() -> bool:
             leader = status.leader_of(self.cluster.statuses(), group)
-            if leader is not None and leader.node != old:
-                passed_ms = (time.monotonic() - killed_s) * 1000
-                self.say(f"server {leader.node} took over (seen after {passed_ms:.0f} ms)")
-                return
-            self._look()
+            if leader is None or leader.node == old:
+                return False
+            self.say(f"server {leader.node} took over (seen after {(time.monotonic() - killed_s) * 1000:.0f} ms)")
+            return True
+
+        self.until(replaced, "a new leader")
 
     # --- polling
 
-    def _look(self) -> bool:
-        """Read new events, show them, and wait a moment. Returns False when all workers have ended."""
-        if self._patience.over:
-            raise DeadlinePassed(
-                f"timed out at step {self.step} of {self._options.steps} after {self._options.timeout_s:g} s",
-                f"logs are in {self.cluster.folder}",
-            )
-        running = any(rank.process.running for rank in self._ranks.values())
+    def look(self) -> None:
+        # Check this before reading, so that the last events of exited workers are not missed.
+        self._running = any(rank.process.running for rank in self._ranks.values())
         for number, rank in self._ranks.items():
             self._read(number, rank)
-        for rank in self._ranks.values():
             if rank.process.code not in (None, 0):
-                raise ProcessError(
-                    f"{rank.process.name} exited with code {rank.process.code}",
-                    f"last lines of {rank.process.log}:\n{rank.process.last_words()}",
-                )
+                raise exited(rank.process)
         now = time.monotonic()
         if now - self._leaders_asked_s > LEADERS_EVERY_S:
             self._leaders_asked_s = now
             leaders = status.leaders(self.cluster.statuses(timeout_s=LEADERS_EVERY_S))
             self._leading = frozenset(node for group, node in leaders.items() if group != CATALOGUE_GROUP)
-        self._reporter.progress(self._progress(now))
-        time.sleep(POLL_S)
-        return running
+        self.reporter.progress(self._progress())
 
     def _read(self, number: int, rank: _Rank) -> None:
         for event in rank.tail.read():
@@ -395,19 +326,16 @@ class _Watch:
     def _down(self) -> tuple[int, ...]:
         return tuple(node for node, server in self.cluster.servers.items() if not server.running)
 
-    def _progress(self, now: float) -> Progress:
+    def _progress(self) -> Progress:
         slowest = min(self._ranks.values(), key=lambda rank: rank.step)
-        first = self._ranks[0]
-        recent = [at for at in slowest.times if now - at < 5.0]
-        rate = (len(recent) - 1) / (recent[-1] - recent[0]) if len(recent) > 1 and recent[-1] > recent[0] else 0.0
+        roles = dict.fromkeys(self._leading, "leader") | dict.fromkeys(self._down(), "down")
         return Progress(
-            run=self._run,
+            title=self._run,
             step=self.step,
             steps=self._options.steps,
-            loss=first.loss,
-            accuracy=first.accuracy,
-            steps_per_s=rate,
-            leading=self._leading,
-            down=self._down(),
-            waiting=self._waiting,
+            loss=self._ranks[0].loss,
+            accuracy=self._ranks[0].accuracy,
+            steps_per_s=recent_rate(slowest.times),
+            servers=tuple(f"{node} {roles.get(node, 'follower')}" for node in self.cluster.addresses),
+            notes=(f"waiting for {self._waiting}",) if self._waiting else (),
         )

@@ -7,25 +7,31 @@ workers may only advance to the step written in a gate file, so each kill happen
 from __future__ import annotations
 
 import json
-import shutil
 import sys
-import tempfile
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from paramserver.admin import status
-from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.demos.rounds import ONE_THREAD, POLL_S, SERVERS
+from paramserver.lab.cluster import Cluster
+from paramserver.lab.demos.driver import (
+    ONE_THREAD,
+    SERVERS,
+    Options,
+    Progress,
+    Reporter,
+    Run,
+    drive,
+    exited,
+    new_cluster,
+    recent_rate,
+)
 from paramserver.lab.demos.tables_worker import RANKS
 from paramserver.lab.final import find_model
 from paramserver.lab.records import WholeLines
 from paramserver.processes.child import Child
-from paramserver.processes.errors import DeadlinePassed, ProcessError
-from paramserver.processes.patience import Patience
 from paramserver.wire.table_usage import TableUsage, totals
 
 ACCURACY_MIN = 0.75
@@ -34,19 +40,10 @@ Digests = Mapping[tuple[int, int], str]
 """The digest for each (block, node). Each group's part of the table counts as one block."""
 
 
-@dataclass(frozen=True, slots=True)
-class TablesOptions:
-    """The options of the demo.
-
-    `timeout_s` limits each run. Without `folder`, the demo uses a temporary directory and removes it if it passes.
-    """
-
+@dataclass(frozen=True, kw_only=True)
+class TablesOptions(Options):
     steps: int = 600
-    seed: int = 1
     accuracy_min: float = ACCURACY_MIN
-    timeout_s: float = 300.0
-    folder: Path | None = None
-    server_flags: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,32 +81,18 @@ class TablesOutcome:
     folder: Path
 
 
-class Reporter(Protocol):
-    def progress(self, run: str, step: int, loss: float, steps_per_s: float) -> None: ...
-
-    def event(self, text: str) -> None: ...
-
-
 def run_tables_demo(options: TablesOptions, reporter: Reporter) -> TablesOutcome:
     """Run the demo. Raises ProcessError if a process fails or times out."""
-    folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
-    try:
-        reporter.event(f"starting {SERVERS} servers and {RANKS} workers on this machine")
-        with Cluster(SERVERS, folder=folder, options=ServerOptions(flags=options.server_flags)) as cluster:
+
+    def scenario(folder: Path) -> TablesOutcome:
+        with new_cluster(options, folder, reporter) as cluster:
             reporter.event("run 1 of 2: train a click model, and kill a server and a worker")
             disturbed = _Run(cluster, options, reporter, 1).train(kills=True)
             reporter.event("run 2 of 2: repeat the training without failures")
             calm = _Run(cluster, options, reporter, 2).train(kills=False)
-    except ProcessError as error:
-        raise ProcessError(error.cause, error.hint or f"logs are in {folder}") from error
-    except KeyboardInterrupt:
-        if options.folder is None:
-            shutil.rmtree(folder, ignore_errors=True)
-        raise
-    outcome = judged(disturbed, calm, options, folder)
-    if options.folder is None and not outcome.problems:
-        shutil.rmtree(folder, ignore_errors=True)
-    return outcome
+        return judged(disturbed, calm, options, folder)
+
+    return drive(options, scenario)
 
 
 def judged(disturbed: Trained, calm: Trained, options: TablesOptions, folder: Path) -> TablesOutcome:
@@ -136,19 +119,19 @@ def judged(disturbed: Trained, calm: Trained, options: TablesOptions, folder: Pa
     )
 
 
-class _Run:
+class _Run(Run):
     def __init__(self, cluster: Cluster, options: TablesOptions, reporter: Reporter, number: int) -> None:
-        self._cluster, self._options, self._reporter = cluster, options, reporter
+        super().__init__(cluster, options, reporter)
+        self._options = options
         self._title, self._name = f"run {number} of 2", f"clicks-{number}"
         self._gate = cluster.folder / f"{self._name}.gate"
-        self._patience = Patience(options.timeout_s)
         self._workers: dict[int, tuple[Child, WholeLines]] = {}
         self._ends: dict[int, Mapping[str, Any]] = {}
         self._times: list[float] = []
         """The times at which rank 0, which is never killed, completed each step."""
 
     def train(self, *, kills: bool) -> Trained:
-        cluster, steps, killed = self._cluster, self._options.steps, []
+        cluster, steps, killed = self.cluster, self._options.steps, []
         self._allow(0)
         for rank in range(RANKS):
             self._start(rank)
@@ -156,30 +139,32 @@ class _Run:
             self._reach(steps // 4, limit=steps // 2)
             node = cluster.leader_of(1)
             cluster.kill(node)
-            killed.append(("server", node, self._say(f"kill -9 of server {node}, which leads a part of the table")))
+            killed.append(("server", node, self.step))
+            self.say(f"kill -9 of server {node}, which leads a part of the table")
             self._reach(steps // 2 + 1, limit=steps - 1)
             cluster.start_server(node, wait=False)
-            self._say(f"restarting server {node}")
+            self.say(f"restarting server {node}")
             self._reach(3 * steps // 4, limit=steps - 1)
             self._workers[1][0].kill()
-            killed.append(("worker", 1, self._say("kill -9 of worker 1, which is restarted")))
+            killed.append(("worker", 1, self.step))
+            self.say("kill -9 of worker 1, which is restarted")
             self._start(1)
         self._allow(steps)
-        self._until(lambda: len(self._ends) == RANKS, "the workers to finish")
+        self.until(lambda: len(self._ends) == RANKS, "the workers to finish")
         digests, table = cluster.wait_for(self._settled, "all replicas to apply the last step", self._options.timeout_s)
-        self._say(f"done with {table.rows:,} rows, digest {self._ends[0]['digest']}")
+        self.say(f"done with {table.rows:,} rows, digest {self._ends[0]['digest']}")
         stops = [*(step for _, _, step in killed), steps][1:]
         found = (Kill(*one, self._stall_ms(one[2], stop)) for one, stop in zip(killed, stops, strict=True))
         return Trained(tuple(self._ends.values()), digests, table, tuple(found))
 
     def _start(self, rank: int) -> None:
         given = {
-            "servers": self._cluster.endpoints,
+            "servers": self.cluster.endpoints,
             "name": self._name,
             "rank": rank,
             "seed": self._options.seed,
             "steps": self._options.steps,
-            "session": self._cluster.folder / f"{self._name}-{rank}.session",
+            "session": self.cluster.folder / f"{self._name}-{rank}.session",
             "gate": self._gate,
         }
         command = [
@@ -188,7 +173,7 @@ class _Run:
             "paramserver.lab.demos.tables_worker",
             *(f"--{k}={v}" for k, v in given.items()),
         ]
-        child = self._cluster.start_child(f"{self._name} worker {rank}", command, ONE_THREAD)
+        child = self.cluster.start_child(f"{self._name} worker {rank}", command, ONE_THREAD)
         self._workers[rank] = child, WholeLines(child.log)
 
     def _allow(self, steps: int) -> None:
@@ -198,19 +183,15 @@ class _Run:
 
     def _reach(self, step: int, *, limit: int) -> None:
         self._allow(limit)
-        self._until(lambda: len(self._times) >= step, f"step {step}")
+        self.until(lambda: self.step >= step, f"step {step}")
 
-    def _say(self, text: str) -> int:
-        self._reporter.event(f"step {len(self._times)}: {text}")
+    @property
+    def step(self) -> int:
         return len(self._times)
 
-    def _until(self, condition: Callable[[], bool], what: str) -> None:
-        while not condition():
-            if self._patience.over:
-                raise DeadlinePassed(f"timed out after {self._options.timeout_s:g} s waiting for {what}")
-            time.sleep(POLL_S)
-            for rank in self._workers:
-                self._read(rank)
+    def look(self) -> None:
+        for rank in self._workers:
+            self._read(rank)
 
     def _read(self, rank: int) -> None:
         (child, lines), times, loss = self._workers[rank], self._times, None
@@ -222,16 +203,16 @@ class _Run:
                 times.append(line["time"])
                 loss = line["loss"]
         if not running and rank not in self._ends:
-            hint = f"last lines of {child.log}:\n{child.last_words()}"
-            raise ProcessError(f"worker {rank} exited with code {child.code}", hint)
-        if loss is not None and len(recent := times[-50:]) > 1:
-            self._reporter.progress(self._title, len(times), loss, (len(recent) - 1) / (recent[-1] - recent[0]))
+            raise exited(child)
+        if loss is not None:
+            rate = recent_rate(times[-50:])
+            self.reporter.progress(Progress(self._title, self.step, self._options.steps, loss, steps_per_s=rate))
 
     def _stall_ms(self, start: int, stop: int) -> float:
         return 1000 * max((after - before for before, after in pairwise(self._times[start - 1 : stop])), default=0.0)
 
     def _settled(self) -> tuple[Digests, TableUsage] | None:
-        answers = self._cluster.statuses(blocks=True)
+        answers = self.cluster.statuses(blocks=True)
         if len(nodes := status.reached(answers)) < SERVERS:
             return None
         model = find_model(answers, self._name).model

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.cli import codes, main
-from paramserver.cli.demo import tell_rounds
+from paramserver.cli.demo import ROUNDS, tell
 from paramserver.lab.demos.rounds import Happening, RoundsOutcome
 
 
@@ -25,7 +25,7 @@ def test_other_bits_end_with_a_problem_and_an_exit_code(capsys: pytest.CaptureFi
         folder=Path("somewhere"),
     )
     stream = io.StringIO()
-    assert tell_rounds(outcome, stream, plain=True, as_json=True) == codes.CHECK_FAILED
+    assert tell(ROUNDS, outcome, stream, plain=True, as_json=True) == codes.CHECK_FAILED
     told = stream.getvalue()
     for words in (
         "The demo failed",
