@@ -37,7 +37,8 @@ from benchmarks.publishing.weights import Trained
 from paramserver.lab.cluster import Cluster
 from paramserver.model.spec import NonFinite
 from paramserver.processes.child import Child
-from paramserver.worker.publish.contents import BF16, NamedTensors, packed, written
+from paramserver.worker.checkpoint.safetensors_format import BF16
+from paramserver.worker.publish.contents import NamedTensors, packed, written
 from paramserver.worker.publish.deltas import Delta
 from paramserver.worker.publish.held import VersionCache
 

@@ -27,7 +27,8 @@ WAIT_MS = 60_000
 
 def our_publisher(servers: str) -> Callable[[Bits, int], dict[str, Any]]:
     import paramserver
-    from paramserver.worker.publish.contents import BF16, NamedTensors, written
+    from paramserver.worker.checkpoint.safetensors_format import BF16
+    from paramserver.worker.publish.contents import NamedTensors, written
 
     publisher = paramserver.Publisher(paramserver.connect(servers, timeout=120), NAME)
 

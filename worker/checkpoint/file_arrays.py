@@ -6,7 +6,6 @@ The libraries of these formats write only whole arrays, so this module reads and
 from __future__ import annotations
 
 import io
-import json
 import math
 import os
 import struct
@@ -22,17 +21,17 @@ import numpy.typing as npt
 import xxhash
 
 from paramserver.common.scratch_file import SYNC_BYTES, ScratchFile
+from paramserver.worker.checkpoint.safetensors_format import (
+    PARSE_ERRORS,
+    TYPE_NAMES,
+    TensorLocation,
+    build_header,
+    parse_header,
+)
 from paramserver.worker.errors import CheckpointError
 
 SLICE_BYTES = 4 << 20
-HEADER_BYTES_MAX = 100_000_000
-"""The limit of the safetensors library."""
-DTYPES = {
-    **{f"I{8 * size}": np.dtype(f"<i{size}") for size in (1, 2, 4, 8)},
-    **{f"U{8 * size}": np.dtype(f"<u{size}") for size in (1, 2, 4, 8)},
-    **{f"F{8 * size}": np.dtype(f"<f{size}") for size in (2, 4, 8)},
-}
-_LENGTH = struct.Struct("<Q")
+_NUMBER_TYPES = {name: dtype for dtype, name in TYPE_NAMES.items() if dtype.kind in "iuf"}
 _ZIP_HEAD = struct.Struct("<26xHH")  # the lengths of a member's name and extra field
 
 
@@ -131,16 +130,8 @@ def _write_values(file: IO[bytes], array: AnyArray) -> None:
 
 
 def write_safetensors(file: IO[bytes], arrays: Mapping[str, AnyArray], metadata: Mapping[str, str]) -> None:
-    names = {dtype: name for name, dtype in DTYPES.items()}
     ordered = sorted(arrays.items(), key=lambda item: -item[1].dtype.itemsize)  # so that each one is aligned
-    header: dict[str, Any] = {"__metadata__": dict(metadata)}
-    end = 0
-    for name, array in ordered:
-        offsets = [end, end := end + array.nbytes]
-        header[name] = {"dtype": names[array.dtype], "shape": list(array.shape), "data_offsets": offsets}
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
-    file.write(_LENGTH.pack(len(text)) + text)
+    file.write(build_header(((name, TYPE_NAMES[array.dtype], array.shape) for name, array in ordered), metadata))
     for _, array in ordered:
         _write_values(file, array)
 
@@ -150,15 +141,10 @@ def open_safetensors(path: Path) -> tuple[dict[str, FileArray], dict[str, str]]:
     `metadata["name"]` is that type. Raises CheckpointError and OSError."""
     with path.open("rb") as file:
         size, opened = os.fstat(file.fileno()).st_size, OpenFile(file)
-        length = int.from_bytes(file.read(_LENGTH.size), "little")
-        start = _LENGTH.size + length
         try:
-            if length > HEADER_BYTES_MAX or start > size:
-                raise ValueError("it has no complete header")
-            header = json.loads(file.read(length))
-            metadata = dict(header.pop("__metadata__", None) or {})
-            arrays = {name: _located(opened, start, entry) for name, entry in header.items()}
-        except (AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
+            start, tensors, metadata = parse_header(lambda offset, count: os.pread(opened.number, count, offset), size)
+            arrays = {name: _located(opened, tensor) for name, tensor in tensors.items()}
+        except PARSE_ERRORS as error:
             hint = "the file is corrupt, or has another format"
             raise CheckpointError(f"invalid safetensors file: {str(error)[:200]}", hint) from None
     for array in sorted(arrays.values(), key=lambda array: (array.offset, array.nbytes)):
@@ -170,16 +156,13 @@ def open_safetensors(path: Path) -> tuple[dict[str, FileArray], dict[str, str]]:
     return arrays, metadata
 
 
-def _located(file: OpenFile, start: int, entry: Mapping[str, Any]) -> FileArray:
-    shape, (first, last) = tuple(entry["shape"]), entry["data_offsets"]
-    if any(type(number) is not int or number < 0 for number in (*shape, first, last)):
-        raise ValueError("a shape or an offset is invalid")
-    size = max(1, (last - first) // max(1, math.prod(shape)))
-    dtype = DTYPES.get(entry["dtype"])
+def _located(file: OpenFile, tensor: TensorLocation) -> FileArray:
+    kind, shape, start, stop = tensor
+    dtype = _NUMBER_TYPES.get(kind)
     if dtype is None:
-        dtype = np.dtype(f"V{size}", metadata={"name": str(entry["dtype"])})
-    array = FileArray(file, start + first, shape, dtype)
-    if array.nbytes != last - first:
+        dtype = np.dtype(f"V{max(1, (stop - start) // max(1, math.prod(shape)))}", metadata={"name": kind})
+    array = FileArray(file, start, shape, dtype)
+    if array.nbytes != stop - start:
         raise ValueError("the size of an array does not match its shape")
     return array
 

@@ -20,10 +20,10 @@ from paramserver.common.checksum import digest
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.types import FLOAT
 from paramserver.worker import errors
+from paramserver.worker.checkpoint.safetensors_format import BF16
 from paramserver.worker.device.arrays import widened
 from paramserver.worker.errors import InvalidArgument, ProtocolError
 from paramserver.worker.publish.contents import (
-    BF16,
     FLOATS,
     VALUES8,
     Array,

@@ -7,12 +7,12 @@ own description. Must not know: clusters, versions.
 
 from __future__ import annotations
 
-import json
 import sys
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -25,6 +25,18 @@ from paramserver.model.spec import TENSORS_MAX, NonFinite
 from paramserver.numerics.codecs import Codec, Encoded, encode, finite
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker import errors
+from paramserver.worker.checkpoint.safetensors_format import (
+    BF16,
+    F8_E4M3,
+    F8_E5M2,
+    LENGTH_BYTES,
+    METADATA,
+    PARSE_ERRORS,
+    TYPE_NAMES,
+    TYPES,
+    build_header,
+    parse_header,
+)
 from paramserver.worker.device.arrays import bits_of, check_plain, widened
 from paramserver.worker.errors import InvalidArgument, ProtocolError
 from paramserver.worker.publish.deltas import WORD_BYTES, WORTH, DeltaBuilder
@@ -53,38 +65,15 @@ class Packed:
         return self.flat.view(np.uint8)[: self.size]
 
 
-BF16, F8_E4M3, F8_E5M2 = "BF16", "F8_E4M3", "F8_E5M2"
-TYPES: dict[str, np.dtype[Any]] = {
-    "F64": np.dtype("<f8"),
-    "F32": FLOAT,
-    "F16": np.dtype("<f2"),
-    BF16: np.dtype("<u2"),
-    "I64": np.dtype("<i8"),
-    "I32": np.dtype("<i4"),
-    "I16": np.dtype("<i2"),
-    "I8": np.dtype("i1"),
-    "U64": np.dtype("<u8"),
-    "U32": np.dtype("<u4"),
-    "U16": np.dtype("<u2"),
-    "U8": np.dtype("u1"),
-    "BOOL": np.dtype("?"),
-    F8_E4M3: np.dtype("u1"),
-    F8_E5M2: np.dtype("u1"),
-}
-"""As safetensors names them, and what NumPy reads them as; it has no type for the bits of bfloat16 and float8."""
-_NAMES = {dtype: name for name, dtype in TYPES.items() if name not in (BF16, F8_E4M3, F8_E5M2)}
 FLOAT8 = {"float8_e4m3fn": F8_E4M3, "float8_e5m2": F8_E5M2}
 """By the names that ml_dtypes, JAX and PyTorch give them."""
 FLOATS = ("F64", "F32", "F16", BF16)
 ROUNDED = {None: None, "fp32": "F32", "bf16": BF16, "fp16": "F16"}
 """What `dtype` of a publisher makes of floats; None: nothing."""
-ALIGNED = 8
 LOOKED_AT = 1021
 """One byte in so many says whether a version is mostly new. Odd, so that each byte of a number has its turn."""
 BESIDE_FROM = 8 << 20
 """Versions of so many bytes are compared on two threads."""
-DESCRIPTION_BYTES_MAX = 100_000_000
-"""As safetensors has it."""
 
 
 def packed(
@@ -113,26 +102,15 @@ def written(
 ) -> Packed:
     """`arrays`: name -> type as safetensors names it, and the array; of bfloat16 its bits. `before`: as of `packed`."""
     order = sorted(arrays, key=lambda name: (-arrays[name][1].itemsize, name))
-    description: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
-    end = 0
-    for name in order:
-        kind, array = arrays[name]
-        description[name] = {
-            "dtype": kind,
-            "shape": list(array.shape),
-            "data_offsets": [end, end := end + array.nbytes],
-        }
-    text = json.dumps(description, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % ALIGNED)
-    layout, first = digest([text]), ALIGNED + len(text)
-    size = first + end
+    header = build_header(((name, arrays[name][0], arrays[name][1].shape) for name in order), metadata or None)
+    layout = digest([header[LENGTH_BYTES:]])
+    *starts, size = accumulate((arrays[name][1].nbytes for name in order), initial=len(header))
     again = before is not None and before.layout == layout
     flat = before.flat if before is not None and again else np.zeros(-(-size // FLOAT.itemsize), FLOAT)
     raw = flat.view(np.uint8)
     if not again:
-        raw[:ALIGNED] = np.frombuffer(len(text).to_bytes(ALIGNED, "little"), np.uint8)
-        raw[ALIGNED:first] = np.frombuffer(text, np.uint8)
-    places = [(first + description[name]["data_offsets"][0], arrays[name][1]) for name in order]
+        raw[: len(header)] = np.frombuffer(header, np.uint8)
+    places = [(start, arrays[name][1]) for start, name in zip(starts, order, strict=True)]
     if before is None or not again or _mostly_new(raw, places):
         for start, array in places:
             np.copyto(raw[start : start + array.nbytes].view(array.dtype).reshape(array.shape), array)
@@ -209,7 +187,7 @@ def _checked_name(name: object) -> str:
         raise InvalidArgument(
             f"tensor {str(name)[:50]!r}", f"expected a printable name of 1 to {NAME_CHARACTERS_MAX} characters"
         )
-    if name == "__metadata__":
+    if name == METADATA:
         raise InvalidArgument(f"the tensor name {name!r} is reserved by safetensors", "rename the tensor")
     return name
 
@@ -217,7 +195,7 @@ def _checked_name(name: object) -> str:
 def _typed(name: str, array: Array, bits: str, dtype: str | None, non_finite: NonFinite) -> tuple[str, Array]:
     """The type's name, and the array. `bits`: as of `_bits_of`."""
     array = array.astype(array.dtype.newbyteorder("<"), copy=False)
-    kind = bits or _NAMES.get(array.dtype)
+    kind = bits or TYPE_NAMES.get(array.dtype)
     if kind is None:
         raise InvalidArgument(f"tensor {name!r}: {array.dtype}", f"expected one of {', '.join(TYPES)}")
     if kind in FLOATS and (wanted := ROUNDED[dtype] or kind) != kind:
@@ -261,27 +239,15 @@ class NamedTensors(Mapping[str, Array]):
         """Name -> type, shape, and its bytes, in alphabetical order."""
         self._fingerprints: dict[str, Fingerprint] | None = None
         try:
-            length = int.from_bytes(raw[:ALIGNED].tobytes(), "little")
-            if length > min(DESCRIPTION_BYTES_MAX, raw.size - ALIGNED):
-                raise ValueError("the header is longer than the data")
-            first = ALIGNED + length
-            data = raw[first:]
-            description = json.loads(raw[ALIGNED : ALIGNED + length].tobytes())
-            self.metadata: dict[str, str] = dict(description.get("__metadata__") or {})
-            for name, said in sorted(description.items()):
-                if name != "__metadata__":
-                    if isinstance(kind := said["dtype"], str) and kind not in TYPES:
-                        raise ProtocolError(
-                            f"tensor {name!r} is of type {kind!r}", f"expected one of {', '.join(TYPES)}"
-                        )
-                    start, stop = said["data_offsets"]
-                    shape = tuple(map(int, said["shape"]))
-                    if not 0 <= start <= stop <= data.size or np.prod(shape, dtype=object) * TYPES[
-                        said["dtype"]
-                    ].itemsize != (stop - start):
-                        raise ValueError(f"the offsets of tensor {name!r} do not match its shape or the file")
-                    self.tensors[name] = (said["dtype"], shape, data[start:stop])
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+            header = parse_header(lambda offset, count: raw[offset : offset + count].tobytes(), raw.size)
+            self.metadata = header.metadata
+            for name, (kind, shape, start, stop) in sorted(header.tensors.items()):
+                if kind not in TYPES:
+                    raise ProtocolError(f"tensor {name!r} is of type {kind!r}", f"expected one of {', '.join(TYPES)}")
+                if stop > raw.size:
+                    raise ValueError(f"the offsets of tensor {name!r} do not match its shape or the file")
+                self.tensors[name] = (kind, shape, raw[start:stop])
+        except PARSE_ERRORS as error:
             raise ProtocolError(f"invalid safetensors data: {error!r}"[:300]) from None
 
     @classmethod

@@ -21,12 +21,13 @@ import shutil
 import tempfile
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from paramserver.common.file_names import sibling
+from paramserver.worker.checkpoint.safetensors_format import build_header
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import INDEX, TORCH
-from paramserver.worker.publish.contents import ALIGNED, NamedTensors
+from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.names import unwrapped
 
 if TYPE_CHECKING:
@@ -53,14 +54,8 @@ def safetensors_file(contents: NamedTensors, *, unwrap: bool) -> list[bytes | me
     of PyTorch's wrappers, with which `from_pretrained` would initialize the model randomly."""
     names = unwrapped(contents) if unwrap else {}
     order = sorted(contents, key=lambda name: (-contents.bits(name)[0].itemsize, name))  # keeps each tensor aligned
-    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-    end = 0
-    for name in order:
-        kind, shape, raw = contents.tensors[name]
-        header[names.get(name, name)] = {"dtype": kind, "shape": shape, "data_offsets": [end, end := end + raw.size]}
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % ALIGNED)
-    return [len(text).to_bytes(ALIGNED, "little") + text, *(contents.tensors[name][2].data for name in order)]
+    header = build_header(((names.get(name, name), *contents.tensors[name][:2]) for name in order), {"format": "pt"})
+    return [header, *(contents.tensors[name][2].data for name in order)]
 
 
 def with_dtype(config: bytes, contents: NamedTensors) -> bytes:
