@@ -1,6 +1,6 @@
-"""Answers from the bundled networks: `paramserver worker` trains them, and images are posted.
+"""Classifies images with the bundled networks that `paramserver worker` trains.
 
-Invariant: images are normalised as they were for training. Must not know: HTTP, where weights come from.
+Images are normalized in the same way as during training.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from paramserver.worker.publish.subscriber import Weights
 
 
 class Bundled:
-    """Makes predictors; `data` and `classes` as for training."""
+    """Creates a predictor for each version. `data` and `classes` must be the values that were used for training."""
 
     def __init__(self, data: str, classes: int) -> None:
-        """Raises InvalidArgument."""
+        """Load the data set to find its image size and normalization. Raises InvalidArgument."""
         known = sources.load(data, classes=classes, bad_rows="skip")
         self._image = known.image
         self._classes = known.classes
@@ -30,7 +30,7 @@ class Bundled:
         self._mean, self._deviation = known.mean, known.deviation
 
     def __call__(self, weights: Weights) -> Predict:
-        """Raises ValueError for weights of something else."""
+        """Return a predictor for these weights. Raises ValueError if they do not belong to a bundled network."""
         held = arrays(weights)
         network = self._network(held)
 
@@ -56,7 +56,7 @@ class Bundled:
         return network
 
     def _images(self, inputs: Any) -> Array:
-        """[n, height, width], normalised."""
+        """Check the posted images and return them normalized, with shape (n, height, width)."""
         height, width = self._image
         low, high = self._range
         expected = f"expected a list of images, each {height} rows of {width} pixels from {low:g} to {high:g}"

@@ -1,4 +1,4 @@
-"""What Prometheus reads of a process that serves. Names follow those of the servers' series."""
+"""The Prometheus metrics of a serving process. Their names follow the conventions of the servers' metrics."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Follows the versions of one name on background threads, and knows how stale the served version is.
+"""Receives new versions of published weights on background threads, and tracks how stale the served version is.
 
-One thread receives versions. Another checks that the client still works, and replaces it after a restore, when the
-servers at the same addresses are a different cluster. Invariant: staleness is reset only by receiving a
-version or by a response from the servers. Must not know: HTTP, predictors.
+One thread receives versions. A second thread checks that the client still works. After a restore from backup, the
+servers at the same addresses form a different cluster, so that thread replaces the client.
+
+Staleness is reset only when a version arrives or the servers confirm that the served version is the newest.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class VersionFollower:
 
     @property
     def problem(self) -> str:
-        """Why no versions can arrive although the servers are running. Empty during an outage."""
+        """The reason why no version can arrive although the servers are running. It is empty during an outage."""
         return self._rejected or self._pull_failed or (self._replicas.problem if self._replicas.rows_lost else "")
 
     @property
@@ -92,7 +93,7 @@ class VersionFollower:
                     self._replicas.take(weights)
                     del weights  # a rejected version must not stay in memory
                     self._caught_up()
-            except Exception as error:  # also MemoryError: the next version may fit
+            except Exception as error:  # This includes MemoryError, because the next version may fit.
                 if self._ended.is_set() or subscriber is not self._subscriber:
                     return
                 failed = f"{type(error).__name__}: {error}"

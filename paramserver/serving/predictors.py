@@ -1,11 +1,11 @@
-"""What answers requests: a function or a class of the user, given as `module:name`.
+"""Loads the predictor: the user's function or class that handles requests, given as `module:name`.
 
-A function gets the weights and what was posted:
+A function receives the weights and the posted JSON value:
 
     def predict(weights, inputs):
         return np.asarray(inputs) @ weights["w"]
 
-A class is made once for each version, and then called for each request, for what takes long to prepare:
+Use a class if preparation is slow. It is instantiated once per version, and the instance is called for each request:
 
     class Predict:
         def __init__(self, weights):
@@ -14,9 +14,7 @@ A class is made once for each version, and then called for each request, for wha
 
         def __call__(self, inputs): ...
 
-Both find a model's embedding tables in `weights.tables`.
-
-Must not know: HTTP, where weights come from.
+In both cases, the model's embedding tables are in `weights.tables`.
 """
 
 from __future__ import annotations
@@ -35,8 +33,9 @@ from paramserver.worker.publish.subscriber import Weights
 from paramserver.worker.publish.table_readers import TableReaders
 
 Predict: TypeAlias = Callable[[Any], Any]
-"""What was posted, read as JSON -> what is answered, which has to fit into JSON; arrays do. Raises ValueError,
-TypeError or LookupError for what cannot be answered."""
+"""A function from the posted JSON value to the predictions, which may contain JSON types and arrays. It raises
+ValueError, TypeError or LookupError for invalid inputs.
+"""
 Maker: TypeAlias = Callable[[Weights], Predict]
 
 
@@ -61,11 +60,11 @@ class _Tables(TableReaders):
 
 
 class NoPredictor(Exception):
-    """`module:name` names nothing that can answer. Its cause is the error of the module itself, if there is one."""
+    """`module:name` does not refer to a usable predictor. If the import raised, `__cause__` is that error."""
 
 
 def from_module(text: str) -> Maker:
-    """Modules are looked for in the working folder, too. Raises NoPredictor."""
+    """Import the predictor `module:name`, also searching the current directory. Raises NoPredictor."""
     module, _, name = text.partition(":")
     if "" not in sys.path:
         sys.path.insert(0, "")
@@ -75,7 +74,7 @@ def from_module(text: str) -> Maker:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise NoPredictor(f"module {module!r} needs {error.name!r}, which is not installed") from None
         raise NoPredictor(f"there is no module {module!r} in the current directory or on the Python path") from None
-    except (Exception, SystemExit) as error:  # a script may end its process
+    except (Exception, SystemExit) as error:  # A script may call sys.exit() when it is imported.
         raise NoPredictor(f"module {module!r} cannot be imported: {type(error).__name__}: {error}") from error
     predictor = getattr(found, name, None)
     if not callable(predictor):
@@ -88,7 +87,7 @@ def from_module(text: str) -> Maker:
 
 
 def arrays(weights: Weights) -> Mapping[str, npt.NDArray[Any]]:
-    """By name, converted once for all requests, and read-only: all requests of a version share them."""
+    """Convert the tensors to NumPy arrays. The arrays are read-only, because all requests for a version share them."""
     found = _Arrays()
     found.tables = _Tables(weights.tables)
     for name, array in weights.items():

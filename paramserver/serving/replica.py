@@ -1,9 +1,10 @@
-"""Decides which version of the weights answers requests.
+"""Decides which version of the weights handles each request.
 
-A version with the same tensor names, shapes and dtypes as the working one replaces it at once. Any other version is a
-candidate until it has answered a request; a request that it fails is answered by the working version. Invariants: each
-response comes from one version; a version that the predictor cannot load never replaces one that works. Must not know:
-HTTP, where weights come from.
+The working version is the version in use. A new version with the same tensor names, shapes and dtypes replaces it at
+once. Any other new version is only a candidate until it has handled a request successfully. If the candidate fails on a
+request, the working version handles that request.
+
+Each response comes from a single version. A version that the predictor cannot load never replaces the working version.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ class LoadedVersion:
     epoch: int
     predict: Predict
     tensors: object = field(default=None, repr=False)
-    """Equal for versions with the same tensor names, shapes and dtypes."""
+    """The tensor names, shapes and dtypes, for comparison with another version."""
     caches: tuple[CachedTable, ...] = field(default=(), repr=False)
-    """They are shared by all versions until the model is replaced, and then stop working."""
+    """The caches of the embedding tables. All versions share them, and they stop working when the model is replaced."""
 
 
 class PredictorUnavailable(Exception):
@@ -48,12 +49,12 @@ class PredictorFailed(Exception):
 
 
 class LoadedVersions:
-    """One thread calls `take`, and any number of threads call `predict`."""
+    """Holds the working version and the candidate. One thread calls `take`, and any thread may call `predict`."""
 
     def __init__(self, name: str, make: Maker, first: Callable[[LoadedVersion | PredictorUnavailable], None]) -> None:
-        """`first` receives the first replica, or the reason why it could not be created."""
+        """`first` is called with the first loaded version, or with the reason why it could not be loaded."""
         self.problem = ""
-        """Why the newest version is not being served; empty if it is."""
+        """The reason why the newest version is not being served, or an empty string."""
         self.pulled = 0
         """The number of the newest version that was received."""
         self._name = name
@@ -68,7 +69,7 @@ class LoadedVersions:
 
     @property
     def serving(self) -> LoadedVersion | None:
-        """The replica that is expected to answer the next request."""
+        """The version that is expected to handle the next request."""
         with self._lock:
             return self._working if self._candidate is None or self.problem else self._candidate
 
@@ -93,7 +94,7 @@ class LoadedVersions:
             self._caches = caches = tuple(one for one in weights.tables.values() if isinstance(one, CachedTable))
         try:
             replica = LoadedVersion(weights.version, weights.epoch, self._make(weights), _tensors(weights), caches)
-        except (Exception, SystemExit) as error:  # the thread has to survive both
+        except (Exception, SystemExit) as error:  # The receiving thread must survive any error in the user's code.
             self._report(weights.version, error)
             if self._working is None:
                 self._first(PredictorUnavailable(self.problem))
@@ -110,8 +111,11 @@ class LoadedVersions:
             self._first(replica)
 
     def predict(self, parse: Callable[[], Any]) -> tuple[LoadedVersion, Any]:
-        """Return the replica that answered and its predictions. `parse` returns the inputs, and is called once per
-        attempt because a predictor may modify them. Raises PredictorFailed, and whatever `parse` raises."""
+        """Run the predictor, and return the version that was used and its predictions.
+
+        `parse` returns the inputs. It is called once per attempt, because a predictor may modify them. Raises
+        PredictorFailed and any error of `parse`.
+        """
         with self._lock:
             working, candidate = self._working, self._candidate
         assert working is not None
@@ -120,7 +124,7 @@ class LoadedVersions:
         try:
             predictions = _attempt(candidate, parse())
         except PredictorFailed as failed:
-            predictions = _attempt(working, parse())  # if this fails too, the request says nothing about the candidate
+            predictions = _attempt(working, parse())  # If the working version fails too, the candidate is not blamed.
             with self._lock:
                 if self._candidate is candidate and not self.problem:
                     self._report(candidate.version, failed.error)
@@ -144,5 +148,5 @@ def _attempt(replica: LoadedVersion, inputs: Any) -> Any:
 
 
 def _tensors(weights: Weights) -> object:
-    """Names, dtypes and shapes, read without converting any tensor."""
+    """Return the name, dtype and shape of each tensor without converting it."""
     return [(name, dtype, shape) for name, (dtype, shape, _) in weights._contents.tensors.items()]

@@ -1,8 +1,10 @@
-"""A process that answers `POST /predict` from the newest version of some weights.
+"""The HTTP service that responds to `POST /predict` with the newest version of published weights.
 
-Owns its paths, and the order of starting and ending. Invariants: an accepted request is answered, also during shutdown,
-unless its client left while it was queued; a status of 4xx means that the request is at fault. Must not know: how
-weights are read, what answers.
+This module defines the endpoints and the order of startup and shutdown. The handlers run on the event loop, and
+predictions run in a thread pool.
+
+Every accepted request gets a response, even during shutdown, unless its client disconnected while it was queued. A 4xx
+status always means that the request is at fault.
 """
 
 from __future__ import annotations
@@ -33,12 +35,14 @@ CONNECTIONS_MAX = 1024
 FIRST_S = 5.0
 """How long a request waits for the first version."""
 LAG_S = 2.0
-"""How long a scrape waits for the servers to say which version is the newest."""
+"""How long a metrics scrape waits for the servers to report the newest version."""
 GRACE_S = 5.0
-"""How stale the version may become while the servers reject this process, before /readyz fails."""
+"""If the servers reject this process, /readyz fails once the served version has been stale for this long."""
 SENTENCE_MAX = 1000
 OF_INPUTS = (ValueError, TypeError, LookupError, InvalidArgument)
-"""What a predictor raises for inputs of another shape or type than it expects. All else is a defect of its own."""
+"""The errors that a predictor raises for inputs of the wrong shape or type. Any other error counts as a bug in the
+predictor.
+"""
 
 
 class Service:
@@ -52,7 +56,7 @@ class Service:
         request_bytes_max: int,
         staleness_s_max: float | None = None,
     ) -> None:
-        """Binds the address. Raises OSError. `staleness_s_max`: /readyz fails above it, whatever the cause."""
+        """Bind the address. /readyz fails whenever the staleness exceeds `staleness_s_max`. Raises OSError."""
         self._name = name
         self._make = make
         self._staleness_s_max = staleness_s_max or math.inf
@@ -60,14 +64,14 @@ class Service:
         self._follower: Source | None = None
         self._threads = threads
         self._pending = 0
-        """Requests that are being computed or are queued."""
+        """The number of requests that are running or queued."""
         self._there = asyncio.Event()
-        """There is a version."""
+        """Set when the attempt to load the first version has finished."""
         self._figures = Figures(name)
         self._predicting = ThreadPoolExecutor(threads, "predict")
         self._asking = ThreadPoolExecutor(1, "lag")
         self._lag: asyncio.Future[float] | None = None
-        """What is being asked of the servers, perhaps since an earlier scrape."""
+        """The latest query for the lag. A query that an earlier scrape started may still be running."""
         self._server = HttpServer(
             {"/healthz": self._lives, "/readyz": self._ready, "/metrics": self._series},
             {"/predict": self._predict},
@@ -78,7 +82,8 @@ class Service:
 
     async def run(self, follow: Callable[[LoadedVersions], Source], ready: Callable[[LoadedVersion], None]) -> None:
         """Serve until SIGTERM or SIGINT. `follow` creates the source of versions. `ready` is called once, with the
-        first replica. Raises PredictorUnavailable."""
+        first loaded version. Raises PredictorUnavailable.
+        """
         loop = asyncio.get_running_loop()
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -121,7 +126,7 @@ class Service:
     def _replica(self) -> LoadedVersion | None:
         return self._replicas.serving if self._replicas is not None else None
 
-    # --- paths
+    # --- endpoints
 
     async def _lives(self) -> Answer:
         return said(200, "alive")
@@ -150,7 +155,7 @@ class Service:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._there.wait(), FIRST_S)
         begun = time.monotonic()
-        # A client that only closes its sending side looks like one that has left, so only queued requests are dropped.
+        # A half-closed connection looks like a disconnected client, so only queued requests are dropped.
         left = client_left.get() if self._pending >= self._threads else None
         self._pending += 1
         try:
@@ -196,7 +201,7 @@ def _no_constant(name: str) -> NoReturn:
 
 
 def _plain(value: Any) -> Any:
-    """Arrays and their scalars, of NumPy and whoever else has `tolist`."""
+    """Convert an array or scalar that has `tolist`, such as a NumPy array, to JSON types."""
     if not hasattr(value, "tolist"):
         raise TypeError(f"{type(value).__name__} is not a JSON type")
     return value.tolist()

@@ -1,4 +1,4 @@
-"""What the service needs from a source of weights, and the source for weights that never change."""
+"""Defines the interface for a source of weights, and the source that serves a fixed export file."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paramserver.worker.publish.weights import Weights
 
 
 class Source(Protocol):
-    """Passes versions to `LoadedVersions`. `Follower` documents the properties."""
+    """Passes versions to `LoadedVersions`. See `VersionFollower` for the meaning of the properties."""
 
     def start(self) -> None: ...
 
