@@ -1,1 +1,9 @@
-"""Whole models as files: saved from a cluster, loaded into one."""
+"""Saves models from a cluster to checkpoint files, and loads them back.
+
+- `contents` defines a checkpoint and validates it. `tables` adds embedding tables, and `runs` adds DiLoCo fragments.
+- `files` reads and writes the files. `safetensors_format` handles the safetensors header.
+- `file_arrays` and `file_flat` keep large arrays on disk.
+- `save` reads a model from the cluster, with the help of `blocks` and `shared_state`.
+- `load` sends a checkpoint to the cluster.
+- `table_import` reads the initial rows of a table from a file.
+"""

@@ -1,9 +1,14 @@
-"""Reads the blocks of a pinned model into the arrays of a checkpoint (R4 pinned-step).
+"""Reads the blocks of a model at a pinned version into the arrays of a checkpoint (R4 pinned-step).
 
-A job that ends in the middle of a step leaves some blocks at the pinned version and the others one version earlier (S6
-two-versions). The servers keep the earlier weights of the updated blocks, but not their earlier optimizer state. Such a
-model is therefore read as it is: the weights of the last complete step, and the updates that were already applied.
-Tables do keep all of their previous step, so they are read at the last complete step.
+A pin makes the servers keep one version while training continues. A job that ends in the middle of a step leaves some
+blocks at the pinned version and the others one version earlier (S6 two-versions). The servers keep the earlier weights
+of the updated blocks, but not their earlier optimizer state. The checkpoint therefore stores the weights of the last
+complete step together with the updates that were already applied.
+
+For example, block 0 is at version 8 and block 1 at version 7. The checkpoint has step 7 and holds version 7 of both
+blocks' weights. It also holds version 8 of block 0, with that version's optimizer state.
+
+Tables keep their entire previous step, so they are always read at the last complete step.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ from paramserver.worker.types.consistency import LINEARIZABLE
 Pages: TypeAlias = Callable[..., AsyncIterator[Page]]
 """Reads the pages of one table at the pinned step. It takes `since=`, as `PageReader.pages` does."""
 ReadTable: TypeAlias = Callable[[TableSpec, Pages, Callable[[int], None]], Awaitable[Any]]
-"""The last argument is to be called with the size of each page."""
+"""A function that reads one table. It must call its last argument with the size of each page."""
 
 BATCH_BYTES = 32 << 20
 """A large model is pulled and written to its temporary files in batches of this size."""
@@ -46,7 +51,7 @@ BATCH_BYTES = 32 << 20
 
 @dataclass(frozen=True, slots=True)
 class Blocks:
-    """The arrays of a `Checkpoint`, and the tracked state that belongs to them."""
+    """The arrays for a `Checkpoint`, and the ranks' tracked state (`records`) at the same step."""
 
     step: int
     weights: AnyFlat
@@ -73,8 +78,9 @@ class BlockReader:
         directory: Path,
         read_table: ReadTable | None = None,
     ) -> None:
-        """`pin`: its number, by which an asynchronous model is read in place of a version (Y4 one-moment).
-        `directory`: for the temporary files that receive the rows of tables, and the arrays of a large model."""
+        """An asynchronous model has no common version, so it is read by the pin's number, `pin` (Y4 one-moment).
+        `directory` holds the temporary files for table rows and for the arrays of a large model.
+        """
         self._pages = pages
         self._directory = directory
         self._read_table: ReadTable = read_table or self._spool
@@ -100,7 +106,7 @@ class BlockReader:
         return weights
 
     async def read(self, step: int, arrived: Callable[[int], None], updated: Collection[int] = ()) -> Blocks:
-        """Read version `step`, waiting for it if necessary. `updated`: the blocks that are one version further."""
+        """Read version `step`, waiting for it if necessary. The blocks in `updated` are already at `step + 1`."""
         layout, puller = self._layout, self._puller(arrived)
         pages = partial(self._pages.pages, version=step, state=not self._weights_only, pin=self._pin)
         tables = [await self._read_table(one, partial(pages, at), arrived) for at, one in enumerate(layout.spec.tables)]
@@ -153,7 +159,7 @@ class BlockReader:
 
     async def _spool(self, spec: TableSpec, pages: Pages, arrived: Callable[[int], None]) -> SavedTable:
         def written(size: int) -> None:
-            self.total_bytes += size  # the size of a table is known only at its end
+            self.total_bytes += size  # The size of a table is not known in advance.
             arrived(size)
 
         return await spooled(spec, pages(), self._directory, written, weights_only=self._weights_only)

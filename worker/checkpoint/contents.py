@@ -1,16 +1,22 @@
-"""A checkpoint of a model: what is in it, and how it is laid out in a file.
+"""Defines the contents of a checkpoint, converts them to named arrays, and validates them after reading.
 
-Owns the values, their names in the file, and every check of a file that was read. Names: a tensor's weights have its
-own name; the optimizer's arrays are `optimizer/SLOT/TENSOR` (no tensor's name holds a slash), its numbers
-`optimizer/scalars`, fp64, a row a block. Beside them stands one JSON text, which says what the file is, and the digest
-of each array. Version 2 is written only for a model with parameter groups or tracked state: buffers have no optimizer
-arrays, shorter rows of numbers are padded with zeros, and `state/N` holds the bytes of the N-th record.
-Version 3 is written only for an unfinished step: `unfinished/N` holds the next weights of a run of blocks from N on.
-Version 5 is written only for an asynchronous model: each row of numbers ends with the block's clocks.
-Version 6 is written only for a model with tables, whose arrays stay in the file (`tables.py`).
-Invariants: `unpacked(packed(c)) == c`; what `unpacked` returns has been checked against its own spec and
-digests, in full, before anything else is done with it; it raises only CheckpointError. Must not know: clusters, file
-formats (`files.py`).
+A checkpoint consists of named arrays and one JSON text. The text describes the model and lists each array's digest.
+Weights are stored under their tensor's name, which never contains a slash. Optimizer state is stored as
+`optimizer/SLOT/TENSOR`, where a slot is one array of state, such as momentum. `optimizer/scalars` has one float64 row
+per block.
+
+A file uses a newer format version only if it needs that version's feature:
+
+- Version 2 adds parameter groups and the ranks' tracked state. Buffers have no optimizer arrays, and short rows of
+  scalars are padded with zeros. `state/N` holds the bytes of the N-th record of tracked state.
+- Version 3 adds a partly applied step. `unfinished/N` holds the next weights of consecutive blocks, starting at block
+  N.
+- Version 4 adds DiLoCo fragments (`runs.py`).
+- Version 5 adds asynchronous models. Each row of scalars ends with the block's clocks, which count each rank's pushes.
+- Version 6 adds embedding tables, whose arrays are not read into memory (`tables.py`).
+
+`unpacked` is the inverse of `packed`. It checks everything against the spec and the digests before it returns, and
+raises only CheckpointError. File formats are handled in `files.py`.
 """
 
 from __future__ import annotations
@@ -45,7 +51,7 @@ VERSION = 6
 OPTIMIZER, SCALARS, STATE, UNFINISHED = "optimizer/", "optimizer/scalars", "state/", "unfinished/"
 STEP_MAX = 2**62
 TEXT_BYTES_MAX = 32 << 20
-"""Of the JSON text: 65,536 tensors with names of 200 characters fit."""
+"""The size limit of the JSON text. It is enough for 65,536 tensors with names of 200 characters."""
 
 Arrays: TypeAlias = dict[str, Any]
 """NumPy arrays, and a `FileArray` for each array of a table or of a large checkpoint."""
@@ -53,8 +59,11 @@ Arrays: TypeAlias = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class PartialStep:
-    """The part of the next step that was applied when training stopped. `weights` (elements,) holds the next version of
-    `blocks`, and the checkpoint's optimizer state of these blocks belongs to that version."""
+    """The updates of the next step that were already applied when training stopped.
+
+    `weights` is a flat array of the model's size that holds the next version of `blocks`. For these blocks, the
+    checkpoint's optimizer state also belongs to the next version.
+    """
 
     blocks: Runs
     weights: AnyFlat
@@ -62,11 +71,11 @@ class PartialStep:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    """Everything that is needed to go on with training.
+    """Everything that is needed to resume training.
 
-    weights (elements,); slots: one such array for each of the optimizer's; scalars (blocks, numbers) fp64. rates:
-    (step, learning rate), ascending, of the changes of the learning rate: the last one up to `step`, and those ahead.
-    origin: where it was saved, for people.
+    `weights` is a flat array of all elements. `slots` has one such array per kind of optimizer state. `scalars` has one
+    float64 row per block. `rates` lists changes of the learning rate as (step, rate) in ascending order: the last
+    change up to `step`, and all later ones. `origin` is a human-readable note on where the checkpoint was saved.
     """
 
     spec: ModelSpec
@@ -80,7 +89,7 @@ class Checkpoint:
     unfinished: PartialStep | None = None
     tables: tuple[SavedTable, ...] = ()
     part_clocks: tuple[Clocks, ...] = ()
-    """Of an asynchronous model with tables: the clocks of each part."""
+    """The clocks of each partition of the tables. Only an asynchronous model has them."""
 
     @property
     def nbytes(self) -> int:
@@ -88,7 +97,7 @@ class Checkpoint:
 
 
 def initial_scalars(layout: Layout) -> npt.NDArray[np.float64]:
-    """The numbers of all blocks before the first update, a row per block, padded with zeros."""
+    """Return the scalars of all blocks before the first update, with one zero-padded row per block."""
     rows = [first_scalars(layout, block) for block in range(layout.blocks)]
     scalars = np.zeros((layout.blocks, max(map(len, rows), default=0)), np.float64)
     for block, row in enumerate(rows):
@@ -97,13 +106,13 @@ def initial_scalars(layout: Layout) -> npt.NDArray[np.float64]:
 
 
 def weights_of(checkpoint: Checkpoint) -> Arrays:
-    """The weights and buffers alone, with tied tensors under all their names."""
+    """Return only the weights and buffers. A tied tensor appears under each of its names."""
     views = tensors_of(Layout(checkpoint.spec), checkpoint.weights)
     return {name: views[one.name] for one in checkpoint.spec.tensors for name in names_of(one)}
 
 
 def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
-    """What a file holds: arrays by name (views), and the text."""
+    """Return the named arrays and the JSON text to store in a file. The arrays may be views of the checkpoint."""
     layout = Layout(checkpoint.spec)
     arrays: Arrays = dict(tensors_of(layout, checkpoint.weights))
     for name, slot in zip(checkpoint.spec.optimizer.slots, checkpoint.slots, strict=True):
@@ -146,7 +155,7 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
 
 
 def _places(layout: Layout, blocks: Runs) -> dict[str, slice]:
-    """The arrays of an unfinished step, and which elements of the model each one holds."""
+    """Map the name of each array of a partly applied step to the elements of the model that it holds."""
     return {
         f"{UNFINISHED}{first}": slice(layout.block_slice(first).start, layout.block_slice(first + count - 1).stop)
         for first, count in blocks
@@ -154,8 +163,7 @@ def _places(layout: Layout, blocks: Runs) -> dict[str, slice]:
 
 
 def read_text(text: str) -> dict[str, Any]:
-    """Parse the JSON text of a file. Raises CheckpointError unless it is a checkpoint of a version that this program
-    reads."""
+    """Parse the JSON text of a file. Raises CheckpointError unless it describes a checkpoint in a supported version."""
     if len(text) > TEXT_BYTES_MAX:
         raise CheckpointError(f"the metadata has {len(text)} bytes", f"expected at most {TEXT_BYTES_MAX}")
     try:
@@ -175,7 +183,7 @@ def read_text(text: str) -> dict[str, Any]:
 
 
 def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
-    """The checkpoint, after every part of it was checked. Raises CheckpointError."""
+    """Validate the arrays and the JSON text of a file, and return the checkpoint. Raises CheckpointError."""
     said = read_text(text)
     try:
         spec = _spec_from_json(said["model"])
@@ -316,7 +324,9 @@ def _spec_to_json(spec: ModelSpec) -> dict[str, Any]:
 
 
 def _table_to_json(spec: ModelSpec, table: TableSpec) -> Any:
-    """Only the clocks of an asynchronous model depend on the table's shift."""
+    """Return the table's spec as JSON. `shift` matters only for the clocks of an asynchronous model, so other models
+    store 0.
+    """
     return json.loads((table if spec.mode.asynchronous else replace(table, shift=0)).to_json())
 
 
@@ -340,7 +350,7 @@ def _tensor_from_json(name: Any, shape: Any, group: Any = 0, buffer: Any = False
 
 
 def _spec_from_json(said: Mapping[str, Any]) -> ModelSpec:
-    """Not yet validated. Raises KeyError, TypeError, ValueError."""
+    """Parse a spec without validating it. Raises KeyError, TypeError or ValueError."""
     numbers = (said["ranks"], said["block_bytes"])
     if not all(type(one) is int for one in numbers):
         raise ValueError("numbers expected")

@@ -1,6 +1,6 @@
-"""Arrays that stay in a safetensors or .npz file because they may not fit in memory.
+"""Reads and writes arrays in safetensors and .npz files in slices, because they may not fit in memory.
 
-The libraries of these formats write only whole arrays, so this module reads and writes them in slices.
+The libraries for these formats can write only complete arrays.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class FileArray:
         return math.prod(self.shape) * self.dtype.itemsize
 
     def read(self, start: int, stop: int) -> npt.NDArray[Any]:
-        """`array[start:stop]`. Raises CheckpointError."""
+        """Read and return `array[start:stop]`. Raises CheckpointError."""
         start = min(start, len(self))
         rows = np.empty((min(stop, len(self)) - start, *self.shape[1:]), self.dtype)
         target = rows.reshape(-1).view(np.uint8).data
@@ -124,21 +124,23 @@ class Spool:
 
 
 def _write_values(file: IO[bytes], array: AnyArray) -> None:
-    """Write the bytes of an array."""
     for rows in array.slices() if isinstance(array, FileArray) else [np.ascontiguousarray(array)]:
         file.write(rows.reshape(-1).view(np.uint8).data)
 
 
 def write_safetensors(file: IO[bytes], arrays: Mapping[str, AnyArray], metadata: Mapping[str, str]) -> None:
-    ordered = sorted(arrays.items(), key=lambda item: -item[1].dtype.itemsize)  # so that each one is aligned
+    ordered = sorted(arrays.items(), key=lambda item: -item[1].dtype.itemsize)  # This order keeps every array aligned.
     file.write(build_header(((name, TYPE_NAMES[array.dtype], array.shape) for name, array in ordered), metadata))
     for _, array in ordered:
         _write_values(file, array)
 
 
 def open_safetensors(path: Path) -> tuple[dict[str, FileArray], dict[str, str]]:
-    """The arrays and the metadata. An array of a type that NumPy lacks, such as bfloat16, has a void type whose
-    `metadata["name"]` is that type. Raises CheckpointError and OSError."""
+    """Return the arrays of a file, without reading their values, and its metadata. Raises CheckpointError or OSError.
+
+    An array that is not of a NumPy number type, such as bfloat16, gets a void dtype. Its `dtype.metadata["name"]` is
+    the safetensors type.
+    """
     with path.open("rb") as file:
         size, opened = os.fstat(file.fileno()).st_size, OpenFile(file)
         try:
@@ -173,7 +175,7 @@ def write_npy(file: IO[bytes], array: FileArray) -> None:
 
 
 def npz_member(archive: zipfile.ZipFile, name: str, file: OpenFile) -> FileArray:
-    """An uncompressed member of the archive in `file`. Raises ValueError and what `zipfile` raises."""
+    """Locate an uncompressed member of the archive in `file`. Raises ValueError and the errors of `zipfile`."""
     info = archive.getinfo(name)
     with archive.open(info) as member:
         if np.lib.format.read_magic(member) != (1, 0):

@@ -1,4 +1,4 @@
-"""The flat arrays of a large checkpoint, which stay in files so that no process holds the complete model."""
+"""Keeps the flat arrays of a large checkpoint in files, so that no process holds the complete model in memory."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ class FileFlat:
     """A flat float32 array that is read in slices. Elements that no piece covers are zero."""
 
     def __init__(self, elements: int, pieces: Iterable[tuple[int, AnyArray]]) -> None:
-        """`pieces`: arrays of any shape, each with the position of its first element."""
+        """Each piece is a pair: the position of its first element in the flat array, and an array of any shape."""
         self.nbytes = elements * FLOAT.itemsize
         self._pieces = sorted(((start, _reshaped(array)) for start, array in pieces), key=lambda piece: piece[0])
         self._starts = [start for start, _ in self._pieces]
 
     def __getitem__(self, place: slice) -> Flat:
-        """Raises CheckpointError."""
+        """Read a slice into memory. Raises CheckpointError."""
         values = np.zeros(place.stop - place.start, FLOAT)
         first = max(0, bisect_right(self._starts, place.start) - 1)
         for start, array in self._pieces[first : bisect_right(self._starts, place.stop)]:
@@ -50,7 +50,9 @@ class FileFlat:
         return self[0 : self.nbytes // FLOAT.itemsize].tobytes()
 
     def array(self, place: slice, shape: tuple[int, ...]) -> AnyArray:
-        """These elements in that shape. They are not read if they are part of one piece."""
+        """Return the elements at `place` with the given shape. They stay on disk if a single file-backed piece contains
+        them.
+        """
         start, piece = self._pieces[bisect_right(self._starts, place.start) - 1]
         if shape and isinstance(piece, FileArray) and start <= place.start and place.stop <= start + len(piece):
             return replace(piece, offset=piece.offset + (place.start - start) * FLOAT.itemsize, shape=shape)
@@ -62,7 +64,7 @@ AnyFlat: TypeAlias = Any
 
 
 class FlatSpool(FileFlat):
-    """Receives its values in any order, in an unnamed file in `directory`. Raises CheckpointError."""
+    """A flat array in a temporary file in `directory`, which can be written in any order. Raises CheckpointError."""
 
     def __init__(self, directory: Path, elements: int) -> None:
         self._directory = directory
@@ -96,13 +98,13 @@ def array_of(flat: AnyFlat, place: slice, shape: tuple[int, ...]) -> AnyArray:
 
 
 def tensors_of(layout: Layout, flat: AnyFlat) -> Mapping[str, AnyArray]:
-    """As `Layout.unflatten`."""
+    """Split a flat array into named tensors, like `Layout.unflatten`. File-backed tensors stay on disk."""
     if not isinstance(flat, FileFlat):
         return layout.unflatten(flat)
     return {one.name: flat.array(layout.tensor_slice(at), one.shape) for at, one in enumerate(layout.spec.tensors)}
 
 
 def flat_of(elements: int, pieces: Sequence[tuple[int, AnyArray]]) -> AnyFlat:
-    """The array with these pieces. It is in memory if all of them are."""
+    """Combine pieces into a flat array. The result is in memory only if all pieces are."""
     flat = FileFlat(elements, pieces)
     return flat if any(isinstance(array, FileArray) for _, array in pieces) else flat[0:elements]

@@ -1,9 +1,9 @@
-"""Checkpoints as files: safetensors and .npz.
+"""Reads and writes checkpoint files in the safetensors and .npz formats.
 
-Owns how a file is written and read. Invariants: under its name there is always a complete file, the new one or the one
-before, because it is written to a temporary file beside it, synced, and renamed, and then the folder is synced; no
-pickle is written or read; a file that is cut off, damaged, or from another program raises CheckpointError. Must not
-know: models, clusters.
+Writes are atomic. The data goes to a temporary file in the same directory, which is synced and renamed, and then the
+directory is synced. The path therefore always holds either the complete old file or the complete new file.
+
+Pickles are never written or read. A truncated or corrupt file, or a file from another program, raises CheckpointError.
 """
 
 from __future__ import annotations
@@ -40,14 +40,17 @@ from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 SAFETENSORS, NPZ = ".safetensors", ".npz"
 TEXT = "paramserver"
-"""Key of the text in a safetensors header; in .npz the member `/paramserver`, a name that no tensor can have."""
+"""The metadata key of the checkpoint's JSON text in a safetensors file. A .npz file stores the text in the member
+`/paramserver`, which cannot be a tensor's name.
+"""
 _TEXT_MEMBER = f"/{TEXT}"
 _NO_CHECKPOINT = "use a file that `model.save` wrote without --weights-only"
 
 
 def check_path(path: str | os.PathLike[str], *, reading: bool, library: bool = True) -> Path:
-    """Check a path before any work is done for it. `library`: whether the safetensors package will be needed. Raises
-    InvalidArgument."""
+    """Check a path before a save or load starts. With `library`, also check that the safetensors package is installed
+    if the path needs it. Raises InvalidArgument.
+    """
     try:
         return _checked(Path(os.path.expanduser(path)), reading=reading, library=library)
     except OSError as error:
@@ -77,12 +80,11 @@ def _checked(found: Path, *, reading: bool, library: bool) -> Path:
 
 
 def _kind(path: Path) -> str:
-    """The ending of the name, in lower case."""
     return path.suffix.lower()
 
 
 def write(path: Path, *fragments: Checkpoint, weights_only: bool = False) -> int:
-    """Write the file atomically, in place of any that was there. Returns its size in bytes. Raises CheckpointError."""
+    """Write the file atomically, replacing any existing file, and return its size in bytes. Raises CheckpointError."""
     weights = {name: values for one in fragments for name, values in weights_of(one).items()}
     digests: dict[str, str] = {}
     for table in fragments[0].tables:
@@ -109,7 +111,7 @@ def write(path: Path, *fragments: Checkpoint, weights_only: bool = False) -> int
 
 
 def read(path: Path) -> Checkpoint:
-    """As `read_all`, of a file that holds one model."""
+    """Read and validate a file that holds exactly one model. Raises CheckpointError."""
     first, *more = read_all(path)
     if more:
         raise CheckpointError(f"{str(path)!r} holds a run with fragments", "expected the checkpoint of one model")
@@ -117,7 +119,9 @@ def read(path: Path) -> Checkpoint:
 
 
 def read_all(path: Path) -> list[Checkpoint]:
-    """Read a file and check all of it. Raises CheckpointError, which names the file."""
+    """Read and validate a file, and return one checkpoint per model in it. Raises CheckpointError, which names the
+    file.
+    """
     try:
         arrays, text = _read_safetensors(path) if _kind(path) == SAFETENSORS else _read_npz(path)
         return unpacked_all(arrays, text)
@@ -128,7 +132,7 @@ def read_all(path: Path) -> list[Checkpoint]:
 
 
 def _stays_in_file(array: FileArray | None) -> bool:
-    """Whether an array of a large checkpoint holds weights or optimizer state."""
+    """Return whether an array of a large checkpoint stays on disk. Weights and optimizer state do."""
     return array is not None and array.dtype == FLOAT and bool(array.shape)
 
 
@@ -175,7 +179,7 @@ def _safetensors() -> Any:
 
 
 def _write_safetensors(path: Path, arrays: Arrays, text: str | None) -> None:
-    """Raises OSError for errors of the disk, as the other writer does."""
+    """Write a file with the safetensors library. Disk errors are raised as OSError, as in the other writers."""
     try:
         _safetensors().save_file(arrays, path, metadata={"format": "pt"} if text is None else {TEXT: text})
     except import_module("safetensors").SafetensorError as error:
@@ -207,7 +211,9 @@ def _read_safetensors(path: Path) -> tuple[Arrays, str]:
 
 
 def _write_npz(path: Path, arrays: Arrays, text: str | None) -> None:
-    """As `np.savez`, which cannot be used: it takes names as keywords, and a tensor may be called `file`."""
+    """Write a file like `np.savez`. That function takes names as keyword arguments, so it fails for a tensor named
+    `file`.
+    """
     with PacedFile(path) as file, zipfile.ZipFile(file, "w", zipfile.ZIP_STORED, allowZip64=True) as archive:
         described = {} if text is None else {_TEXT_MEMBER: np.frombuffer(text.encode(), np.uint8)}
         for name, values in (arrays | described).items():

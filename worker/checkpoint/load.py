@@ -1,8 +1,8 @@
-"""Loads a checkpoint into a cluster, under a free name or in place of the model that has the name.
+"""Loads a checkpoint into a cluster, either under a new name or as a replacement for an existing model.
 
-All values are sent to a new model that has no name yet. When it is complete, one command gives it the name and deletes
-the generation that had it. Invariants: until then the name stands for the generation before; a load that fails, or
-whose process dies, leaves nothing behind once its lease has ended. Must not know: files, threads.
+The loader sends all values to a new, unnamed model while it holds a lease. When that model is complete, a single
+command gives it the name and deletes the previous model. Until then, the name refers to the previous model. If the load
+fails or its process dies, the servers delete the new model when the lease expires.
 """
 
 from __future__ import annotations
@@ -36,13 +36,17 @@ from paramserver.worker.tables.loading import RowLoader
 from paramserver.worker.transport.network import Network
 
 Open: TypeAlias = Callable[[Description, int], Awaitable[Description]]
-"""Opens a complete model, whose values were sent under that lease epoch."""
+"""A function that opens a fully loaded model for training. It takes the epoch of the lease under which the values were
+sent.
+"""
 
 LOAD_TIMEOUT_S = 600.0
-"""Default budget of a load."""
+"""The default timeout of a load."""
 RENEWALS_A_LEASE = 4
 GIVE_UP_TIMEOUT_S = 5.0
-"""How long deleting a load that failed may take. If it takes longer, the end of its lease deletes it."""
+"""The timeout for deleting a failed load. If the deletion times out, the servers delete the load when its lease
+expires.
+"""
 SMALLEST_LEASE_MS = 100
 
 
@@ -66,7 +70,7 @@ class Loaded:
 
 
 class Loader:
-    """Of one client."""
+    """Loads checkpoints over one client's connections."""
 
     def __init__(self, *, network: Network, cluster: Cluster, routes: Routes, catalogue: Catalogue) -> None:
         self._network = network
@@ -82,16 +86,21 @@ class Loader:
     async def run(
         self, checkpoint: Checkpoint, name: str, progress: Progress, open_: Open | None = None
     ) -> Description:
-        """Load it, and return the model. `progress(bytes so far, bytes in all)` is called on the event loop. `open_`:
-        in place of `Catalogue.open`. Has no time limit of its own: the caller cancels it. Raises SpecMismatch,
-        FailedPrecondition (another load is under way; the lease ended)."""
+        """Load the checkpoint under `name`, and return the new model.
+
+        `progress(done_bytes, total_bytes)` is called on the event loop. `open_`, if given, replaces `Catalogue.open`.
+        There is no timeout, so the caller must cancel the call. Raises SpecMismatch, or FailedPrecondition if another
+        load is in progress or the lease expired.
+        """
         spec = replace(checkpoint.spec, name=name)
         grant = await self._catalogue.load(spec, checkpoint.step, checkpoint.rates)
         filling = self._send_and_open(grant, checkpoint, Layout(spec), progress, open_ or self._catalogue.open)
         return await self._under_lease(grant, filling)
 
     async def start_over(self, model: Description, values: SentByCaller, record: Record) -> Description:
-        """As `run`, for a generation at step 0 whose weights and optimizer state the caller sends."""
+        """Replace the model with a new generation at step 0, like `run`. `values` sends the weights and optimizer
+        state.
+        """
         grant = await self._catalogue.load(model.spec, 0, tuple(sorted(dict(model.rates).items())))
 
         async def fill() -> Description:
@@ -141,7 +150,7 @@ class Loader:
             loop = asyncio.get_running_loop()
 
             def pages(table: SavedTable) -> Iterator[Page]:
-                # A table with another max_rows has another admission filter, which starts empty.
+                # If max_rows has changed the size of the admission filter, the new filter starts empty.
                 blocks = next(one.filter_blocks for one in grant.model.spec.tables if one.name == table.spec.name)
                 for page in table.pages(counts=blocks == table.spec.filter_blocks):
                     yield page
@@ -154,7 +163,7 @@ class Loader:
             await loader.load(grant.model, grant.epoch)
         values = RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, grant.model)
         for record in checkpoint.records:
-            if record.key == shared_state.KEY:  # before the model opens, so that it never lacks that state
+            if record.key == shared_state.KEY:  # Load the shared state first, so that the open model never lacks it.
                 store = shared_state.store_in(record, grant.model)
                 await self.run(store, store.spec.name, lambda _done, _total: None)
             else:
@@ -178,8 +187,9 @@ class Loader:
                 ) from None
 
     async def _renew(self, grant: LoadGrant) -> Description:
-        """Renew the lease until the model is open, and return it. Raises FailedPrecondition if the lease ended, because
-        the servers have then deleted all that was sent."""
+        """Renew the lease until the model is open, and return the model. Raises FailedPrecondition if the lease
+        expired, because the servers have then deleted everything that was sent.
+        """
         while True:
             await asyncio.sleep(max(grant.lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000)
             try:

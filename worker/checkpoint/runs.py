@@ -1,7 +1,8 @@
-"""The checkpoint of a run with fragments (version 4): the checkpoints of its fragments in one file.
+"""Stores the checkpoints of all fragments of a DiLoCo run in one file (format version 4).
 
-Weights keep their names. Every other array of fragment N gets the prefix `fragment/N/`, and the JSON text lists the
-text of each fragment.
+A fragment is a subset of the run's tensors, which the servers store as a separate model. Weights keep their names.
+Every other array of fragment N gets the prefix `fragment/N/`. The file's JSON text contains the JSON text of each
+fragment.
 """
 
 from __future__ import annotations
@@ -15,12 +16,14 @@ from paramserver.worker.errors import CheckpointError
 
 
 def name_of(fragments: Sequence[Checkpoint]) -> str:
-    """The name under which they were saved."""
+    """Return the name of the run that these fragments belong to."""
     return fragments[0].spec.name.removesuffix(".0" if len(fragments) > 1 else "")
 
 
 def packed_all(fragments: Sequence[Checkpoint]) -> tuple[Arrays, str]:
-    """As `packed`. A single checkpoint keeps its own version."""
+    """Return the named arrays and the JSON text for all fragments. A single checkpoint is stored as `packed` returns
+    it.
+    """
     if len(fragments) == 1:
         return packed(fragments[0])
     arrays: Arrays = {}
@@ -33,7 +36,7 @@ def packed_all(fragments: Sequence[Checkpoint]) -> tuple[Arrays, str]:
 
 
 def unpacked_all(arrays: Arrays, text: str) -> list[Checkpoint]:
-    """As `unpacked`. Raises CheckpointError."""
+    """Validate a file's arrays and JSON text, and return one checkpoint per fragment. Raises CheckpointError."""
     texts = read_text(text).get("fragments")
     if texts is None:
         return [unpacked(arrays, text)]

@@ -1,8 +1,8 @@
-"""Reads a whole model at one step while it is being trained (R4 pinned-step).
+"""Reads a complete model at one step while training continues (R4 pinned-step).
 
-Invariants: every block is returned at version `step`, however far training goes meanwhile; if training stalls before
-the pinned version, the last complete step is returned (`blocks.py`); the pin, which has the servers keep that version,
-is always released, at the latest by the end of its lease. Must not know: files, threads.
+The saver first pins a version, which makes the servers keep it. Every block is then returned at that version, however
+far training advances. If training stalls before it reaches the pinned version, the saver returns the last complete step
+instead (see `blocks.py`). The pin is always released, at the latest when its lease expires.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from paramserver.worker.types.spec import check_trained
 P = TypeVar("P", bound=Puller)
 
 SAVE_TIMEOUT_S = 600.0
-"""Default budget of a save."""
+"""The default timeout of a save."""
 RENEWALS_A_LEASE = 4
 RELEASE_TIMEOUT_S = 5.0
-"""How long releasing the pin may take. If it takes longer, the end of its lease releases it."""
+"""The timeout for releasing the pin. If the call times out, the servers release the pin when its lease expires."""
 SMALLEST_LEASE_MS = 100
 STALL_S = 3.0
 """If no block arrives for this long, a save checks whether training has stopped before the pinned version."""
@@ -62,7 +62,7 @@ class Saved:
 
 
 class PinnedTooFar(Exception):
-    """The pin was placed ahead of training, which then stopped more than one step before it."""
+    """Training stopped more than one step before the pinned version."""
 
 
 class Saver:
@@ -89,9 +89,9 @@ class Saver:
         self.weights_only = False
         """Whether to leave out the state of the optimizer and of the ranks."""
         self.directory = Path()
-        """Where the rows of tables and the arrays of a large model are kept until the checkpoint is written."""
+        """The directory that holds table rows and the arrays of a large model until the checkpoint is written."""
         self.read_table: ReadTable | None = None
-        """Reads a table instead, for a caller that does not write a checkpoint."""
+        """An optional function that reads each table, for callers that do not want the rows in temporary files."""
         self.step: int | None = None
         self.model: Description | None = None
         """The model that is saved."""
@@ -104,20 +104,22 @@ class Saver:
         return "; ".join([f"waiting for all blocks to reach version {self.step}", *problems])
 
     async def run(self, name: str, step: int | None, progress: Progress) -> Checkpoint:
-        """Read the model. `progress(bytes so far, bytes in all)` is called on the event loop, first with 0 once the
-        version is pinned. Has no time limit of its own: the caller cancels it. Raises FailedPrecondition when the pin's
-        lease ended."""
+        """Read the model with this name.
+
+        `progress(done_bytes, total_bytes)` is called on the event loop, first with 0 when the version is pinned. There
+        is no timeout, so the caller must cancel the call. Raises FailedPrecondition if the pin's lease expired.
+        """
         return await self.run_model(await self._catalogue.describe(name), step, progress)
 
     async def run_model(self, model: Description, step: int | None, progress: Progress) -> Checkpoint:
-        """As `run`, for one generation of a model."""
+        """Read a specific generation of a model, like `run`."""
         self.model, name = model, model.spec.name
         check_trained(model.spec)
         if not model.open:
             raise FailedPrecondition(f"model {name!r} has no values yet", "wait until a worker has initialized it")
 
         async def rates() -> tuple[tuple[int, float], ...]:
-            # A new learning rate that holds from an earlier step may have become final meanwhile.
+            # Ask again, because a rate change for an earlier step may have become final during the read.
             return (await self._catalogue.describe_again(model)).rates
 
         while True:
@@ -132,7 +134,7 @@ class Saver:
                 return await self.read(model, pin, progress, rates, exact=pin.step == step)
 
     async def _is_unfinished(self, model: Description, step: int) -> bool:
-        """Whether the step from this version is applied in some blocks only."""
+        """Return whether some blocks are at version `step` and the others at `step + 1`."""
         return self._stall_s is not None and set(await self._reader(model).versions()) == {step, step + 1}
 
     async def read(
@@ -144,8 +146,11 @@ class Saver:
         *,
         exact: bool = False,
     ) -> Checkpoint:
-        """Read a version that is pinned, and release it. `rates()`: asked when it was read. `exact`: wait for that
-        version even if training stalls. As `run` otherwise."""
+        """Read a version that is already pinned, like `run`, and release the pin.
+
+        `rates()` is called after the read to get the learning rates. With `exact`, wait for the pinned version even if
+        training stalls.
+        """
         self.model = model
         async with self.released(model, pin):
             self.step = pin.step
@@ -172,19 +177,23 @@ class Saver:
         return min(await self._reader(model).versions())
 
     async def read_unpinned(self, model: Description, version: int) -> Flat:
-        """The weights of a version, while training stalls at that one or the next. Raises Gone."""
+        """Return the weights of `version` without a pin. Training must be stalled at that version or the next. Raises
+        Gone.
+        """
         return await self._reader(model).weights(version)
 
     async def records(self, model: Description, step: int) -> tuple[Record, ...]:
-        """The newest record of every key and rank, up to that step."""
+        """Return the ranks' tracked state: the newest record up to `step` for every key and rank."""
         values = RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, model)
         return await values.all((step,) * model.spec.ranks)
 
     async def _check_not_grown(self, model: Description, blocks: Blocks) -> None:
-        """The rows and the admission counts that were read must fit the spec that the checkpoint gets."""
+        """Raise if max_rows grew during the save. The rows and admission counts would then not fit the checkpoint's
+        spec.
+        """
         counted = (one for one in blocks.tables if COUNTS in one.columns)
         grown = any(len(one.columns[COUNTS]) != one.spec.filter_blocks for one in counted)
-        with contextlib.suppress(NotFound, FailedPrecondition):  # it was deleted or replaced after it was read
+        with contextlib.suppress(NotFound, FailedPrecondition):  # The model was deleted or replaced after the read.
             grown |= (await self._catalogue.describe_again(model)).spec.tables != model.spec.tables
         if grown:
             raise FailedPrecondition(f"max_rows of model {model.spec.name!r} was raised during the save", "save again")
@@ -293,8 +302,11 @@ class Saver:
 
 
 def needed_rates(rates: tuple[tuple[int, float], ...], step: int) -> tuple[tuple[int, float], ...]:
-    """The changes of the learning rate that a checkpoint at `step` needs, by step: the last one up to `step`, and all
-    later ones. `rates`: in the order in which the changes were made."""
+    """Return the learning rate changes that a checkpoint at `step` needs: the last change up to `step`, and all later
+    ones.
+
+    `rates` holds (step, rate) pairs in the order in which the changes were made. The result is sorted by step.
+    """
     latest = sorted(dict(rates).items())
     begun = [one for one in latest if one[0] <= step]
     return (*begun[-1:], *(one for one in latest if one[0] > step))

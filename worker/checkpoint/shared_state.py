@@ -1,6 +1,8 @@
-"""Saves and loads a model together with its shared state, which a companion model holds (ADR 52).
+"""Saves and loads a model together with its shared state (ADR 52).
 
-The checkpoint holds the state as one record, so it stays one file with one step.
+Shared state is training state that is the same on all ranks. The servers keep it in a companion model, called the
+store. A save must read both models at the same step. The checkpoint holds the store's bytes as one record, so it
+remains a single file with a single step.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from paramserver.worker.errors import FailedPrecondition, Gone, NotFound
 
 KEY = "shared"
 ATTEMPTS_MAX = 12
-"""Each attempt pins a step that is about twice as far ahead."""
+"""The maximum number of attempts to save. Each attempt pins a step about twice as far ahead as the previous attempt."""
 _RETRY_S = 0.05
 
 
@@ -45,7 +47,7 @@ async def has_shared_state(catalogue: Catalogue, model: Description) -> bool:
 async def read_with_shared_state(
     catalogue: Catalogue, saver: Callable[[], Saver], model: Description, step: int | None, progress: Progress
 ) -> Checkpoint:
-    """As `Saver.run_model`. `saver` returns a new one."""
+    """Read a model and its shared state, like `Saver.run_model`. `saver()` must return a new `Saver`."""
     wanted, lead = step, 0
     for _ in range(ATTEMPTS_MAX):
         try:
@@ -101,12 +103,12 @@ async def _read(
                     raise
                 await asyncio.sleep(_RETRY_S)
     if isinstance(model.spec.optimizer, Replace):
-        checkpoint = replace(checkpoint, unfinished=None)  # the ranks upload that version again
+        checkpoint = replace(checkpoint, unfinished=None)  # The ranks will upload that version again.
     return checkpoint if state is None else replace(checkpoint, records=(*checkpoint.records, Record(KEY, 0, *state)))
 
 
 async def _pin_store(catalogue: Catalogue, model: Description, step: int) -> tuple[Description, PinGrant] | None:
-    """The store that holds the state of the step, and its pin of that state."""
+    """Pin the shared state of `step`, and return its store and the pin. Return None if no store covers that step."""
     store = next((one for one in stores_in(await catalogue.models(), model) if one.version(step) >= 1), None)
     if store is None:
         return None
@@ -124,11 +126,14 @@ async def _pin_store(catalogue: Catalogue, model: Description, step: int) -> tup
 async def _at_common_step(
     catalogue: Catalogue, saver: Saver, model: Description, checkpoint: Checkpoint
 ) -> tuple[Checkpoint, tuple[int, bytes] | None]:
-    """The store is new, or training has stopped between the two models. Returns what a restart would resume from."""
+    """Return the checkpoint and the shared state from which a restart would resume.
+
+    This handles a store that is new, and training that stopped after it updated only one of the two models.
+    """
     on_workers = isinstance(model.spec.optimizer, Replace)
 
     async def newest() -> tuple[int, Description | None, int]:
-        """The step of the newest complete state up to the checkpoint's, its store, and its version."""
+        """Return the step, store and version of the newest complete shared state that is not after the checkpoint."""
         for store in stores_in(await catalogue.models(), model):
             described = await catalogue.describe(store.name)
             if (version := min(store.version(checkpoint.step), await saver.lowest_version(described))) >= 1:
@@ -138,7 +143,7 @@ async def _at_common_step(
     step, store, version = await newest()
     state = None if store is None else (step, (await saver.read_unpinned(store, version)).tobytes())
     if step == checkpoint.step - 1:
-        # With the servers' optimizer, the ranks repeat that step and find it applied.
+        # If the optimizer runs on the servers, the ranks repeat that step and find that it is already applied.
         changed = replace(checkpoint, records=await saver.records(model, step))
         if on_workers:
             changed = replace(changed, step=step, weights=await saver.read_unpinned(model, step))
@@ -151,7 +156,7 @@ async def _at_common_step(
 
 
 def store_in(record: Record, model: Description) -> Checkpoint:
-    """The checkpoint of the store that gives a loaded model its shared state."""
+    """Return a checkpoint from which the store of a loaded model can be created."""
     size = len(record.value)
     spec = store_spec(size, model.spec.ranks).named(store_of(model.spec.name, model.model, record.step, size).name)
     weights = np.frombuffer(record.value, FLOAT, size // FLOAT.itemsize)

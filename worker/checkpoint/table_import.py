@@ -28,12 +28,12 @@ _KEY_NAME = re.compile(r"(^|[^a-z])(keys?|ids?|index|indexes|indices)$", re.IGNO
 
 @dataclass(frozen=True, slots=True)
 class ImportedRows:
-    """Calling it returns pairs of keys and rows, as `initial_rows` expects."""
+    """The rows of a file. Calling the object yields batches of (keys, rows), as `initial_rows` expects."""
 
     keys: Keys
     weights: FileArray
     from_file: ClassVar[bool] = True
-    """Reading the first rows again is cheap."""
+    """Tells the loader that reading the first rows again is cheap."""
 
     def __call__(self) -> Iterator[tuple[Keys, Flat]]:
         size = max(1, PAGE_BYTES // (16 + 4 * self.weights.shape[1]))
@@ -47,7 +47,7 @@ class ImportedRows:
 
 
 def with_files_opened(rows: Any, tables: Sequence[TableSpec]) -> Any:
-    """`initial_rows` with `ImportedRows` in place of each path. Anything else is left for the caller to check."""
+    """Return `initial_rows` with each path replaced by `ImportedRows`. The caller must check all other values."""
     if not isinstance(rows, Mapping):
         return rows
     paths = [table for table in tables if isinstance(rows.get(table.name), str | os.PathLike)]
@@ -55,7 +55,7 @@ def with_files_opened(rows: Any, tables: Sequence[TableSpec]) -> Any:
 
 
 def imported(spec: TableSpec, path: str | os.PathLike[str]) -> ImportedRows:
-    """Check the whole file. Raises InvalidArgument for the path, and CheckpointError for the contents."""
+    """Open and validate a file of rows. Raises InvalidArgument for a bad path, and CheckpointError for bad contents."""
     path, where = Path(os.path.expanduser(path)), f"initial_rows of table {spec.name!r}"
     if not path.is_file() or path.suffix.lower() != SAFETENSORS:
         problem = "does not exist" if not path.exists() else f"is not a {SAFETENSORS} file"
@@ -75,7 +75,10 @@ def imported(spec: TableSpec, path: str | os.PathLike[str]) -> ImportedRows:
 
 
 def _chosen(spec: TableSpec, arrays: Mapping[str, FileArray]) -> tuple[str | None, str]:
-    """The names of the keys and of the weights. Row i has key i only if no array of the file could hold its keys."""
+    """Return the names of the array of keys and the array of weights.
+
+    The first name is None, meaning that row i has key i, only if no array in the file could hold the keys.
+    """
     for keys, weights in ((array_name(spec.name, KEYS), array_name(spec.name, WEIGHTS)), (KEYS, WEIGHTS)):
         if keys in arrays and weights in arrays:
             return keys, weights
@@ -100,7 +103,7 @@ def _chosen(spec: TableSpec, arrays: Mapping[str, FileArray]) -> tuple[str | Non
 
 
 def _could_be_keys(name: str, array: FileArray, weights: FileArray) -> bool:
-    """Any array that is named like keys, or that has one integer per row, except position_ids of a transformer."""
+    """Return whether the array is named like keys or has one integer per row. `position_ids` never counts."""
     if name.endswith("position_ids") or not array.shape:
         return False
     one_per_row = array.shape[:1] == weights.shape[:1] or (math.prod(array.shape),) == weights.shape[:1]
@@ -110,7 +113,7 @@ def _could_be_keys(name: str, array: FileArray, weights: FileArray) -> bool:
 
 
 def _digests(metadata: Mapping[str, str]) -> dict[str, Any]:
-    """Those that an export or a checkpoint has."""
+    """Return the array digests from the metadata of an export or a checkpoint. Other files have none."""
     try:
         return dict(
             json.loads(metadata[TEXT])["digests"] if TEXT in metadata else json.loads(metadata.get(DIGESTS, "{}"))

@@ -1,8 +1,8 @@
-"""The tables of a checkpoint, which are streamed between servers and files and never held in memory.
+"""Streams the embedding tables of a checkpoint between servers and files, without holding them in memory.
 
-Table NAME has the arrays `tables/NAME/keys` (int64), `weights` (rows, dim), `last_step` (int64), `optimizer/SLOT` and,
-with `admit_after`, `admission_counts` (uint8). Rows are in the order of their keys' hashes, so the arrays do not depend
-on the number of groups.
+Each table has these arrays under the prefix `tables/NAME/`: `keys` (int64), `weights` (rows, dim), `last_step` (int64)
+and `optimizer/SLOT`. A table with `admit_after` also has `admission_counts` (uint8). Rows are sorted by the hash of
+their key, so the arrays do not depend on the number of Raft groups.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def _value_columns(spec: TableSpec) -> dict[str, slice]:
 
 
 def _forms(spec: TableSpec) -> dict[str, tuple[tuple[int, ...], np.dtype[Any]]]:
-    """The shape of one row, and the type, of each array."""
+    """Return the row shape and the dtype of each of the table's arrays."""
     forms: dict[str, tuple[tuple[int, ...], np.dtype[Any]]] = {KEYS: ((), STEP), LAST_STEP: ((), STEP)}
     forms |= {name: ((columns.stop - columns.start,), FLOAT) for name, columns in _value_columns(spec).items()}
     return forms | ({COUNTS: ((COUNTERS_PER_BLOCK,), np.dtype(np.uint8))} if spec.counted else {})
@@ -50,7 +50,11 @@ def _forms(spec: TableSpec) -> dict[str, tuple[tuple[int, ...], np.dtype[Any]]]:
 
 @dataclass(frozen=True, slots=True)
 class SavedTable:
-    """`columns` and `digests` are keyed by the last part of the arrays' names. An export has only keys and weights."""
+    """A table whose arrays are on disk.
+
+    `columns` and `digests` are keyed by array name without the prefix `tables/NAME/`. An export has only keys and
+    weights.
+    """
 
     spec: TableSpec
     updates: int
@@ -62,11 +66,11 @@ class SavedTable:
         return sum(array.nbytes for array in self.columns.values())
 
     def named(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """`columns` or `digests`, under the names that they have in a file."""
+        """Return `columns` or `digests` keyed by the full array names that a file uses."""
         return {array_name(self.spec.name, column): value for column, value in values.items()}
 
     def pages(self, *, counts: bool = True) -> Iterator[Page]:
-        """At least one page. `counts`: with the admission counts. Raises CheckpointError."""
+        """Yield the table in one or more pages. With `counts`, include the admission counts. Raises CheckpointError."""
         columns, size = self.columns, max(1, PAGE_BYTES // (16 + 4 * self.spec.width))
 
         def page(start: int, stop: int, **blocks: Any) -> Page:
@@ -82,8 +86,11 @@ class SavedTable:
 
 
 def with_max_rows(spec: ModelSpec, max_rows: Mapping[str, int], *, rebucket: bool = False) -> ModelSpec:
-    """The spec with higher row limits, by table. `rebucket`: add the buckets that a new table of that size would have.
-    Raises InvalidArgument."""
+    """Return the spec with the higher row limits in `max_rows`, which is keyed by table name.
+
+    With `rebucket`, a table whose limit at least doubles gets as many hash buckets as a new table of that size. Raises
+    InvalidArgument.
+    """
     check_names("max_rows", max_rows, spec.tables)
     tables = []
     for table in spec.tables:
@@ -91,7 +98,7 @@ def with_max_rows(spec: ModelSpec, max_rows: Mapping[str, int], *, rebucket: boo
         if asked.validate() or asked.max_rows < table.max_rows:
             expected = f"expected an integer from the table's current limit, {table.max_rows:,}, to {ROWS_MAX:,}"
             raise InvalidArgument(f"max_rows of table {table.name!r} is {asked.max_rows!r}", expected)
-        # Smaller buckets fill unevenly, so they need room beyond the rows that are there.
+        # Smaller buckets fill unevenly, so the limit must leave room beyond the existing rows.
         more = rebucket and asked.max_rows >= 2 * table.max_rows
         tables.append(replace(table, max_rows=asked.max_rows, buckets=max(table.buckets, asked.buckets * more)))
     return replace(spec, tables=tuple(tables))
@@ -125,7 +132,7 @@ async def spooled(
 def verified(
     spec: TableSpec, step: int, updates: Any, arrays: dict[str, Any], digests: Mapping[str, Any], *, finite: bool
 ) -> SavedTable:
-    """Take a table out of the arrays of a file, and check all of it. Raises CheckpointError."""
+    """Remove a table's arrays from `arrays`, validate them, and return the table. Raises CheckpointError."""
     if type(updates) is not int or not 0 <= updates <= step:
         raise CheckpointError(f"table {spec.name!r} has an invalid number of updates", _CORRUPT)
     columns: dict[str, FileArray] = {}
