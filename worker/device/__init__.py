@@ -1,8 +1,13 @@
-"""The array namespace, NumPy or CuPy, and what moves gradients and weights between it and host memory.
+"""Selects NumPy or CuPy, and moves gradients and weights between a GPU and host memory.
 
-`get("auto")` takes CuPy where it computes on a GPU, NumPy otherwise. Model code is written against
-`Device.xp`; host memory is NumPy. CuPy is imported only when it is asked for, or given. Must not know: servers, and
-handles of models, which `worker/api/link.py` ties to a device.
+`get("auto")` selects CuPy if it works on a GPU, and NumPy otherwise. Model code uses `Device.xp` as its array module.
+CuPy is imported only when it is requested or a GPU array is passed. This package does not talk to servers.
+`worker/api/link.py` connects it to a model.
+
+- `backend` defines the device operations. `host` implements them with NumPy, and `cuda` with the code in `kernels`.
+- `outgoing` copies gradients to the host. `incoming` and `spread` copy weights to the device.
+- `arrays` and `dlpack` accept the arrays of other frameworks.
+- `probe` finds a GPU, `guard` translates CUDA errors, and `scaling` implements loss scaling.
 """
 
 from __future__ import annotations
@@ -27,22 +32,25 @@ CHOICES: tuple[Prefer, ...] = ("auto", "numpy", "cupy")
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """`xp` is numpy or cupy. `description` names the hardware, for people; `number` is CuPy's."""
+    """A CPU or GPU. `xp` is the numpy or cupy module, `description` names the hardware, and `number` is the CUDA device
+    index.
+    """
 
     name: str
     xp: Any
     description: str
     number: int = 0
     problem: str = ""
-    """Why CuPy was not chosen although it is installed."""
+    """The reason why CuPy was not chosen although it is installed."""
 
     def backend(self) -> Backend:
-        """A new one, with streams of its own. Raises DeviceFailed."""
+        """Create a backend with its own CUDA streams. Raises DeviceFailed."""
         return HostBackend() if self.xp is np else Cuda(self.xp, self.number)
 
     def guarded(self, what: str) -> AbstractContextManager[None]:
-        """What the library raises in it for lack of memory or a CUDA error is DeviceOutOfMemory or DeviceFailed;
-        `what` is being done."""
+        """Return a context manager that turns out-of-memory and CUDA errors into DeviceOutOfMemory and DeviceFailed.
+        `what` describes the operation in the message.
+        """
         return guarded(what)
 
     def wait(self) -> None:
@@ -59,14 +67,14 @@ class Device:
                 self.xp.get_default_pinned_memory_pool().free_all_blocks()
 
     def from_host(self, array: npt.NDArray[Any]) -> Any:
-        """The same values on the device; NumPy: the array itself, not a copy."""
+        """Copy a host array to the device. With NumPy, return the array itself."""
         if self.xp is np:
             return array
         with self.xp.cuda.Device(self.number):
             return self.xp.asarray(array)
 
     def to_host(self, array: Any, out: npt.NDArray[Any] | None = None) -> npt.NDArray[Any]:
-        """A host array with the values, or `out` filled with them. Waits for the device."""
+        """Wait for the device and return the values as a host array, which is `out` if that is given."""
         if self.xp is not np:
             with self.xp.cuda.Device(self.number):
                 host: npt.NDArray[Any] = self.xp.asnumpy(array)
@@ -79,8 +87,11 @@ class Device:
 
 
 def get(prefer: str = "auto") -> Device:
-    """A GPU where CuPy computes on one; otherwise "auto" gives NumPy, and `Device.problem` says why. Raises
-    InvalidArgument for a name outside CHOICES, or for "cupy" where that computes nothing."""
+    """Return the device to compute on.
+
+    "auto" falls back to NumPy if CuPy cannot use a GPU, and `Device.problem` then gives the reason. Raises
+    InvalidArgument for a name that is not in CHOICES, or for "cupy" without a working GPU.
+    """
     if prefer not in CHOICES:
         raise InvalidArgument(f"device {prefer!r}", f"expected one of {', '.join(CHOICES)}")
     if prefer == "numpy":
@@ -96,7 +107,7 @@ def get(prefer: str = "auto") -> Device:
 
 
 def of_number(number: int) -> Device:
-    """CuPy's device of that number. CuPy must be installed, as it is if one of its arrays is there."""
+    """Return the CUDA device with this index. CuPy must be installed."""
     import cupy
 
     return Device("cupy", cupy, "", number)

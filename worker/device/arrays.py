@@ -1,10 +1,13 @@
-"""Reads gradients from arrays of other libraries, and writes weights into them.
+"""Reads gradients from the arrays of any framework, and writes weights into them.
 
-A NumPy array is used as it is. CuPy and PyTorch copy their own arrays from a device. Everything else that supports
-DLPack (JAX, TensorFlow, ...) is read in place if it is in host memory, and through CuPy if it is on a CUDA device.
-NumPy has no type for bfloat16: it is converted to float32 when it is read, and weights are rounded to it when they are
-written. Only CuPy is ever imported, and only for an array on a device. Invariant: an array that cannot be used raises
-InvalidArgument with the tensor's name. Must not know: layouts, servers.
+A NumPy array is used directly. CuPy and PyTorch copy their own arrays from the GPU. Any other array that supports
+DLPack (JAX, TensorFlow) is read in place from host memory, or through CuPy from a CUDA device.
+
+NumPy has no bfloat16 type. Such arrays are converted to float32 when they are read, and weights are rounded to bfloat16
+when they are written. Internally, a uint16 array holds the raw bfloat16 bits.
+
+This module imports no framework except CuPy, and imports CuPy only for GPU arrays. An unusable array raises
+InvalidArgument with the tensor's name.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ if TYPE_CHECKING:
     from paramserver.worker.types.tensors import Tensors
 
 ON_HOST = frozenset({1, 3, 11, 13})
-"""DLPack's kDLCPU, kDLCUDAHost, kDLROCMHost, kDLCUDAManaged: memory that the processor reads."""
+"""The DLPack device types that the CPU can read: kDLCPU, kDLCUDAHost, kDLROCMHost and kDLCUDAManaged."""
 CUDA = 2
 FLOATS = frozenset(map(np.dtype, (np.float16, np.float32, np.float64)))
 FLOAT_NAMES = "bfloat16, float16, float32 or float64"
@@ -67,8 +70,11 @@ def check_plain(name: str, value: Any) -> None:
 
 
 def _is_fsdp_shard(name: str, tensor: Any) -> bool:
-    """FSDP1 marks its FlatParameter and the original parameters. Gradients and the results of detach() carry no mark,
-    so only their names identify them."""
+    """Return whether the tensor holds only one rank's FSDP1 shard.
+
+    FSDP1 marks its FlatParameter and the original parameters. Gradients and detached tensors carry no mark, so they are
+    recognized by name.
+    """
     marked = any(getattr(one, "_fsdp_flattened", False) for one in (tensor, tensor._base))
     return marked or not _FSDP_NAMES.isdisjoint(str(name).split("."))
 
@@ -79,12 +85,12 @@ def _lacks_storage(tensor: Any) -> bool:
         return False
     try:
         return not tensor.untyped_storage().data_ptr()
-    except RuntimeError:  # wrapper subclasses, and tensors inside torch.func transforms
+    except RuntimeError:  # Wrapper subclasses and tensors inside torch.func transforms raise this.
         return True
 
 
 def bytes_of(tensor: Any) -> Any:
-    """The bytes of a dense PyTorch tensor in logical order, as a flat uint8 tensor that may share its memory."""
+    """Return a dense PyTorch tensor's bytes in logical order, as a flat uint8 tensor that may share its memory."""
     flat = tensor.detach().resolve_conj().resolve_neg().reshape(-1)
     if flat.stride(0) != 1:  # `contiguous()` ignores the stride of a single element, but `view` does not.
         flat = flat.new_empty(flat.shape).copy_(flat)
@@ -92,8 +98,11 @@ def bytes_of(tensor: Any) -> Any:
 
 
 def on_host(arrays: Mapping[str, Any], what: str = "gradients") -> Mapping[str, Any]:
-    """The same names with NumPy arrays; the mapping itself if all are. Arrays in host memory are not copied, except
-    those of bfloat16. Raises InvalidArgument."""
+    """Convert every value of a mapping to a NumPy array. Raises InvalidArgument.
+
+    Arrays in host memory are not copied unless they are bfloat16. If nothing needs converting, the same mapping is
+    returned.
+    """
     if not isinstance(arrays, Mapping):
         raise InvalidArgument(f"{what}: {type(arrays).__name__}", "expected a mapping of tensor names to arrays")
     if set(map(type, arrays.values())) <= {np.ndarray} and not any(map(is_bfloat16, set(map(_DTYPE, arrays.values())))):
@@ -102,13 +111,13 @@ def on_host(arrays: Mapping[str, Any], what: str = "gradients") -> Mapping[str, 
 
 
 def array_of(name: str, value: Any) -> npt.NDArray[Any]:
-    """`value` as a NumPy array; bfloat16 as float32, which represents it exactly. Raises InvalidArgument."""
+    """Return `value` as a NumPy array, with bfloat16 converted exactly to float32. Raises InvalidArgument."""
     array, bfloat16 = bits_of(name, value)
     return widened(array) if bfloat16 else array
 
 
 def bits_of(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
-    """`value` as a NumPy array of any type, and whether it holds the bits of bfloat16. Raises InvalidArgument."""
+    """Return `value` as a NumPy array, and whether that array holds raw bfloat16 bits. Raises InvalidArgument."""
     array, bfloat16 = (value, False) if isinstance(value, np.ndarray) else _fetched(name, value)
     return (array.view(np.uint16), True) if is_bfloat16(array.dtype) else (array, bfloat16)
 
@@ -126,7 +135,7 @@ def _fetched(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
         array = np.asarray(value)
     except (InvalidArgument, DeviceFailed):
         raise
-    except Exception as error:  # every library raises classes of its own
+    except Exception as error:  # Each library raises its own exception types.
         raise _unreadable(name, value, error) from None
     if array.dtype == object:
         raise InvalidArgument(f"tensor {name!r}: expected an array of floats, received {_of(value)}")
@@ -134,7 +143,7 @@ def _fetched(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
 
 
 def _unreadable(name: str, value: Any, error: Exception) -> InvalidArgument:
-    """`error`: what the library raised when the array was read."""
+    """Build the error for an array whose library raised `error` when the array was read."""
     hint = "expected an array of floats (NumPy, CuPy, or anything with DLPack; of PyTorch: tensor.detach())"
     if getattr(value, "is_meta", False):
         hint = "a tensor on the meta device has no values: load or initialize it on the CPU or a GPU first"
@@ -147,19 +156,18 @@ def _unreadable(name: str, value: Any, error: Exception) -> InvalidArgument:
 
 
 def widened(bits: npt.NDArray[np.uint16]) -> npt.NDArray[np.float32]:
-    """float32 values from the bits of bfloat16."""
-    words = np.asarray(bits.astype(np.uint32) << np.uint32(16))  # which makes a number of an array without dimensions
+    """Convert raw bfloat16 bits to float32 values."""
+    words = np.asarray(bits.astype(np.uint32) << np.uint32(16))  # The shift turns a 0-d array into a scalar.
     return words.view(np.float32)
 
 
 def is_bfloat16(dtype: np.dtype[Any]) -> bool:
-    """Whether it is the bfloat16 of ml_dtypes, which NumPy and CuPy arrays made by JAX have."""
+    """Return whether this is the bfloat16 type of ml_dtypes, which arrays that come from JAX use."""
     return dtype.kind == "V" and dtype.name == "bfloat16"
 
 
 def floats_of(name: str, array: Any) -> Any:
-    """A NumPy or CuPy array in a type that the kernels know: itself, or for bfloat16 its bits as uint16. Raises
-    InvalidArgument."""
+    """Return a NumPy or CuPy float array unchanged, or a uint16 view if it is bfloat16. Raises InvalidArgument."""
     if is_bfloat16(array.dtype):
         return array.view(np.uint16)
     if array.dtype in FLOATS:
@@ -168,7 +176,7 @@ def floats_of(name: str, array: Any) -> Any:
 
 
 def _exchanged(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
-    """`value` as an array in host memory, and whether it holds the bits of bfloat16."""
+    """Read `value` through DLPack. Return a host array, and whether it holds raw bfloat16 bits."""
     kind, number = _device(value)
     if kind in ON_HOST:
         exchange = DlpackWrapper(value)
@@ -192,15 +200,18 @@ def _exchanged(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
 
 
 def _copied(name: str, array: Any) -> npt.NDArray[Any]:
-    """A copy of a CuPy array in host memory."""
+    """Copy a CuPy array to host memory."""
     with guarded(f"copying tensor {name!r} to the host"):
         host: npt.NDArray[Any] = array.get()
     return host
 
 
 def _on_device(name: str, value: Any) -> tuple[Any, bool]:
-    """The same memory as a CuPy array, and whether it holds the bits of bfloat16. CuPy's current stream waits for the
-    work that the library gave to its own. Raises InvalidArgument, DeviceFailed."""
+    """Return a CuPy view of `value`, and whether it holds raw bfloat16 bits.
+
+    CuPy's current stream waits for the work that is queued on the other library's stream. Raises InvalidArgument or
+    DeviceFailed.
+    """
     import cupy
 
     exchange = DlpackWrapper(value)
@@ -214,7 +225,7 @@ def _on_device(name: str, value: Any) -> tuple[Any, bool]:
 
 
 def cupy_of(name: str, value: Any) -> Any:
-    """A CuPy array, or another library's array on CUDA, as `floats_of`. Raises as that and `_on_device`."""
+    """Return a CuPy view of any CUDA float array, with bfloat16 as uint16. Raises InvalidArgument or DeviceFailed."""
     if is_cupy(value):
         return floats_of(name, value)
     check_plain(name, value)
@@ -223,16 +234,16 @@ def cupy_of(name: str, value: Any) -> Any:
 
 
 def _device(value: Any) -> tuple[int, int]:
-    """DLPack's (device type, device number)."""
+    """Return the DLPack device type and the device index."""
     kind, number = value.__dlpack_device__()
     return int(kind), int(number)
 
 
 def on_cuda(value: Any) -> bool:
-    """Whether it supports DLPack and is in the memory of a CUDA device."""
+    """Return whether `value` supports DLPack and is on a CUDA device."""
     try:
         return hasattr(value, "__dlpack_device__") and _device(value)[0] == CUDA
-    except Exception:  # a tensor without memory; reading it raises a better error
+    except Exception:  # The tensor has no memory. Reading it later raises a clearer error.
         return False
 
 
@@ -246,7 +257,7 @@ def _of(value: Any) -> str:
 
 
 def device_of(arrays: Any) -> int | None:
-    """The number of the device that holds them, if all are CuPy arrays on one device."""
+    """Return the device index if all values are CuPy arrays on the same device, and None otherwise."""
     if not isinstance(arrays, Mapping) or not arrays or not all(map(is_cupy, arrays.values())):
         return None
     numbers = {int(array.device.id) for array in arrays.values()}
@@ -254,8 +265,11 @@ def device_of(arrays: Any) -> int | None:
 
 
 class Destination:
-    """The caller's arrays that weights are copied to: of any float type and any strides, in the tensors' shapes. They
-    are checked here, before anything is requested from a server. Raises InvalidArgument."""
+    """The caller's output arrays for weights. They must have the tensors' shapes, but may have any float type and
+    strides.
+
+    The constructor checks the arrays before any request goes to a server. It raises InvalidArgument.
+    """
 
     def __init__(
         self,
@@ -263,8 +277,9 @@ class Destination:
         shapes: Mapping[str, tuple[int, ...]],
         spread: Callable[[int], Spread] | None = None,
     ) -> None:
-        """`spread`: gives, for the number of a device, what fills all arrays there at once; None if `shapes` are not
-        those of a whole model."""
+        """`spread(device_index)` returns a `Spread`, which fills all arrays on that GPU with one kernel. Pass None if
+        `shapes` covers only a part of the model.
+        """
         if not isinstance(out, Mapping):
             raise InvalidArgument(
                 f"out: {type(out).__name__}", "expected what pull(), push_pull() or buffer() gave, or name -> array"
@@ -293,12 +308,13 @@ class Destination:
 
     @property
     def on_host(self) -> bool:
-        """Whether all arrays are in host memory: then filling them cannot fail and does not wait."""
+        """Whether all arrays are in host memory. If so, filling them cannot fail or block."""
         return not any(map(is_cupy, self._arrays.values()))
 
     def filled(self, weights: Tensors) -> Tensors:
-        """Copy `weights` to the arrays, and return `weights`. Raises DeviceFailed, after which the arrays hold a
-        mixture."""
+        """Copy `weights` into the arrays, and return `weights`. After DeviceFailed, the arrays may mix old and new
+        values.
+        """
         try:
             if self._spread is not None:
                 self._spread.fill(weights.flat, list(self._arrays.values()))
@@ -317,8 +333,10 @@ class Destination:
 
 
 def _streams(arrays: Iterable[Any]) -> dict[int, Any]:
-    """The calling thread's current stream of each device that has one of the arrays. Writing on these streams lets work
-    that they were given before read the old values."""
+    """Return the calling thread's current stream for each GPU that holds one of the arrays.
+
+    Writes are queued on these streams, so that work that is already queued there still reads the old values.
+    """
     numbers = {int(array.device.id) for array in arrays if is_cupy(array)}
     if not numbers:
         return {}
@@ -328,17 +346,17 @@ def _streams(arrays: Iterable[Any]) -> dict[int, Any]:
 
 
 def _put(array: Any, values: npt.NDArray[np.float32], streams: Mapping[int, Any]) -> None:
-    """Copy to a CuPy array of any strides. It is done when this returns, for every stream."""
+    """Copy values into a CuPy array with any strides, and wait until the copy has finished."""
     import cupy
 
     with guarded("copying weights to a device"), array.device, streams[int(array.device.id)] as stream:
-        # Converted on the host, because CuPy's conversions turn denormals into zeros.
+        # Convert on the host, because CuPy's conversions flush denormals to zero.
         array[...] = cupy.asarray(_as(array.dtype, values))
         stream.synchronize()
 
 
 def _as(dtype: np.dtype[Any], values: npt.NDArray[np.float32]) -> npt.NDArray[Any]:
-    """Weights in the type of a destination, rounded to nearest; uint16 stands for the bits of bfloat16."""
+    """Convert weights to `dtype`, rounding to nearest. uint16 means raw bfloat16 bits."""
     if dtype != np.uint16:
         with np.errstate(all="ignore"):
             return values.astype(dtype, copy=False)
@@ -351,7 +369,7 @@ def _beyond(out: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]]) -> It
 
 
 def _writable(name: str, value: Any, shape: tuple[int, ...]) -> Any:
-    """Check one of the caller's arrays. Returns it, or for bfloat16 its bits. Raises InvalidArgument."""
+    """Check one output array and return a writable view, with bfloat16 as uint16. Raises InvalidArgument."""
     try:
         array = _to_write(name, value)
         if array.shape != shape:

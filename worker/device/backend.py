@@ -1,9 +1,9 @@
-"""The operations of a device that move gradients and weights, as a protocol: NumPy and CUDA implement it.
+"""Defines the device operations that move gradients and weights. `host.py` and `cuda.py` implement them.
 
-Beside the user's own computation a device has two queues: `work`, for kernels, and `copies`. Each runs in order. One
-waits for the other where a method below says so, and the host waits only in `wait`. Invariant: once `wait` has
-returned, the results are those that plain NumPy would have given for the same calls in the same order. Must not know:
-servers, steps.
+A backend has two streams in addition to the caller's: the work stream runs kernels, and the copy stream runs transfers.
+Each stream runs in order. The streams wait for each other only where a method documents it.
+
+After `wait` returns, the results equal what plain NumPy would produce for the same calls in the same order.
 """
 
 from __future__ import annotations
@@ -17,65 +17,71 @@ import numpy.typing as npt
 from paramserver.numerics.codecs import Codec
 
 Array = Any
-"""An array of the device."""
+"""An array in device memory."""
 Stream = Any
-"""The queue of the caller's own kernels."""
+"""The stream on which the caller runs its own kernels."""
 HostArray = npt.NDArray[Any]
 
 
 class TensorGroup(Protocol):
-    """Tensors that are copied at once, each with its place in a flat array."""
+    """Tensors that one kernel copies together. Each has a fixed slice of a flat array."""
 
     def gather(self, arrays: Sequence[Array], flat: Array, factor: float, limit: int, first: Array) -> None:
-        """Work: every array (contiguous, of `kernels.KINDS`) to its place, as float32 times `factor`. `first` (1,)
-        becomes the least place whose magnitude, as bits, is `limit` or more, where there is one below it. The arrays
-        must live until `wait`."""
+        """Queue a kernel that converts each array to float32, multiplies it by `factor`, and writes it into `flat`.
+
+        The arrays must be contiguous, have a type in `kernels.KINDS`, and stay alive until `wait`. The kernel also
+        detects overflow. `limit` is the bit pattern of a float32 magnitude. If an element reaches that magnitude and
+        its index in `flat` is below `first[0]`, the kernel stores the index in `first[0]`.
+        """
 
     def scatter(self, flat: Array, arrays: Sequence[Array]) -> None:
-        """Work: the reverse of `gather`, without a factor."""
+        """Queue a kernel that copies each tensor's slice of `flat` into its array."""
 
 
 class Backend(Protocol):
-    """Every method may raise DeviceFailed or DeviceOutOfMemory."""
+    """The operations of one device. Every method may raise DeviceFailed or DeviceOutOfMemory."""
 
     def zeros(self, elements: int, dtype: Any) -> Array:
-        """Memory of the device."""
+        """Allocate a zeroed array in device memory."""
 
     def pinned(self, elements: int, dtype: Any) -> HostArray:
-        """Zeros in page-locked host memory, which the device can copy from and to without the processor."""
+        """Allocate a zeroed array in page-locked host memory, which the device can access by DMA."""
 
     def group(self, places: Sequence[slice]) -> TensorGroup: ...
 
     def adopt(self, name: str, value: Any) -> Array:
-        """Tensor `name` as a contiguous array on this device; `value` itself if it is one. Raises InvalidArgument."""
+        """Return `value` as a contiguous array on this device, copying only if necessary. Raises InvalidArgument."""
 
     def caller(self) -> Stream:
-        """The current stream of the calling thread."""
+        """Return the current stream of the calling thread."""
 
     def after(self, stream: Stream) -> None:
-        """Later work waits for everything that `stream` was given so far."""
+        """Make the work stream wait for everything that is already queued on `stream`."""
 
     def before(self, stream: Stream) -> None:
-        """What `stream` is given from now on waits for the work given so far."""
+        """Make `stream` wait for everything that is already queued on the work stream."""
 
     def set_bits(self, array: Array) -> None:
-        """Work: set every bit of the array."""
+        """Queue an operation that sets every bit of the array to 1."""
 
     def encode(self, codec: Codec, flat: Array, shorts: Array, start: int, stop: int) -> None:
-        """Work: encode elements `start` to `stop` - 1, to the same places in `shorts`."""
+        """Queue a kernel that encodes `flat[start:stop]` as 16-bit floats into `shorts[start:stop]`."""
 
     def decode(self, codec: Codec, shorts: Array, flat: Array, start: int, stop: int) -> None:
-        """Work: the reverse of `encode`."""
+        """Queue a kernel that decodes `shorts[start:stop]` into `flat[start:stop]`."""
 
     def download(self, array: Array, host: HostArray, start: int, stop: int) -> None:
-        """Copy to `host`, after the work given so far. `host` must be `pinned`, and may be read after `wait`."""
+        """Queue a copy to `host` that runs after all queued kernels. `host` must come from `pinned`, and is valid after
+        `wait`.
+        """
 
     def upload(self, host: HostArray, array: Array, start: int, stop: int) -> None:
-        """Copy from `host`, after the work given so far; later work waits for it. `host` must be `pinned`, and must not
-        change until `wait`."""
+        """Queue a copy from `host` that runs after all queued kernels and before later ones. `host` must come from
+        `pinned`, and must not change until `wait` returns.
+        """
 
     def element(self, array: Array, place: int) -> np.float32:
-        """Read one value, and wait for it."""
+        """Read one element, blocking until it is available."""
 
     def wait(self) -> None:
-        """Wait until all work and copies given so far are done."""
+        """Block until all queued kernels and copies have finished."""

@@ -1,9 +1,10 @@
-"""A CUDA device through CuPy: two streams of its own, page-locked host memory, and the kernels.
+"""Implements the `Backend` protocol for a CUDA device with CuPy.
 
-Invariants: memory of `zeros` is allocated on the stream `work` and used only there and on `copies`, so CuPy's pool
-cannot give it away while either still uses it; nothing runs on the caller's streams; both streams are non-blocking, so
-they run beside the caller's, even beside CUDA's default stream. Every call selects its device, because it may come from
-any thread. Must not know: servers, steps.
+The backend has two streams: `work` for kernels and `copies` for transfers. Both are non-blocking, so they run
+concurrently with the caller's streams, including the default stream. Memory from `zeros` is allocated on `work` and
+used only on these two streams, so CuPy's pool cannot reuse it too early.
+
+Every call selects its device first, because it may come from any thread.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ _DECODE = {Codec.BF16: "decode_bf16", Codec.FP16: "decode_fp16"}
 
 class Cuda:
     def __init__(self, cupy: Any, number: int) -> None:
-        """`cupy`: the module. `number` of the device."""
+        """`cupy` is the CuPy module, and `number` is the device index."""
         self._cupy = cupy
         self._device = cupy.cuda.Device(number)
         with self._doing("preparing the device"):
             self.work = cupy.cuda.Stream(non_blocking=True)
             self.copies = cupy.cuda.Stream(non_blocking=True)
-            # Compiled on first use. CuPy's cache on disk spares the next process that.
+            # The kernels are compiled on first use. Later processes find them in CuPy's disk cache.
             module = cupy.RawModule(code=kernels.SOURCE)
             self._kernels = {name: module.get_function(name) for name in kernels.NAMES}
 
@@ -48,16 +49,16 @@ class Cuda:
     def pinned(self, elements: int, dtype: Any) -> HostArray:
         cuda, size = self._cupy.cuda, elements * np.dtype(dtype).itemsize
         with self._doing(f"page-locked memory for {elements} elements"):
-            # Not from CuPy's pool: it rounds up to a power of two, which may be twice as much, and keeps it.
+            # Bypass CuPy's pool, which rounds sizes up to a power of two and never frees the memory.
             memory = cuda.PinnedMemory(size, cuda.runtime.hostAllocPortable)
         array: HostArray = np.ndarray(elements, dtype, buffer=cuda.PinnedMemoryPointer(memory, 0))
         array.fill(0)
-        # The memory is freed with the array. Wait then for copies that still use it.
+        # The memory is freed with the array, so first wait for copies that still use it.
         weakref.finalize(array, _drain, self._device, self.work, self.copies).atexit = False
         return array
 
     def constant(self, values: npt.NDArray[Any]) -> Array:
-        """A copy on the device, for later work."""
+        """Copy values to the device for use by later kernels."""
         with self._doing("tables"), self.work:
             return self._cupy.asarray(values)
 
@@ -77,14 +78,14 @@ class Cuda:
                     f"device {value.device.id}",
                     f"`with cupy.cuda.Device({self._device.id}):` around what makes it, or Link() before it",
                 )
-            return cupy.ascontiguousarray(value).reshape(value.shape)  # which makes a vector of a scalar
+            return cupy.ascontiguousarray(value).reshape(value.shape)  # ascontiguousarray turns a 0-d array into 1-d.
 
     def element(self, array: Array, place: int) -> np.float32:
         with self._doing("reading an element"), self.work:
             value: np.float32 = array[place : place + 1].get(stream=self.work)[0]
             return value
 
-    # --- who waits for whom
+    # --- stream synchronization
 
     def caller(self) -> Stream:
         with self._device:
@@ -106,15 +107,15 @@ class Cuda:
     def _order(self, first: Stream, then: Stream) -> None:
         event = self._cupy.cuda.Event(disable_timing=True)
         event.record(first)
-        then.wait_event(event)  # CUDA keeps the event until it has happened, even if Python drops it
+        then.wait_event(event)  # CUDA keeps the event alive until it fires, even if Python drops it.
 
     def mark(self, stream: Stream) -> Any:
-        """An event whose `synchronize` sleeps, and does not spin."""
+        """Record an event on `stream`. Its `synchronize` sleeps instead of spinning."""
         event = self._cupy.cuda.Event(block=True, disable_timing=True)
         event.record(stream)
         return event
 
-    # --- work
+    # --- kernels
 
     def set_bits(self, array: Array) -> None:
         with self._doing("clearing"):
@@ -153,8 +154,9 @@ class Cuda:
             self._order(self.copies, self.work)
 
     def table(self, host: HostArray, array: Array) -> Any:
-        """Like `upload`, but on `work`, because it is small and needed at once. Returns the event after which `host`
-        may be written again."""
+        """Upload a small array that a kernel needs at once, using the work stream. Return an event after which `host`
+        may be overwritten.
+        """
         with self._doing("copying a table"):
             array.set(host, stream=self.work)
             return self.mark(self.work)
@@ -175,7 +177,10 @@ def _drain(device: Any, *streams: Stream) -> None:
 
 
 class CudaGroup:
-    """Invariant: the table of addresses is written only when the device has read the one before."""
+    """Implements `TensorGroup`. The kernels find the tensors through a table of addresses and types.
+
+    The host copy of that table is overwritten only after its previous upload has finished.
+    """
 
     def __init__(self, cuda: Cuda, places: Sequence[slice]) -> None:
         self._cuda = cuda
@@ -199,7 +204,7 @@ class CudaGroup:
         count = len(arrays)
         addresses = np.fromiter((array.data.ptr for array in arrays), np.uint64, count)
         kinds = np.fromiter((kernels.KINDS[array.dtype] for array in arrays), np.int32, count)
-        # Memory pools mostly return the same addresses in every step, so the table is still right.
+        # Memory pools usually return the same addresses in every step, so the table rarely needs a new upload.
         at, of = self._host
         if not self._read or not (np.array_equal(at, addresses) and np.array_equal(of, kinds)):
             for event in self._read:

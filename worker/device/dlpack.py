@@ -1,6 +1,6 @@
-"""Tensors of other libraries by DLPack, in place, also those of bfloat16, for which neither NumPy nor CuPy has a type.
+"""Lets NumPy and CuPy import bfloat16 tensors through DLPack without a copy.
 
-Owns DLPack's structures, as far as the type of an element. Must not know: which tensors are wanted, devices.
+Neither library has a bfloat16 type, so this module changes the type in the DLPack struct to uint16.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import ctypes
 from typing import Any
 
 _BFLOAT, _UNSIGNED = 4, 1
-"""Codes of DLPack: kDLBfloat, kDLUInt."""
+"""The DLPack type codes kDLBfloat and kDLUInt."""
 
 
 class _Tensor(ctypes.Structure):
@@ -43,8 +43,10 @@ _pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)
 
 
 class DlpackWrapper:
-    """What `from_dlpack` of NumPy or CuPy is given in place of `value`: the same tensor, with the bits of bfloat16 as
-    uint16. `bfloat16` says afterwards whether it was one."""
+    """Wraps a tensor for `from_dlpack` of NumPy or CuPy, and presents bfloat16 as uint16.
+
+    After the import, the attribute `bfloat16` is true if the tensor had that type.
+    """
 
     def __init__(self, value: Any) -> None:
         self._value = value
@@ -55,7 +57,7 @@ class DlpackWrapper:
 
     def __dlpack__(self, **options: Any) -> Any:
         if getattr(self._value, "is_neg", bool)():
-            # PyTorch exports the memory of such a tensor, which has the opposite sign of its values.
+            # PyTorch negates such a tensor lazily, so its memory holds values with the wrong sign.
             raise BufferError("Can't export tensors with the negative bit set, use tensor.resolve_neg()")
         capsule = self._value.__dlpack__(**options)
         tensor = _tensor(capsule)
@@ -64,7 +66,7 @@ class DlpackWrapper:
             raise BufferError("it has elements but exports no memory")
         if tensor is not None and (tensor.code, tensor.bits) == (_BFLOAT, 16):
             self.bfloat16 = True
-            tensor.code = _UNSIGNED  # the description was made for this capsule, and goes with it
+            tensor.code = _UNSIGNED  # This is safe, because the struct belongs to this capsule only.
         return capsule
 
 

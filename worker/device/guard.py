@@ -1,14 +1,14 @@
-"""Turns what goes wrong on a device into errors of the client.
+"""Translates CuPy and CUDA errors into the client's exceptions.
 
-CuPy raises many classes of errors: from its memory pool, the CUDA runtime and driver, libraries such as cuBLAS, and the
-compiler. `guarded` turns them into one of three:
+CuPy raises many exception types, from its memory pool, the CUDA runtime and driver, libraries such as cuBLAS, and the
+compiler. `guarded` distinguishes three cases:
 
-- DeviceOutOfMemory: the device still works.
-- DeviceFailed, with a hint how to repair the installation: nothing ran, and nothing will before that is done.
-- DeviceFailed otherwise: CUDA keeps the error of a kernel for as long as the process lives, so no later result of the
-  device can be trusted.
+- Memory ran out. It raises DeviceOutOfMemory, and the device still works.
+- The installation is broken. It raises DeviceFailed with a hint on how to repair it.
+- Anything else raises DeviceFailed too. CUDA keeps a kernel's error until the process exits, so no later result is
+  valid.
 
-Must not know: gradients, servers. Does not import CuPy: its errors are recognized by the names of their modules.
+This module does not import CuPy. It recognizes CuPy's exceptions by their module names.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from paramserver.worker.errors import DeviceFailed, DeviceOutOfMemory
 _MODULES = frozenset({"cupy", "cupyx", "cupy_backends"})
 _OF_CUDA = frozenset({"CUDARuntimeError", "CUDADriverError"})
 _MEMORY = 2
-"""cudaErrorMemoryAllocation and CUDA_ERROR_OUT_OF_MEMORY, also raised when page-locked host memory runs out."""
+"""The value of cudaErrorMemoryAllocation and CUDA_ERROR_OUT_OF_MEMORY. It also covers page-locked host memory."""
 _MEMORY_NAMES = re.compile(r"_ALLOC(ATION)?_FAILED|_OUT_OF_MEMORY|_INSUFFICIENT_RESOURCES")
-"""In messages of cuBLAS, cuSOLVER, cuSPARSE, cuFFT, cuRAND and NVRTC, which share no status numbers."""
+"""Matches out-of-memory messages of cuBLAS, cuSOLVER, cuSPARSE, cuFFT, cuRAND and NVRTC, whose status codes differ."""
 _COMPILER = frozenset({"CompileException", "NVCCException", "JitifyException", "NVRTCError"})
 _MISSING = re.compile(r"\blib(cu|nv)\w+\.so|Failed to find CUDA headers")
 """CuPy raises ImportError without cuBLAS, and RuntimeError without NVRTC or the headers."""
@@ -40,12 +40,12 @@ REPAIRS = {
     100: "look at nvidia-smi and at CUDA_VISIBLE_DEVICES: no GPU is seen",  # cudaErrorNoDevice
     101: "look at nvidia-smi and at CUDA_VISIBLE_DEVICES: no GPU has this number",  # cudaErrorInvalidDevice
 }
-"""Repairs by status of the CUDA runtime and driver, for errors that any process on this machine would meet."""
+"""A repair hint for each CUDA status code that indicates a problem with the machine's setup."""
 _CAUSE_CHARACTERS = 500
 
 
 def of_device(error: BaseException) -> bool:
-    """Whether CuPy raised it, or a CUDA library that CuPy needs is missing."""
+    """Return whether CuPy raised the error, or the error reports a missing CUDA library."""
     return _of_cupy(error) or _lacks_library(error)
 
 
@@ -58,14 +58,14 @@ def _lacks_library(error: BaseException) -> bool:
 
 
 def in_a_line(error: BaseException) -> str:
-    """The error in one line, for people: compilers print thousands, and CuPy draws frames around its messages."""
+    """Format the error as one short line. Compiler errors can have thousands of lines, and CuPy adds separators."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip(" =")]
     text = " ".join(lines) or "no reason given"
     return f"{type(error).__name__}: {text if len(text) <= _CAUSE_CHARACTERS else text[:_CAUSE_CHARACTERS] + ' ...'}"
 
 
 def repair(error: BaseException) -> str | None:
-    """How to repair an installation with which nothing can run; None if the error has another cause."""
+    """Return a hint on how to repair the installation, or None if the error has another cause."""
     if isinstance(error, ImportError) or _lacks_library(error):
         return LIBRARIES
     kind = type(error).__name__
@@ -76,8 +76,9 @@ def repair(error: BaseException) -> str | None:
 
 @contextmanager
 def guarded(what: str) -> Iterator[None]:
-    """Raise errors of the device as described above. `what` is being done, for the message: "computing the
-    gradient"."""
+    """Translate device errors into DeviceOutOfMemory or DeviceFailed. `what` names the operation in the message, for
+    example "computing the gradient".
+    """
     try:
         yield
     except Exception as error:

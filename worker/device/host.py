@@ -1,7 +1,4 @@
-"""The processor as a device, through NumPy. Every operation is done when its call returns.
-
-Must not know: servers, steps.
-"""
+"""Implements the `Backend` protocol on the CPU with NumPy. Every operation is synchronous."""
 
 from __future__ import annotations
 
@@ -49,7 +46,7 @@ class HostBackend:
 
     def adopt(self, name: str, value: Any) -> HostArray:
         array = floats_of(name, array_of(name, value))
-        return np.ascontiguousarray(array).reshape(array.shape)  # which makes a vector of a scalar
+        return np.ascontiguousarray(array).reshape(array.shape)  # ascontiguousarray turns a 0-d array into 1-d.
 
     def caller(self) -> None:
         return None

@@ -1,7 +1,7 @@
-"""Copies weights from host memory to a device, as they were received, and decodes them there.
+"""Copies encoded weights from host memory to a device, and decodes them there.
 
-Invariants: work that the caller gave to its stream before `load` reads the old weights, and later work the new ones;
-host memory is written again only when the copy from it has ended (`idle`). Must not know: servers, CuPy.
+Kernels that the caller queued before `load` read the old weights, and later kernels read the new weights. The host
+buffer is overwritten only after the copy from it has finished (see `idle`).
 """
 
 from __future__ import annotations
@@ -18,13 +18,15 @@ from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.types.tensors import NO_VERSION, StagedWeights
 
 PIECE_ELEMENTS = 1 << 20
-"""Size of a piece: while one is decoded the next is copied."""
+"""The number of elements that are copied and decoded at a time."""
 
 
 class Incoming:
-    """Of one model handle and device; one thread at a time. `landing`: where weights are received; pass it to `pull`
-    and `push_pull` as `out`. `weights`: name -> float32 array on the device. They are always the same arrays, views of
-    a flat one."""
+    """Receives the weights of one model on one device. It is not thread-safe.
+
+    `landing` is the host buffer to pass as `out` to `pull` and `push_pull`. `weights` maps tensor names to float32
+    arrays on the device. These arrays are views of one flat array, and every `load` reuses them.
+    """
 
     def __init__(self, layout: Layout, codec: Codec, backend: Backend) -> None:
         self._codec = codec
@@ -37,7 +39,7 @@ class Incoming:
         self._host = backend.pinned(layout.elements, kind)
         self._loading = False
         self.whole = True
-        """Whether `weights` are of one version. They are not after a `load` that failed."""
+        """Whether `weights` hold a single version. This is false after a failed `load`."""
         self.landing = StagedWeights(layout, self._host if plain else Encoded(codec, self._host))
         self.weights: Mapping[str, Array] = {
             tensor.name: self._flat[layout.tensor_slice(position)].reshape(tensor.shape)
@@ -51,13 +53,15 @@ class Incoming:
             self._loading = False
 
     def expect(self) -> None:
-        """Call this before weights are received into `landing`: until all are there it has no version."""
+        """Call this before receiving weights into `landing`. It marks them as incomplete until all weights arrive."""
         self.idle()
         self.landing.version, self.landing.versions = NO_VERSION, ()
 
     def load(self) -> Mapping[str, Array]:
-        """Copy `landing` to `weights`. Work that the calling thread's stream is given from now on reads the new ones.
-        Raises FailedPrecondition if `landing` is not complete; DeviceFailed, after which `weights` have no version."""
+        """Copy `landing` to `weights`. Kernels queued later on the calling thread's stream read the new weights.
+
+        Raises FailedPrecondition if `landing` is incomplete. After DeviceFailed, `weights` may mix two versions.
+        """
         if self.landing.version == NO_VERSION:
             raise FailedPrecondition(
                 "the weights that were awaited last have not all come", "pull() again, or Model.wait() for the step"

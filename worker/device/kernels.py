@@ -1,12 +1,11 @@
-"""The kernels that run on a GPU, as CUDA C.
+"""Contains the CUDA C source of the GPU kernels, and the constants that their callers need.
 
-Owns their source, and the sizes that it and its callers must agree on. Invariants: a kernel writes the bits that
-`paramserver.numerics.codecs` and `Layout.flatten` would, but for the payload of a NaN, which CUDA's arithmetic does not
-keep. Codecs are whole-number arithmetic on the floats' bits, so no option of a compiler changes them; what `gather` and
-`scatter` compute (one conversion, one multiplication) is written as PTX, for CuPy compiles everything with -ftz=true,
-which makes zeros of denormals in all arithmetic that the compiler writes. No kernel shares memory between threads or
-waits for another thread, so that threads may run in any order, also one after the other: a C compiler makes the same
-source a function for tests. Must not know: CuPy, streams.
+The kernels produce the same bits as `paramserver.numerics.codecs` and `Layout.flatten`, except for NaN payloads, which
+CUDA does not preserve. CuPy compiles with -ftz=true, which flushes denormals to zero. To avoid that, the codecs use
+integer arithmetic on the float bits, and `gather` and `scatter` use inline PTX to convert and multiply.
+
+The kernels use no shared memory and no synchronization, so their threads can run in any order. Tests rely on this to
+compile the same source with a C compiler and run the threads sequentially.
 """
 
 from __future__ import annotations
@@ -19,17 +18,17 @@ import numpy.typing as npt
 from paramserver.numerics.codecs import Codec
 
 THREADS = 256
-"""Of a block of threads."""
+"""The number of threads per thread block."""
 LANES = 4
-"""Elements that a thread of a codec works on: 16 bytes are read, or written, at once."""
+"""The number of elements per thread in a codec kernel. Four floats allow one 16-byte load or store."""
 PIECE = 4096
-"""Elements of one tensor that a block of threads of `gather` and `scatter` works on."""
+"""The number of elements of one tensor that each thread block of `gather` and `scatter` processes."""
 KINDS = {np.dtype(np.float32): 0, np.dtype(np.float16): 1, np.dtype(np.float64): 2, np.dtype(np.uint16): 3}
-"""What tensors may be made of, as the kernels know it. uint16: the bits of bfloat16, which NumPy has no type for."""
+"""The kernels' code for each supported dtype. uint16 means raw bfloat16 bits, because NumPy has no such type."""
 NOTHING = 2**64 - 1
-"""No element was beyond the limit."""
+"""The value of `gather`'s output `first` if no element reached the limit."""
 LIMITS = {Codec.FP32: 0x7F800000, Codec.BF16: 0x7F7F8000, Codec.FP16: 0x477FF000}
-"""The bits of the least magnitude that is not finite when it is encoded."""
+"""For each codec, the float32 bit pattern of the smallest magnitude that encodes to a non-finite value."""
 NAMES = ("gather", "scatter", "encode_bf16", "encode_fp16", "decode_bf16", "decode_fp16")
 
 SOURCE = r"""
@@ -153,12 +152,14 @@ CODEC(decode_fp16, u16, ushort4, u32, uint4, float_of_fp16)
 
 
 def blocks(start: int, stop: int) -> int:
-    """Blocks of threads of a codec's kernel for elements `start` to `stop` - 1."""
+    """Return the number of thread blocks that a codec kernel needs for elements `start` to `stop` - 1."""
     return -(-(-(-stop // LANES) - start // LANES) // THREADS)
 
 
 def pieces(sizes: Sequence[int]) -> tuple[npt.NDArray[np.int32], npt.NDArray[np.uint64]]:
-    """For tensors of that many elements each: (number of its tensor, its first element there) of each piece."""
+    """Split tensors of these sizes into pieces of at most `PIECE` elements. Return the tensor index and the starting
+    element of each piece.
+    """
     tensors, starts = [], []
     for number, size in enumerate(sizes):
         for start in range(0, size, PIECE):

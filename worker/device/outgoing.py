@@ -1,10 +1,11 @@
-"""Copies a gradient from a device to host memory, a bucket at a time, while the rest of it is still being computed.
+"""Copies a gradient from a device to host memory in buckets, while the backward pass is still running.
 
-    put, put, ... -> a bucket is complete -> gather -> encode -> copy          take: wait for all copies
+A bucket is a group of tensors that are adjacent in the model's flat array. When `put` has received all tensors of a
+bucket, the bucket is gathered, encoded and copied. `take` waits for all copies.
 
-A bucket is a run of whole tensors, in the order of the model's flat space. Invariants: `take` returns a whole gradient
-or raises, so that if the device fails nothing of the step is sent; a bucket's memory is written again only when its
-last copy has ended; arrays are kept alive until they were read. Must not know: servers, CuPy.
+`take` either returns the complete gradient or raises, so nothing of a step is sent if the device fails. A bucket's
+memory is overwritten only after its last copy has finished. The caller's arrays are kept alive until they have been
+read.
 """
 
 from __future__ import annotations
@@ -24,24 +25,29 @@ from paramserver.worker.device.kernels import LIMITS, NOTHING
 from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
 BUCKET_BYTES = 4 << 20
-"""As float32. Large enough to be copied as fast as a whole gradient, small enough that little is left to copy when the
-last tensor was computed."""
+"""The bucket size, measured in float32. It is large enough for full copy bandwidth, and small enough that little
+remains to be copied after the last tensor is computed.
+"""
 
 _SHORT, _PLACE = np.dtype("<u2"), np.dtype("<u8")
 
 
 @dataclass(frozen=True, slots=True)
 class StagedGradient:
-    """A whole gradient as a device laid it out in host memory, in the handle's codec or as float32. `beyond`: its first
-    element that is not finite, or would not be when it was encoded, and that element's value."""
+    """A complete gradient in host memory, either encoded with the model's codec or as float32.
+
+    `beyond` holds the index and value of the first element that is not finite or that overflows when it is encoded.
+    """
 
     values: Values
     beyond: tuple[int, np.float32] | None
 
 
 class _Bucket:
-    """The tensors at `start` to `stop` - 1 of the model's flat space. `positions`: of those that are not frozen, in the
-    model."""
+    """The tensors that cover elements `start` to `stop` - 1 of the model's flat array.
+
+    `positions` holds the indexes of these tensors in the model, without the frozen ones.
+    """
 
     def __init__(self, start: int, stop: int, positions: tuple[int, ...]) -> None:
         self.start = start
@@ -52,8 +58,10 @@ class _Bucket:
 
 
 class Outgoing:
-    """Of one model handle and device; one thread at a time. `take` must not be called while what it returned before is
-    still being sent."""
+    """Collects the gradients of one model on one device. It is not thread-safe.
+
+    Do not call `take` while its previous result is still being sent.
+    """
 
     def __init__(
         self,
@@ -63,7 +71,7 @@ class Outgoing:
         frozen: Collection[str] = (),
         bucket_bytes: int = BUCKET_BYTES,
     ) -> None:
-        """`frozen`: tensors without gradients, which are sent as zeros."""
+        """`frozen` names the tensors that have no gradients. Zeros are sent for them."""
         tensors = layout.spec.tensors
         self._layout = layout
         self._codec = codec
@@ -82,11 +90,11 @@ class Outgoing:
         self._host = backend.pinned(layout.elements, FLOAT if plain else _SHORT)
         self._values: Values = self._host if plain else Encoded(codec, self._host)
         self._arrays: dict[int, Array] = {}
-        """Arrays that were put, by the tensor's position in the model; empty between steps."""
+        """The arrays passed to `put` in this step, keyed by the tensor's index in the model."""
         self._stream: Stream = None
-        """On which the arrays that are not gathered yet were computed."""
+        """The stream that computed the arrays that have not been gathered yet."""
         self.factor = 1.0
-        """Gradients are multiplied by this, in float32: 1 / scale if the loss was scaled up."""
+        """The float32 multiplier for gradients. With loss scaling, it is 1 / scale."""
 
     def _cut(self, elements: int) -> list[_Bucket]:
         buckets, first = [], 0
@@ -102,15 +110,17 @@ class Outgoing:
 
     @property
     def begun(self) -> bool:
-        """Whether a tensor was put since the last step."""
+        """Whether `put` has been called in this step."""
         return bool(self._arrays)
 
-    # --- in
+    # --- collecting gradients
 
     def put(self, name: str, gradient: Any) -> None:
-        """Take one tensor's gradient, of any float type that the kernels know. The work that computes it must have been
-        given to the calling thread's current stream already, and its memory must not be written before `take` has
-        returned. Raises InvalidArgument, DeviceFailed; call `discard` then."""
+        """Add one tensor's gradient, which may have any float type in `kernels.KINDS`.
+
+        The kernels that compute it must already be queued on the calling thread's current stream. Do not modify it
+        until `take` returns. Raises InvalidArgument or DeviceFailed, after which you must call `discard`.
+        """
         position = self._position(name)
         array = self._array(position, name, gradient)
         stream = self._backend.caller()
@@ -130,7 +140,7 @@ class Outgoing:
             self._send(bucket)
 
     def put_all(self, gradients: Mapping[str, Any]) -> None:
-        """Take all tensors at once, and gather them with one kernel. Raises as `put`."""
+        """Add the gradients of all tensors, and gather them with one kernel. Raises the same errors as `put`."""
         if self._arrays:
             raise InvalidArgument("gradients of all tensors, and some that were put before", "pass them one way")
         if not isinstance(gradients, Mapping):
@@ -170,12 +180,14 @@ class Outgoing:
             self._backend.encode(self._codec, self._flat, self._encoded, bucket.start, bucket.stop)
         self._backend.download(self._encoded, self._host, bucket.start, bucket.stop)
 
-    # --- out
+    # --- finishing a step
 
     def take(self) -> StagedGradient:
-        """Wait until the whole gradient is in host memory, and return it. Every tensor must have been put; the next
-        `put` begins a new gradient. Raises InvalidArgument, which names the tensors that are missing and may still be
-        put; DeviceFailed, after which only `discard` may be called."""
+        """Wait until the complete gradient is in host memory, and return it. The next `put` starts a new gradient.
+
+        Raises InvalidArgument if tensors are missing. You can still `put` them afterwards. After DeviceFailed, only
+        `discard` may be called.
+        """
         _refuse([line for _, line in self._missing(self._arrays)])
         self._backend.download(self._first, self._first_host, 0, 1)
         self._backend.wait()
@@ -185,14 +197,14 @@ class Outgoing:
         return StagedGradient(self._values, beyond)
 
     def discard(self) -> None:
-        """Forget what was put. Raises DeviceFailed."""
+        """Drop the gradients that were added in this step. Raises DeviceFailed."""
         try:
-            self._backend.wait()  # kernels may still read what was put
+            self._backend.wait()  # Kernels may still be reading the arrays.
         finally:
             self._forget()
 
     def close(self) -> None:
-        """`discard`, but errors of the device are ignored."""
+        """Call `discard`, ignoring device errors."""
         try:
             self.discard()
         except DeviceFailed:
@@ -223,7 +235,7 @@ class Outgoing:
         return array
 
     def _missing(self, positions: Collection[int]) -> list[tuple[str, str]]:
-        """(name, problem) of each tensor that is not among them."""
+        """Return the name and an error message for each trained tensor that is not in `positions`."""
         if len(positions) == len(self._positions):
             return []
         return [

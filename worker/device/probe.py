@@ -1,8 +1,8 @@
-"""Finds the GPU that this process is to use, and checks that it computes.
+"""Finds the GPU for this process, and checks that it works.
 
-Importing CuPy succeeds even if the driver is too old, CUDA's libraries are missing (the plain wheel has none), or no
-kernel can be compiled. The error comes with the first computation. So three are tried here: one of our kernels, a
-product (cuBLAS), and a sum (a kernel that CuPy generates). Must not know: gradients, what is done without a GPU.
+Importing CuPy succeeds even if the driver is too old, the CUDA libraries are missing, or kernels cannot be compiled.
+These errors appear only with the first computation. The probe therefore runs one of our kernels, a matrix product
+(cuBLAS), and an addition (a kernel that CuPy generates).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from paramserver.worker.device.guard import LIBRARIES, in_a_line, repair
 from paramserver.worker.environment import local_rank_from_environment
 
 ONE = 0x3F80
-"""Of bfloat16."""
+"""The bfloat16 bit pattern of 1.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class Gpu:
 
 @dataclass(frozen=True, slots=True)
 class NoGpu:
-    """`why`: in one line. `installed`: CuPy is installed, so the user probably expects it to work."""
+    """The reason why no GPU is usable. If `installed` is true, CuPy is present, so the user probably expects a GPU."""
 
     why: str
     hint: str
@@ -37,12 +37,12 @@ class NoGpu:
 
 
 def found() -> Gpu | NoGpu:
-    """Makes the GPU that is found the calling thread's current one. Raises nothing."""
+    """Find a working GPU and make it the calling thread's current device. This never raises."""
     try:
         import cupy
     except ModuleNotFoundError as error:
         return NoGpu(str(error), "pip install 'paramserver[gpu]'", error.name != "cupy")
-    except Exception as error:  # a broken installation raises what it likes
+    except Exception as error:  # A broken installation can raise any exception.
         return NoGpu(in_a_line(error), repair(error) or LIBRARIES, True)
     try:
         count = cupy.cuda.runtime.getDeviceCount()
@@ -58,8 +58,9 @@ def found() -> Gpu | NoGpu:
 
 
 def _number(cupy: Any, count: int) -> int:
-    """The current device. If none was selected: the one with this process's number on its machine, as is usual with
-    torchrun."""
+    """Return the index of the device to use. If the current device is 0, select one by the local rank, as is usual with
+    torchrun.
+    """
     number = int(cupy.cuda.Device().id)
     local = local_rank_from_environment()
     if number == 0 and local is not None:
@@ -69,7 +70,7 @@ def _number(cupy: Any, count: int) -> int:
 
 
 def _try(cupy: Any) -> None:
-    """Raises whatever CuPy does."""
+    """Run the test computations. CuPy's errors propagate."""
     shorts, flat = cupy.asarray(np.full(4, ONE, np.uint16)), cupy.empty(4, np.float32)
     decode = cupy.RawModule(code=kernels.SOURCE).get_function("decode_bf16")
     decode((1,), (kernels.THREADS,), (shorts, flat, np.uint64(0), np.uint64(4)))

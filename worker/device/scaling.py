@@ -1,12 +1,13 @@
-"""A scale of the loss that follows the gradients, for training in float16.
+"""Implements dynamic loss scaling for training in float16.
 
-    loss * scale.value -> gradients -> divided by it again -> one of them is not finite: skip the step, halve the scale
+The loss is multiplied by the scale, and the gradients are divided by it before they are sent. If a gradient is not
+finite, the step is skipped and the scale is halved.
 
-Every rank pushes in every step, so no rank drops a step on its own. A rank whose gradient is not finite pushes a skip;
-the model (NonFinite.SKIP) then keeps its weights for that step, for all ranks, and the step counts as done. Each rank
-has its own scale, and divides its gradients by it before they are sent. Scales are powers of two, so they do not change
-the bits of a gradient unless a value overflows or underflows. The scale is not part of the model: a rank that restarts
-finds a new one. Must not know: devices, servers.
+Every rank must push in every step, so a rank with a non-finite gradient pushes a skip marker. With NonFinite.SKIP, the
+servers then leave the weights unchanged for all ranks and count the step as done.
+
+Each rank has its own scale. Scales are powers of two, so they change a gradient's bits only on overflow or underflow.
+The scale is not stored with the model, so a restarted rank starts again from the initial scale.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Copies weights from host memory into the caller's arrays on a device, with one copy and one kernel for all tensors.
+"""Copies weights from host memory into the caller's GPU arrays, using one kernel for all tensors.
 
-Invariant: work that the caller's stream was given before `begin` ends before any array is written, and all arrays are
-written when `fill` returns. Must not know: servers, CuPy.
+Kernels that the caller queued before `begin` finish before any array is written. All arrays have been written when
+`fill` returns.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from paramserver.worker.device.incoming import PIECE_ELEMENTS
 
 
 class Spread:
-    """Of one handle and device."""
+    """Holds the staging buffers for one model on one device."""
 
     def __init__(self, layout: Layout, backend: Backend) -> None:
         self._backend = backend
@@ -27,15 +27,19 @@ class Spread:
         self._group = backend.group([layout.tensor_slice(at) for at in range(len(layout.spec.tensors))])
 
     def begin(self) -> None:
-        """Call this on the thread whose stream used the arrays last."""
+        """Order the writes after the caller's queued kernels. Call this on the thread that last used the arrays."""
         self._backend.after(self._backend.caller())
 
     def fill(self, weights: Flat, arrays: Sequence[Array]) -> None:
-        """Fill `arrays`: one for each tensor of the model, in its order, contiguous, of a type in `kernels.KINDS`. May
-        be called on any thread, but not on two at a time. Raises DeviceFailed."""
+        """Copy `weights` into `arrays`, which has one array per tensor in the model's order.
+
+        The arrays must be contiguous and have a type in `kernels.KINDS`. Any thread may call this, but only one at a
+        time. Raises DeviceFailed.
+        """
         for start in range(0, self._elements, PIECE_ELEMENTS):
             stop = min(start + PIECE_ELEMENTS, self._elements)
-            np.copyto(self._host[start:stop], weights[start:stop])  # while the piece before it is still being copied
+            # This overlaps with the upload of the previous piece.
+            np.copyto(self._host[start:stop], weights[start:stop])
             self._backend.upload(self._host, self._flat, start, stop)
         self._group.scatter(self._flat, arrays)
         self._backend.wait()
