@@ -1,4 +1,6 @@
-"""DiLoCo without a framework: when a worker exchanges what, and what it does with the result.
+"""The framework-independent part of DiLoCo, in which workers train locally and exchange weights once per round.
 
-The adapters for PyTorch and Keras supply a `Replica`, and call `Run.stepped` after every local step.
+The PyTorch and Keras adapters supply a `LocalModel` (`replica`), and call `DiLoCoRun.stepped` after every local step.
+`run` schedules the exchanges. `fragment` and `shared_fragment` perform them. `opening` creates the models on the
+servers, and `settings` holds the options.
 """

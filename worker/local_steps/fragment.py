@@ -1,6 +1,8 @@
-"""One fragment of a run: the tensors that are exchanged together, as one model on the servers.
+"""Exchanges one fragment of a DiLoCo run with the servers.
 
-`shared_fragment.py` extends it for a process group.
+A fragment is a set of tensors that are exchanged together. The servers store it as one model. In each round, the worker
+contributes its pseudo-gradient (the starting weights minus the current weights), and receives new weights. The replica
+is the worker's local copy of the network. `shared_fragment.py` extends this module for a process group.
 """
 
 from __future__ import annotations
@@ -21,8 +23,9 @@ EXCHANGE_S_MAX = 86_400.0
 """The longest that an exchange may take. After that the local step raises DeadlineExceeded."""
 
 Keep = Literal["unsent", "all"] | float
-"""What remains of the local changes when new weights are set: those since the contribution was sent, all of them, or
-this share of the distance between the local and the new weights."""
+"""Which local changes to keep when new weights are applied. "unsent" keeps the changes made since the contribution was
+sent, and "all" keeps every change. A number blends the weights: 0.25 gives 25% local and 75% new weights.
+"""
 
 
 class Fragment:
@@ -33,19 +36,19 @@ class Fragment:
         parameters: Mapping[str, str],
         buffers: Mapping[str, str],
     ) -> None:
-        """`parameters` and `buffers` map the names on the servers to the replica's."""
+        """`parameters` and `buffers` map tensor names on the servers to names in the replica."""
         self._replica, self._model = replica, model
         self.parameters, self.buffers = parameters, buffers
         self.round = 0
         """The round of the weights that the local steps started from."""
         self.steps = 0
-        """The local steps that no round has counted."""
+        """The number of local steps that no round has counted yet."""
         self.sent_steps = 0
-        """Those of them that the exchange in flight contributes; 0 if none is in flight."""
+        """How many of `steps` the exchange in flight contributes, or 0 if no exchange is in flight."""
         self.age = 0
-        """The local steps since that exchange began."""
+        """The number of local steps since the last exchange began."""
         self.overdue = False
-        """Whether local steps have continued because it took too long."""
+        """Whether the exchange took so long that training continued without its result."""
         self._base: Mapping[str, Array] = {}
         self._sent: dict[str, Array] = {}
         self._future: Future[Contributed] | None = None
@@ -93,7 +96,7 @@ class Fragment:
     # --- sending
 
     def send(self, weight: int | None) -> None:
-        """Begin to contribute what the local steps have changed. Raises NormTooLarge."""
+        """Start contributing the changes from the local steps. Raises NormTooLarge."""
         moved: dict[str, Array] = {}
         for stored, name in self.parameters.items():
             local = self._replica.read(name)
@@ -101,7 +104,7 @@ class Fragment:
                 moved[stored] = np.subtract(self._base[stored], local, out=self._room_for(stored, local))
         buffers = {stored: self._replica.read(name) for stored, name in self.buffers.items()}
         for stored, values in buffers.items():
-            if values.dtype.kind == "f":  # a mask keeps its infinities, but a statistic must not overflow
+            if values.dtype.kind == "f":  # Infinities in a mask are valid, but a buffer that overflowed is marked NaN.
                 values[np.isinf(values) & np.isfinite(self._base[stored])] = np.nan
             elif stored.endswith("num_batches_tracked"):
                 np.minimum(values, 1 << 24, out=values)
@@ -110,7 +113,7 @@ class Fragment:
         self.sent_steps, self.age, self.overdue = self.steps, 0, False
 
     def _room_for(self, stored: str, local: Array) -> Array:
-        """The array that receives a tensor's pseudo-gradient."""
+        """Return the array into which a tensor's pseudo-gradient is written."""
         return local
 
     def _contribute(self, moved: dict[str, Array], buffers: Mapping[str, Any], weight: int) -> None:
@@ -121,12 +124,15 @@ class Fragment:
             self._future = components(self.model).rounds.sit_out(EXCHANGE_S_MAX)
 
     def count_processes(self, open_again: Callable[[str], Model]) -> bool:
-        """Returns whether further processes were counted as members. A single process has none."""
+        """Return whether extra processes were added as members of the round. A single process adds none."""
         return False
 
     def outcome(self, seconds: float) -> dict[str, Any]:
-        """Wait at most so long for the exchange in flight. If it is done, the result has `counted` and `excluded`, and
-        the weights are ready for `apply`. Otherwise it has `why`."""
+        """Wait up to `seconds` for the exchange in flight.
+
+        If it has finished, the result has the keys `round`, `counted` and `excluded`, and the weights are ready for
+        `apply`. Otherwise, the key `why` gives the reason for the delay.
+        """
         found = self._await(seconds)
         if "why" not in found:
             self.round, self.steps, self.sent_steps = found["round"], self.steps - self.sent_steps, 0
@@ -146,14 +152,14 @@ class Fragment:
         except (errors.InvalidArgument, errors.FailedPrecondition):
             if self._rejected is None:
                 raise
-            # An older server cannot list an excluded member.
+            # An older server rejects a request to sit out the round, so fetch the newest weights instead.
             self._received = weights = components(self.model).rounds.pull_newest(None)
             return {"round": weights.version, "counted": False, "excluded": True}
         self._received = done.weights
         return {"round": done.round, "counted": done.counted, "excluded": done.excluded}
 
     def raise_if_rejected(self) -> None:
-        """After an exclusion: raises NonFinite unless the model's policy is to skip such contributions."""
+        """Raise NonFinite if the contribution was not finite, unless the model's policy is to skip it."""
         if self._spec.non_finite is not NonFinite.SKIP and (error := self._rejected) is not None:
             raise errors.NonFinite(
                 f"this worker was excluded from round {error.step} of {self._spec.name!r}, because "
@@ -165,5 +171,5 @@ class Fragment:
             )
 
     def is_deserted(self) -> bool:
-        """Whether too few members are left for the round of the exchange in flight to begin."""
+        """Return whether the current round cannot begin because too few workers are left."""
         return components(self.model).rounds.lacks_members()

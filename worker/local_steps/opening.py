@@ -1,8 +1,8 @@
-"""Decides which tensors each fragment of a run has, and opens the fragments' models.
+"""Splits a DiLoCo run's tensors into fragments, and opens one model on the servers for each fragment.
 
-An existing run keeps its tensors and their names, including those of a run that an older release created. A new run
-gets the trained parameters and the buffers. Frozen parameters are not stored; their digest is, so that a worker with
-other frozen values is rejected.
+An existing run keeps its tensors and their names, even if an older release created it. A new run stores the trained
+parameters and the buffers. For frozen parameters it stores only a digest, so that a worker with different frozen values
+is rejected.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from paramserver.worker.local_steps.replica import LocalModel, TensorEntry, Tens
 log = logging.getLogger("paramserver.diloco")
 
 _WRAPPERS = frozenset({"module", "_orig_mod", "_checkpoint_wrapped_module"})
-"""Parts of names that older releases stored as PyTorch's wrappers had added them."""
+"""Name components that PyTorch's wrappers add. Older releases stored them as part of the tensor names."""
 
 
 def existing_fragments(client: Client, name: str) -> list[ModelSpec]:
-    """The models of the run that have their weights; none if there is no such run."""
+    """Return the specs of the run's initialized fragments, or an empty list if the run does not exist."""
     with contextlib.suppress(NotFound):
         return [one.spec for one in client.fragments(name) if one.open and one.spec.mode is Mode.ROUNDS]
     return []
 
 
 def local_names(existing: Sequence[ModelSpec], entries: Mapping[str, TensorEntry]) -> dict[str, str] | None:
-    """This worker's name for each tensor of the run; None if the run is not one of this network."""
+    """Map each tensor name of the run to this worker's name for it. Return None if the networks differ."""
     stored = [tensor for spec in existing for tensor in spec.tensors]
     names = {tensor.name: tensor.name for tensor in stored}
     if not names.keys() <= entries.keys():
@@ -57,7 +57,7 @@ def _plain(name: str) -> str:
 
 
 def new_fragments(entries: Mapping[str, TensorEntry], count: int) -> list[list[TensorSpec]]:
-    """Consecutive parameters with about equally many elements per fragment; the last one also has the buffers."""
+    """Split the parameters, in order, into `count` fragments of similar size. The last one also gets the buffers."""
     specs = {role: list[TensorSpec]() for role in TensorRole}
     for name, entry in entries.items():
         specs[entry.role].append(
@@ -82,7 +82,10 @@ def new_fragments(entries: Mapping[str, TensorEntry], count: int) -> list[list[T
 
 
 def frozen_mark(replica: LocalModel, frozen: Sequence[str]) -> str:
-    """The alias under which a run records its frozen parameters; empty if it has none. All processes call this."""
+    """Return the digest of the frozen parameters, or an empty string if there are none.
+
+    The run stores this mark as an alias of its first tensor. All processes of a group must call this function.
+    """
     parts = [part for name in sorted(frozen) for part in (_plain(name).encode(), replica.fingerprint(name))]
     return f"{FROZEN_PREFIX}{digest(parts).hex()}" if frozen else ""
 
@@ -93,7 +96,7 @@ def with_mark(tensors: Sequence[TensorSpec], mark: str) -> list[TensorSpec]:
 
 
 def check_frozen(run: str, first: ModelSpec, mark: str, frozen: Sequence[str]) -> None:
-    """Raises FailedPrecondition if the run was created with other frozen parameters."""
+    """Raise FailedPrecondition if the run was created with different frozen parameters."""
     stored = next((alias for alias in first.tensors[0].aliases if alias.startswith(FROZEN_PREFIX)), "")
     if stored and stored != mark:
         raise FailedPrecondition(
@@ -105,7 +108,9 @@ def check_frozen(run: str, first: ModelSpec, mark: str, frozen: Sequence[str]) -
 
 @contextlib.contextmanager
 def explaining_frozen(run: str, mark: str, frozen: Sequence[str]) -> Iterator[None]:
-    """Report it as `check_frozen` does if another worker has just created the run with other frozen parameters."""
+    """Turn a SpecMismatch into the error of `check_frozen` if the frozen parameters differ. This happens when another
+    worker has just created the run.
+    """
     try:
         yield
     except SpecMismatch as mismatch:

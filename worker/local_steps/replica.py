@@ -1,4 +1,4 @@
-"""What DiLoCo needs from a framework: access to a worker's copy of the model, one tensor at a time."""
+"""Defines how DiLoCo accesses the replica, which is a worker's local copy of the network, in any framework."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class TensorRole(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TensorEntry:
-    """`aliases`: the further names of a tied tensor."""
+    """The description of one tensor. `aliases` holds the other names of a tied tensor."""
 
     shape: tuple[int, ...]
     role: TensorRole
@@ -30,12 +30,12 @@ class TensorEntry:
 
 class TensorAccess(Protocol):
     def read(self, name: str) -> npt.NDArray[Any]:
-        """A copy of a tensor. Floats are float32."""
+        """Return a copy of a tensor, with floats converted to float32."""
 
     def write(self, name: str, values: Array) -> None: ...
 
     def round_to_dtype(self, name: str, values: Array) -> None:
-        """Round the values in place to those that the tensor's type can represent."""
+        """Round `values` in place to the precision of the named tensor's dtype."""
 
 
 class LocalModel(TensorAccess, Protocol):
@@ -43,11 +43,11 @@ class LocalModel(TensorAccess, Protocol):
     def entries(self) -> Mapping[str, TensorEntry]: ...
 
     def fingerprint(self, name: str) -> bytes:
-        """A digest of a frozen tensor that does not depend on how it is sharded; valid in the first process."""
+        """Return a digest of a tensor that does not depend on its sharding. It is valid only in the first process."""
 
 
 class Divisible(LocalModel, Protocol):
-    """The replica of a process group. All processes make the same calls in the same order."""
+    """A replica that a process group holds together. All processes must make the same calls in the same order."""
 
     def parts(self, share: Share, names: Mapping[str, str]) -> TensorAccess:
-        """Access to this process's flat part of each tensor. `names` maps the names on the servers to the replica's."""
+        """Return access to this process's flat part of each tensor. `names` maps server names to replica names."""

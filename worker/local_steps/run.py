@@ -1,8 +1,12 @@
-"""The schedule of one worker in a DiLoCo run (E11 one-schedule).
+"""Schedules the exchanges of one worker in a DiLoCo run (E11 one-schedule).
 
-Exchange number `round * fragments + index` is due at a fixed global step. A worker takes its global step from the
-rounds that the servers report, when it joins and whenever it was late. All workers therefore exchange the same fragment
-next, whenever they started.
+The network's tensors are split into fragments, and each fragment is exchanged once per round. Exchanges are due at
+fixed global steps. For example, with sync_every=100 and two fragments, fragment 0 is due at steps 50, 150 and 250, and
+fragment 1 at steps 100, 200 and 300.
+
+When a worker joins or misses a round, it derives its global step from the rounds that the servers report. All workers
+therefore exchange the same fragment next, no matter when they started. The replica is the worker's local copy of the
+network.
 """
 
 from __future__ import annotations
@@ -39,12 +43,12 @@ from paramserver.worker.types.spec import rounds
 from paramserver.worker.types.tensors import Array
 
 PATIENCE_S = 5.0
-"""How long local steps wait for an exchange in addition to the grace period, before they continue alongside it."""
+"""How long a worker waits for an exchange beyond the round's grace period before it resumes local steps."""
 
 log = logging.getLogger("paramserver.diloco")
 
 _joined: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
-"""The run that each network has joined last."""
+"""The name of the run that each network joined most recently."""
 
 
 class CountsProcesses(Exception):
@@ -65,15 +69,15 @@ class DiLoCoRun:
         hyperparameters: Mapping[str, object],
         may_count_processes: bool = False,
     ) -> None:
-        """Open the run, join it, and set the replica to its weights.
+        """Open the run, join it, and set the replica to the run's weights.
 
         Args:
             before_exchange: Raises if the replica can no longer be exchanged.
             after_reset: Discards the state of the inner optimizer.
             network: The user's module or model.
-            hyperparameters: Those of the local steps, which identify the run.
-            may_count_processes: Whether the script may be one of release 0.1.0, whose `min_workers` counted the
-                processes of a DDP group. If so, `CountsProcesses` is raised for a run of that release.
+            hyperparameters: The hyperparameters of the local steps, which identify the run.
+            may_count_processes: Whether the script may have been written for release 0.1.0, where `min_workers` counted
+                the processes of a DDP group. If so, a run from that release raises `CountsProcesses`.
         """
         self._settings, self._replica, self._group = settings, replica, group
         self._before_exchange, self._after_reset = before_exchange, after_reset
@@ -81,12 +85,14 @@ class DiLoCoRun:
         self._until: int | None = None
         self._may_count_processes, self._counts_processes = may_count_processes and settings.min_workers > 1, False
         self.models: list[Model] = []
-        """Empty except in the group's first process."""
+        """The model of each fragment. Only the group's first process has them."""
         self.global_step = 0
         self.exchanges = 0
-        """How many this worker has begun."""
+        """The number of exchanges that this worker has started."""
         self.position_is_known = _joined.get(network) == settings.name
-        """Whether the script has asked for the run's round, has named the last one, or rejoins with its network."""
+        """Whether the script is aware of the run's progress. It is aware once it has read the current round, has set a
+        final round, or has rejoined with the same network.
+        """
         self._identity: RunIdentity | None = None
         self._checked = False
         with contextlib.ExitStack() as self._closing:
@@ -153,7 +159,7 @@ class DiLoCoRun:
         return fragment
 
     def _weights_digest(self) -> bytes:
-        """Of the smallest matrices, because a process group gathers them."""
+        """Return a digest of the three smallest matrices. They are cheap for a process group to gather."""
         shapes = {name: self._replica.entries[name].shape for name in self._fragments[0].parameters.values()}
         names = sorted(shapes, key=lambda name: (len(shapes[name]) < 2, np.prod(shapes[name])))
         return digest([self._replica.fingerprint(name) for name in names[:3]])
@@ -168,7 +174,7 @@ class DiLoCoRun:
         self._group.decide(lambda: None if self._identity is None else check(self._identity))
 
     def _match(self) -> dict[str, str] | None:
-        """The replica's names for the tensors of the run, if it exists."""
+        """Map the run's tensor names to the replica's names, or return None if no matching run exists."""
         settings, there = self._settings, len(self._existing)
         names = opening.local_names(self._existing, self._replica.entries) if there else None
         if names and there != settings.fragments:
@@ -181,7 +187,7 @@ class DiLoCoRun:
     def _open_model(
         self, index: int, new: Sequence[TensorSpec] | None, mark: str, frozen: Sequence[str], initial: Any
     ) -> list[list[str]]:
-        """Returns the names of the model's parameters and of its buffers."""
+        """Open one fragment's model, and return the names of its parameters and the names of its buffers."""
         settings = self._settings
         name = settings.name if settings.fragments == 1 else fragment_name(settings.name, index)
         if not index and new is None:
@@ -203,7 +209,7 @@ class DiLoCoRun:
 
     @property
     def exchanged(self) -> set[str]:
-        """The replica's names of all tensors that the run has."""
+        """The names, in the replica, of all tensors that the run exchanges."""
         return {name for one in self._fragments for name in (*one.parameters.values(), *one.buffers.values())}
 
     # --- the schedule
@@ -213,7 +219,7 @@ class DiLoCoRun:
         return min(fragment.round for fragment in self._fragments)
 
     def stop_at(self, rounds: int) -> None:
-        """Contribute to no round from this one on, because no other worker would take part in it."""
+        """Stop contributing once `rounds` rounds are complete, because no other worker would join a later round."""
         if self.round >= rounds:
             self._check_run(RunIdentity.check_finished)
         self._until, self.position_is_known = rounds, True
@@ -241,7 +247,7 @@ class DiLoCoRun:
         return fragment.round * len(self._fragments) + self._fragments.index(fragment)
 
     def _due(self, fragment: Fragment) -> int:
-        """The global step of the exchange that is in flight, or else of the next one."""
+        """Return the global step at which the fragment's current or next exchange is due."""
         return self._settings.slot(self._turn(fragment))
 
     @property
@@ -261,7 +267,7 @@ class DiLoCoRun:
             fragment.age += 1
         for fragment in self._fragments:
             if fragment.sent_steps:
-                if fragment.age >= settings.sync_every:  # one exchange may be overdue, but not two
+                if fragment.age >= settings.sync_every:  # The next exchange is due, so this one must finish first.
                     self._wait(fragment, realign=False)
                 elif fragment.overdue:
                     self._finish(fragment, 0.0)
@@ -278,7 +284,7 @@ class DiLoCoRun:
                     self._be_patient(fragment)
 
     def _be_patient(self, fragment: Fragment, *, realign: bool = True) -> None:
-        """Wait for the exchange, but for no longer than a round may usually take."""
+        """Wait for the exchange for the usual duration of a round. If it takes longer, mark it as overdue."""
         seconds = min(self._settings.grace + PATIENCE_S, EXCHANGE_S_MAX)
         if (why := self._finish(fragment, seconds, realign=realign)) is None:
             return
@@ -306,7 +312,7 @@ class DiLoCoRun:
             self._be_patient(fragment, realign=realign)
 
     def _finish(self, fragment: Fragment, seconds: float, *, realign: bool = True) -> str | None:
-        """Apply the result of the exchange. Returns what it waits for if there is none within that time."""
+        """Wait up to `seconds` for the exchange and apply its result. On a timeout, return the reason for the delay."""
         settings, sent_steps, due = self._settings, fragment.sent_steps, self._due(fragment)
         found = fragment.outcome(seconds)
         if "why" in found:
@@ -339,9 +345,9 @@ class DiLoCoRun:
         self._catch_up(others, keep=lambda missed: carry or not missed)
 
     def _catch_up(self, fragments: Sequence[Fragment], keep: Callable[[bool], bool] = lambda _: False) -> None:
-        """Continue from the newest weights of these fragments, and from the run's place in the schedule.
+        """Fetch the newest weights of these fragments, and move `global_step` to the run's position in the schedule.
 
-        `keep` is told whether a fragment has missed a round, and returns whether its local steps remain.
+        `keep(missed)` returns whether to keep a fragment's local changes, given whether the fragment missed a round.
         """
         for fragment in fragments:
             before = fragment.round
@@ -369,10 +375,10 @@ class DiLoCoRun:
         self._catch_up(self._fragments)
         self._after_reset()
 
-    # --- the end
+    # --- shutdown
 
     def drain(self) -> None:
-        """Finish the exchanges in flight, except those whose round lacks the members that it needs."""
+        """Finish the exchanges in flight, except those whose round has too few workers left."""
         for fragment in self._fragments:
             while fragment.sent_steps:
                 if fragment.overdue and fragment.is_deserted():
@@ -387,5 +393,5 @@ class DiLoCoRun:
 
 
 def _named(roles: list[list[str]], names: Mapping[str, str]) -> list[dict[str, str]]:
-    """For the parameters and for the buffers of a model: the replica's name of each one."""
+    """Map server names to replica names, once for the parameters and once for the buffers."""
     return [{stored: names[stored] for stored in role} for role in roles]

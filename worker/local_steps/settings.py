@@ -1,4 +1,4 @@
-"""The options of DiLoCo, and their checks."""
+"""Holds and validates the options of DiLoCo."""
 
 from __future__ import annotations
 
@@ -52,5 +52,5 @@ class DiLoCoSettings:
         rounds(min_workers=self.min_workers, grace=self.grace)
 
     def slot(self, turn: int) -> int:
-        """The global step at which the run makes its exchange number `turn`, counting from 0 over all fragments."""
+        """Return the global step at which exchange number `turn` is due. Turns count from 0 across all fragments."""
         return (turn + 1) * self.sync_every // self.fragments

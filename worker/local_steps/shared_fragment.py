@@ -1,7 +1,7 @@
-"""A fragment of a process group. Each process keeps and exchanges only its share of the weights.
+"""Exchanges a DiLoCo fragment for a process group, where each process handles only its share of the weights.
 
-Every process has a `SharedFragment`, and calls its methods in the same order. Its arrays are the flat parts of the
-tensors, on which the arithmetic of `Fragment` works unchanged.
+Every process has a `SharedFragment` and must call its methods in the same order. The arrays are flat parts of the
+tensors, so the elementwise arithmetic of `Fragment` works unchanged.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ class SharedFragment(Fragment):
         self._values: Array | None = None
         """The contribution that `send` is putting together."""
         self._repeats: list[SharedRounds] = []
-        """Further members that repeat the contribution in flight."""
+        """Extra members of the round that send copies of the contribution in flight (see `count_processes`)."""
         self._copies: list[Model] = []
-        """Their models, in the first process."""
+        """The model handles of those extra members. Only the first process has them."""
 
     @property
     def _spec(self) -> ModelSpec:
@@ -68,8 +68,10 @@ class SharedFragment(Fragment):
             self._rounds.sit_out(EXCHANGE_S_MAX)
 
     def count_processes(self, open_again: Callable[[str], Model]) -> bool:
-        """If the round lacks members, repeat the contribution once for each further process of the group, as each of
-        them did in release 0.1.0. Returns whether that was necessary."""
+        """If the round has too few members, send a copy of the contribution for each other process of the group.
+
+        This imitates release 0.1.0, where every process was a member. Return whether copies were needed.
+        """
         group = self._connections.group
         if self._repeats or not self.is_deserted():
             return False
