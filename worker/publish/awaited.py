@@ -1,10 +1,9 @@
-"""`Publisher` and `Subscriber` for code that runs on asyncio: the same names and parameters, awaited.
+"""The asyncio versions of `Publisher` and `Subscriber`, with the same names and parameters.
 
-    async with aio.Publisher(client, "policy") as publisher:
-        await publisher.publish(state_dict, version=step)
-    async for weights in aio.Subscriber(client, "policy").follow(): ...
+async with aio.Publisher(client, "policy") as publisher:
+    await publisher.publish(state_dict, version=step)
 
-Must not know: how a version gets to the servers, and from there.
+async for weights in aio.Subscriber(client, "policy").follow(): ...
 """
 
 from __future__ import annotations
@@ -176,7 +175,7 @@ class Subscriber:
 
 
 async def _awaited(waiting: Waiting[T]) -> T:
-    """Wait on this event loop."""
+    """Run a `Waiting` generator to completion on the current event loop, and return its result."""
     answer: Callable[[], Any] = partial(next, waiting)
     while True:
         try:
@@ -197,7 +196,7 @@ async def _awaited(waiting: Waiting[T]) -> T:
 
 
 async def _in_thread(function: Callable[[], Any]) -> Any:
-    """Its result. It has ended when this returns, even if this was cancelled."""
+    """Run `function` in a thread and return its result. On cancellation, wait for the function to finish first."""
     running = asyncio.ensure_future(asyncio.to_thread(function))
     try:
         await asyncio.wait([running])

@@ -1,7 +1,6 @@
 """Reads the tensors of a checkpoint on disk, so that they can be published.
 
-Invariants: the result is a whole model, never one shard of it; no code from a file is executed. Must not know:
-clusters.
+The result is always a complete model, never a single shard. No code from a file is executed.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ INDEX = ".index.json"
 TORCH = (".pt", ".pth", ".bin", ".ckpt")
 FILES = (".safetensors", ".npz", *TORCH)
 STANDARD = ("model.safetensors", f"model.safetensors{INDEX}", "pytorch_model.bin", f"pytorch_model.bin{INDEX}")
-"""In the order in which Transformers looks for them."""
+"""The standard file names, in the order in which Transformers looks for them."""
 STATE_DICT_KEYS = ("state_dict", "model_state_dict", "model", "module")
 _TRAINER_STATE = re.compile(r"(training_args|optimizer|scheduler|scaler|rng_state(_\d+)?)\.\w+")
 _SHARD = re.compile(r".*-\d+-of-0*([2-9]|[1-9]\d+)(\.\w+)+")
@@ -39,10 +38,11 @@ Report = Callable[[str], None]
 
 
 def read(path: Path, key: str | None = None, report: Report = lambda _: None) -> Mapping[str, Any]:
-    """Read a file, a sharded checkpoint by its index, or a directory that contains one of them.
+    """Read a weights file, the index of a sharded checkpoint, or a directory that contains either.
 
-    `key`: the entry of a PyTorch file that holds the state dict, with dots between nested keys. `report`: is told what
-    was chosen or left out. Raises InvalidArgument, CheckpointError."""
+    `key` selects the state dict inside a PyTorch file, with dots between nested keys. `report` receives messages about
+    what was chosen or skipped. Raises InvalidArgument or CheckpointError.
+    """
     if path.is_dir():
         path = _find(path)
         report(f"reading {path}")
@@ -56,8 +56,10 @@ def read(path: Path, key: str | None = None, report: Report = lambda _: None) ->
 
 
 def rounded_integers(tensors: Mapping[str, Any], dtype: str | None) -> list[str]:
-    """The float32 tensors of whole numbers that are too large for `dtype`. Saves and exports of a trained model
-    contain its integer buffers in that form."""
+    """Return the names of float32 tensors that hold only integers, some too large for `dtype` to represent exactly.
+
+    Checkpoints and exports of a trained model store its integer buffers as float32.
+    """
     limit = _EXACT_INTEGERS.get(dtype or "")
     if limit is None or not isinstance(tensors, NamedTensors):
         return []
@@ -66,7 +68,7 @@ def rounded_integers(tensors: Mapping[str, Any], dtype: str | None) -> list[str]
 
 
 def default_name(path: Path) -> str:
-    """The name of the directory, or of the file without its extension."""
+    """Return the name of the directory, or the name of the file without its extension."""
     if path.name.endswith(INDEX):
         path = path.parent
     return path.resolve().name if path.is_dir() else path.stem
@@ -110,7 +112,7 @@ def _reject_shard(path: Path) -> None:
 
 
 def _weight_map(index: Path) -> dict[str, str]:
-    """Tensor name -> file name."""
+    """Read an index file, and return its mapping from tensor names to file names."""
     with reading(index):
         found = json.loads(index.read_bytes())
     places = found.get("weight_map") if isinstance(found, dict) else None
@@ -176,7 +178,7 @@ def reading(path: Path) -> Iterator[None]:
         raise
     except OSError as error:
         raise CheckpointError(f"{str(path)!r} could not be read: {error.strerror or error}") from None
-    except Exception as error:  # zipfile, zlib, NumPy and PyTorch each raise their own for a corrupted file
+    except Exception as error:  # zipfile, zlib, NumPy and PyTorch each raise their own exception types.
         raise CheckpointError(f"{str(path)!r} cannot be read: {error!r}"[:300], _diagnosis(path)) from None
 
 
@@ -188,7 +190,7 @@ def _diagnosis(path: Path) -> str:
 
 
 def _arrays(path: Path) -> dict[str, Any]:
-    """Of a .npz file. Raises ProtocolError for what is intact and holds no weights, and what NumPy raises."""
+    """Read a .npz file. Raises ProtocolError if an array is not numeric. NumPy's errors propagate."""
     arrays = {}
     with np.load(path, allow_pickle=False) as found:
         for name in found.files:
@@ -246,12 +248,12 @@ def _state_dict(path: Path, key: str | None, report: Report) -> dict[str, Any]:
 
 
 def _is_parameter(entry: tuple[Any, Any]) -> bool:
-    """Whether it looks like part of a model, unlike a loss or the state of a random generator."""
+    """Return whether a (name, tensor) pair looks like a parameter, and not like a loss or an RNG state."""
     return bool(getattr(entry[1], "ndim", 0) and entry[1].is_floating_point())
 
 
 def _candidates(value: Any, tensor: type, key: str = "") -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Each mapping that directly contains tensors, with its key. Optimizer states are not weights."""
+    """Yield the key and value of each nested mapping that directly contains tensors, except optimizer states."""
     if not isinstance(value, Mapping) or "param_groups" in value:
         return
     if any(isinstance(one, tensor) for one in value.values()):

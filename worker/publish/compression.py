@@ -1,8 +1,8 @@
-"""The contents of an export file: weights that are rounded, quantized or pruned (docs/formats.md).
+"""Encodes and decodes export files, whose weights may be rounded, quantized or pruned (docs/formats.md).
 
-A compressed tensor is stored under names with suffixes, so that a program that does not know the format cannot mistake
-its integers for weights. Invariants: the reported error is measured on what `decompress` returns; a file whose digest
-does not match is rejected. Must not know: files, clusters.
+A compressed tensor is stored under names with suffixes, so that other programs cannot mistake its integers for weights.
+The reported error is measured on the values that `decompress` returns. A file whose digest does not match is rejected.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -41,15 +41,21 @@ VALUES, SCALE, MASK = ":values", ":scale", ":mask"
 INT8_MAX = 127
 
 Stored: TypeAlias = dict[str, tuple[str, Array]]
-"""Name -> safetensors type and array, as `written` takes them."""
+"""Maps each tensor name to its safetensors type and its array. This is the input of `written`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Compression:
-    """`dtype`: bf16, fp16, int8, or None to keep the types. `prune`: the fraction of matrix elements to set to zero.
-    `keep`: patterns of tensors to leave unchanged. `buffers`: names of further tensors to leave unchanged, because
-    the servers store a trained model's integer and Boolean buffers as float32. `tied`: groups of names for one tensor,
-    which are compressed alike. If it is None, bit-identical tensors count as tied."""
+    """The options of an export.
+
+    Attributes:
+        dtype: bf16, fp16 or int8. None keeps the types.
+        prune: The fraction of matrix elements to set to zero.
+        keep: Name patterns of tensors to leave unchanged.
+        buffers: Names of buffers, which are left unchanged too. The servers store integer and Boolean buffers as
+            float32, so their type does not identify them.
+        tied: Groups of names that refer to the same tensor. If it is None, bit-identical tensors count as tied.
+    """
 
     dtype: str | None = None
     prune: float = 0.0
@@ -71,12 +77,12 @@ class TensorReport:
 
 
 def compress(weights: Weights, how: Compression) -> tuple[memoryview, list[TensorReport]]:
-    """Return the bytes of the export file, and what happened to each tensor. Raises InvalidArgument, NonFinite."""
+    """Return the bytes of the export file and a report for each tensor. Raises InvalidArgument or NonFinite."""
     source = weights._contents
     for pattern in how.keep:
         if not any(fnmatchcase(name, pattern) for name in source):
             raise InvalidArgument(f"--keep {pattern!r} matches no tensor", "quote the pattern, as in --keep '*embed*'")
-    # `load_state_dict` copies all names of a tied tensor into one parameter, so the last of them would win.
+    # Tied tensors must be compressed identically, because `load_state_dict` copies all of them into one parameter.
     groups: dict[str, tuple[str, ...]] = {name: (name,) for name in source} | _tied(source, how)
     chosen = dict.fromkeys(name for name in source if _is_compressed(source, name, groups[name], how))
     matrices = [name for name in chosen if len(source.tensors[name][1]) > 1 and groups[name][0] == name]
@@ -130,8 +136,11 @@ def decompress(file: NamedTensors) -> Weights:
 
 
 def _tied(source: NamedTensors, how: Compression) -> dict[str, tuple[str, ...]]:
-    """All names of each tied tensor. Published weights do not record ties, so they are recognized by their contents.
-    Constant tensors, such as new biases, are equal by chance."""
+    """Map each name of a tied tensor to all of its names.
+
+    Published weights do not record ties, so ties are detected by equal contents. Constant tensors, such as new biases,
+    are ignored because they are often equal without being tied.
+    """
     groups = how.tied
     if groups is None:
         equal: dict[Fingerprint, list[str]] = {}
@@ -143,7 +152,11 @@ def _tied(source: NamedTensors, how: Compression) -> dict[str, tuple[str, ...]]:
 
 
 def _is_compressed(source: NamedTensors, name: str, names: Sequence[str], how: Compression) -> bool:
-    """Raises NonFinite. Infinities are legitimate in attention masks, but cannot be compressed."""
+    """Return whether to compress a tensor.
+
+    Raises NonFinite for a NaN, or for an infinity in a tensor that would be compressed. Other tensors, such as
+    attention masks, may contain infinities.
+    """
     kind, _, raw = source.tensors[name]
     if kind not in FLOATS and kind not in VALUES8:
         return False
@@ -168,8 +181,10 @@ def _reject(name: str, bad: Array, problem: str, hint: str) -> None:
 
 
 def _pieces(name: str, kind: str, values: Array, zeroed: Array | None, dtype: str | None) -> Stored:
-    """The arrays that store one tensor, its values first. Biases and other vectors are small and sensitive, so they
-    are neither quantized nor pruned."""
+    """Return the arrays that store one tensor, with its values first.
+
+    Biases and other vectors are small and sensitive, so they are neither quantized nor pruned.
+    """
     if zeroed is not None:
         values = values.copy()
         values.reshape(-1)[zeroed] = 0
@@ -190,8 +205,11 @@ def _pieces(name: str, kind: str, values: Array, zeroed: Array | None, dtype: st
 
 
 def _smallest(source: NamedTensors, names: Sequence[str], fraction: float) -> dict[str, Array]:
-    """Flat masks of the smallest elements of these tensors together. A threshold per tensor would cost far more
-    accuracy, mostly in the small first layer. Ties go to the earlier elements, so that exports are reproducible."""
+    """Return a flat mask per tensor that marks the elements with the smallest magnitudes across all these tensors.
+
+    A threshold per tensor would cost far more accuracy, mostly in the small first layer. Among equal magnitudes,
+    earlier elements are chosen first, so that exports are reproducible.
+    """
     ends = np.cumsum([0, *(math.prod(source.tensors[name][1]) for name in names)])
     if not (count := round(fraction * int(ends[-1]))):
         return {}
@@ -203,10 +221,12 @@ def _smallest(source: NamedTensors, names: Sequence[str], fraction: float) -> di
 
 
 def _quantized(name: str, values: Array) -> tuple[Array, Array]:
-    """Symmetric quantization with one scale per channel, shaped so that `integers * scale` broadcasts.
+    """Quantize symmetrically to int8 with one scale per channel. Return the integers and a broadcastable scale.
 
-    PyTorch has output channels on the first axis, and JAX and Keras on the last. The axis with the smaller error for
-    its size wins: the squared error follows the squared scales, and each extra bit per element would divide it by 4."""
+    PyTorch has output channels on the first axis, and JAX and Keras on the last, so both axes are tried. The cost of an
+    axis is its mean squared scale, which is proportional to the squared error. Storing the scales also takes space, so
+    the cost is multiplied by 4 for each bit per element that they add.
+    """
     sizes, axes = np.abs(values), tuple(range(values.ndim))
     choices = [sizes.max(axis=others, keepdims=True).astype(np.float64) for others in (axes[1:], axes[:-1])]
     with np.errstate(over="ignore"):

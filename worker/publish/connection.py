@@ -1,4 +1,4 @@
-"""What publishing and following need of a client, so that the simulator can run them without one."""
+"""Bundles the parts of a client that publishers and subscribers use, so that the simulator can supply its own."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The bytes of a published version: those of a safetensors file.
+"""Converts between named tensors and the bytes of a published version, which form a safetensors file.
 
-Tensors of any shape lie one after the other behind a description in JSON, the widest types first, so that each is
-aligned. Invariants: the same names, shapes, types and bits give the same bytes; what `NamedTensors` accepts fits its
-own description. Must not know: clusters, versions.
+Tensors are sorted by decreasing element size and then by name, which keeps each tensor aligned. Equal names, shapes,
+types and values always produce the same bytes. `NamedTensors` checks every tensor's offsets against its shape and the
+size of the data.
 """
 
 from __future__ import annotations
@@ -48,17 +48,21 @@ Fingerprint: TypeAlias = tuple[str, tuple[int, ...], bytes]
 
 @dataclass(frozen=True, slots=True)
 class Packed:
-    """The bytes of a version, as float32 with up to three bytes behind them. layout: the digest of names, shapes and
-    types; named: that of all bytes."""
+    """The serialized bytes of a version.
+
+    `flat` holds `size` bytes in a float32 array, with up to three bytes of padding. `layout` is the digest of the
+    tensor names, shapes and types. `named` is the digest of all bytes.
+    """
 
     flat: Flat
     size: int
     layout: bytes
     named: bytes
     base: bytes = b""
-    """The digest of the version from which `delta` leads here."""
+    """The digest of the earlier version to which `delta` applies."""
     delta: tuple[Flat, int] | None = None
-    """As float32 with zeros behind it, and its size in bytes; None: it is not worth it."""
+    """The difference from `base` as a zero-padded float32 array, and its size in bytes. None if no useful delta exists.
+    """
 
     @property
     def raw(self) -> Bytes:
@@ -66,26 +70,32 @@ class Packed:
 
 
 FLOAT8 = {"float8_e4m3fn": F8_E4M3, "float8_e5m2": F8_E5M2}
-"""By the names that ml_dtypes, JAX and PyTorch give them."""
+"""Maps the float8 type names of ml_dtypes, JAX and PyTorch to safetensors types."""
 FLOATS = ("F64", "F32", "F16", BF16)
 ROUNDED = {None: None, "fp32": "F32", "bf16": BF16, "fp16": "F16"}
-"""What `dtype` of a publisher makes of floats; None: nothing."""
+"""Maps a publisher's `dtype` option to the safetensors type that floats are rounded to. None keeps their types."""
 LOOKED_AT = 1021
-"""One byte in so many says whether a version is mostly new. Odd, so that each byte of a number has its turn."""
+"""The stride at which `_mostly_new` samples bytes. It is odd, so that the sample covers every byte position of a
+number.
+"""
 BESIDE_FROM = 8 << 20
-"""Versions of so many bytes are compared on two threads."""
+"""Versions of at least this many bytes are compared on two threads."""
 
 
 def packed(
     tensors: Mapping[str, Any], dtype: str | None, non_finite: NonFinite, before: Packed | None = None
 ) -> Packed:
-    """`before`: the last version, whose memory is used again, and whose bytes are lost, if the layout is the same.
-    Raises what `checked` does; then `before` is as it was."""
+    """Validate and serialize tensors. Raises InvalidArgument or NonFinite, and leaves `before` unchanged in that case.
+
+    `before` is the previous version. If it has the same layout, its memory is overwritten with the new version.
+    """
     return written(checked(tensors, dtype, non_finite), before)
 
 
 def checked(tensors: Mapping[str, Any], dtype: str | None, non_finite: NonFinite) -> dict[str, tuple[str, Array]]:
-    """What `written` takes. Raises InvalidArgument, which names the tensor, and NonFinite."""
+    """Validate tensors and round them to `dtype`, producing the input of `written`. Raises InvalidArgument or
+    NonFinite.
+    """
     if not isinstance(tensors, Mapping):
         raise InvalidArgument(f"weights: {type(tensors).__name__}", "expected a mapping of tensor names to arrays")
     if not 1 <= len(tensors) <= TENSORS_MAX:
@@ -100,7 +110,10 @@ def checked(tensors: Mapping[str, Any], dtype: str | None, non_finite: NonFinite
 def written(
     arrays: Mapping[str, tuple[str, Array]], before: Packed | None = None, metadata: Mapping[str, str] | None = None
 ) -> Packed:
-    """`arrays`: name -> type as safetensors names it, and the array; of bfloat16 its bits. `before`: as of `packed`."""
+    """Serialize `arrays`, which maps each name to a safetensors type and an array (raw bits for bfloat16 and float8).
+
+    If the previous version `before` has the same layout, its memory is overwritten and a delta may be computed.
+    """
     order = sorted(arrays, key=lambda name: (-arrays[name][1].itemsize, name))
     header = build_header(((name, arrays[name][0], arrays[name][1].shape) for name in order), metadata or None)
     layout = digest([header[LENGTH_BYTES:]])
@@ -121,8 +134,7 @@ def written(
 
 
 def _mostly_new(raw: Bytes, places: Sequence[tuple[int, Array]]) -> bool:
-    """Whether so much differs from the version before that looking for each difference is in vain, going by a few
-    bytes."""
+    """Estimate from a sample of bytes whether so much has changed that computing a delta is pointless."""
     looked = differing = 0
     for start, array in places:
         if array.flags.c_contiguous:
@@ -133,7 +145,7 @@ def _mostly_new(raw: Bytes, places: Sequence[tuple[int, Array]]) -> bool:
 
 
 def _changes(flat: Flat, places: Sequence[tuple[int, Array]]) -> DeltaBuilder:
-    """Put arrays at these bytes of the version before, on two threads if they are large."""
+    """Write each array at its byte offset into the previous version, `flat`, and record the differences."""
 
     def put(some: Sequence[tuple[int, Array]]) -> DeltaBuilder:
         changes = DeltaBuilder(flat)
@@ -141,7 +153,7 @@ def _changes(flat: Flat, places: Sequence[tuple[int, Array]]) -> DeltaBuilder:
             changes.put(start, np.ascontiguousarray(array).reshape(-1).view(np.uint8))
         return changes
 
-    # An array that begins at an odd byte shares a word with the one before it.
+    # Split the work at a 2-byte boundary, so that the two threads never write to the same word.
     half = next((at for at, (start, _) in enumerate(places) if start * 2 >= flat.nbytes and start % WORD_BYTES == 0), 0)
     if not half or flat.nbytes < BESIDE_FROM:
         return put(places)
@@ -153,7 +165,10 @@ def _changes(flat: Flat, places: Sequence[tuple[int, Array]]) -> DeltaBuilder:
 
 
 def _bits_of(name: str, value: Any) -> tuple[Array, str]:
-    """The array, and what it holds the bits of if NumPy has no type for it, else an empty text."""
+    """Return `value` as a NumPy array, and its safetensors type if the array holds raw bfloat16 or float8 bits.
+
+    For all other types, the second value is an empty string.
+    """
     check_plain(name, value)
     kind = str(getattr(value, "dtype", "")).removeprefix("torch.")
     of_torch = type(value).__module__.partition(".")[0] == "torch"
@@ -168,9 +183,9 @@ def _bits_of(name: str, value: Any) -> tuple[Array, str]:
 
 
 def _values8(kind: str) -> npt.NDArray[np.float32]:
-    """What each byte of a float8 stands for."""
+    """Return a lookup table with the float32 value of each of the 256 bit patterns of a float8 type."""
     codes = np.arange(256)
-    if kind == F8_E5M2:  # the upper half of a float16
+    if kind == F8_E5M2:  # E5M2 is the upper byte of a float16.
         return (codes << 8).astype(np.uint16).view(np.float16).astype(FLOAT)
     exponent, fraction = (codes >> 3) & 15, codes & 7
     sizes = np.where(exponent > 0, (8 + fraction) * 2.0 ** (exponent - 10.0), fraction * 2.0**-9)
@@ -182,7 +197,7 @@ VALUES8 = {kind: _values8(kind) for kind in (F8_E4M3, F8_E5M2)}
 
 
 def _checked_name(name: object) -> str:
-    """Names of state dicts, which may hold dots."""
+    """Validate a tensor name. It may contain dots, as names in a state dict do."""
     if not isinstance(name, str) or not name or len(name) > NAME_CHARACTERS_MAX or not name.isprintable():
         raise InvalidArgument(
             f"tensor {str(name)[:50]!r}", f"expected a printable name of 1 to {NAME_CHARACTERS_MAX} characters"
@@ -193,7 +208,7 @@ def _checked_name(name: object) -> str:
 
 
 def _typed(name: str, array: Array, bits: str, dtype: str | None, non_finite: NonFinite) -> tuple[str, Array]:
-    """The type's name, and the array. `bits`: as of `_bits_of`."""
+    """Round and check one tensor, and return its safetensors type and array. The inputs come from `_bits_of`."""
     array = array.astype(array.dtype.newbyteorder("<"), copy=False)
     kind = bits or TYPE_NAMES.get(array.dtype)
     if kind is None:
@@ -201,7 +216,7 @@ def _typed(name: str, array: Array, bits: str, dtype: str | None, non_finite: No
     if kind in FLOATS and (wanted := ROUNDED[dtype] or kind) != kind:
         values = widened(array) if kind == BF16 else array
         kind = wanted
-        with np.errstate(all="ignore"):  # what the type cannot hold becomes infinite, and is refused below
+        with np.errstate(all="ignore"):  # Values that overflow become infinite, and are checked below.
             if kind == BF16:
                 flat = np.ascontiguousarray(values, FLOAT).reshape(-1)
                 array = np.frombuffer(encode(Codec.BF16, flat), TYPES[BF16]).reshape(array.shape)
@@ -218,7 +233,7 @@ def _typed(name: str, array: Array, bits: str, dtype: str | None, non_finite: No
 
 
 def _all_finite(kind: str, array: Array) -> bool:
-    if kind in (BF16, "F16"):  # by their bits, in cache: NumPy looks at one float16 at a time
+    if kind in (BF16, "F16"):  # Check the raw bits, because np.isfinite is slow for float16.
         return finite(Encoded(Codec.BF16 if kind == BF16 else Codec.FP16, array.ravel("K").view(np.uint16)))
     return bool(np.all(_finite(kind, array)))
 
@@ -230,13 +245,13 @@ def _finite(kind: str, array: Array) -> Any:
 
 
 class NamedTensors(Mapping[str, Array]):
-    """Tensors by name, read in place: NumPy arrays, of bfloat16 converted to float32, which represents it exactly."""
+    """Maps tensor names to NumPy views of safetensors bytes. Only bfloat16 and float8 are copied, to float32."""
 
     def __init__(self, raw: Bytes) -> None:
-        """`raw`: exactly the bytes. Raises ProtocolError."""
+        """Parse `raw`, the bytes of a safetensors file. Raises ProtocolError."""
         self._raw: Bytes | None = raw
         self.tensors: dict[str, tuple[str, tuple[int, ...], Bytes]] = {}
-        """Name -> type, shape, and its bytes, in alphabetical order."""
+        """The safetensors type, shape and bytes of each tensor, sorted by name."""
         self._fingerprints: dict[str, Fingerprint] | None = None
         try:
             header = parse_header(lambda offset, count: raw[offset : offset + count].tobytes(), raw.size)
@@ -252,7 +267,7 @@ class NamedTensors(Mapping[str, Array]):
 
     @classmethod
     def joined(cls, parts: Sequence[NamedTensors]) -> NamedTensors:
-        """All tensors of several, in place."""
+        """Combine the tensors of several parts without copying them."""
         made = cls.__new__(cls)
         made._raw, made.metadata = None, {}
         known = [part._fingerprints for part in parts if part._fingerprints is not None]
@@ -262,7 +277,7 @@ class NamedTensors(Mapping[str, Array]):
 
     @property
     def raw(self) -> Bytes:
-        """As the bytes of one safetensors file."""
+        """The bytes of one safetensors file that contains all tensors."""
         if self._raw is None:
             arrays = {name: (kind, self.bits(name)[0]) for name, (kind, _, _) in self.tensors.items()}
             self._raw = written(arrays).raw
@@ -275,7 +290,7 @@ class NamedTensors(Mapping[str, Array]):
         return widened(array) if bits else array
 
     def bits(self, name: str) -> tuple[Array, str]:
-        """As `_bits_of`."""
+        """Return a view of a tensor, and its safetensors type if it holds raw bfloat16 or float8 bits (else "")."""
         kind, shape, raw = self.tensors[name]
         return raw.view(TYPES[kind]).reshape(shape), kind if kind == BF16 or kind in VALUES8 else ""
 
@@ -286,7 +301,7 @@ class NamedTensors(Mapping[str, Array]):
         return len(self.tensors)
 
     def fingerprints(self) -> dict[str, Fingerprint]:
-        """Type, shape and digest of each tensor, as they were at the first call."""
+        """Return the type, shape and digest of each tensor. The result of the first call is cached."""
         if self._fingerprints is None:
             self._fingerprints = {
                 name: (kind, shape, digest([raw.data])) for name, (kind, shape, raw) in self.tensors.items()
@@ -294,7 +309,7 @@ class NamedTensors(Mapping[str, Array]):
         return self._fingerprints
 
     def torch(self) -> dict[str, Any]:
-        """As PyTorch tensors of their own types, in the same memory."""
+        """Return PyTorch tensors that have the stored types and share this object's memory."""
         import torch
 
         found = {}
@@ -310,7 +325,7 @@ class NamedTensors(Mapping[str, Array]):
 
 
 def checked_dtype(dtype: str | None) -> str | None:
-    """Raises InvalidArgument."""
+    """Validate a publisher's `dtype` option. Raises InvalidArgument."""
     if dtype not in ROUNDED:
         raise InvalidArgument(f"dtype {dtype!r}", f"expected None or {listed([one for one in ROUNDED if one], ', ')}")
     return dtype

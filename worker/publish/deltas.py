@@ -1,11 +1,17 @@
-"""What differs between two versions of the same layout, exact to the bit (P5 exact-deltas).
+"""Computes and applies deltas: the bit-exact differences between two versions of one layout (P5 exact-deltas).
 
-Versions are compared in words of two bytes, the size of a bfloat16 or float16: a small step of an optimizer changes few
-of them, and most of these by one. A delta is the number of changed words, of long differences, and of bytes for places
-(8 bytes each, little-endian); the long differences, 2 bytes each; the differences, modulo 2**16, as signed bytes, of
-which -128 stands for the next long one; and the places: for each the unchanged words before it, as a sum of bytes that
-ends with the first one below 255.
-Invariant: `Delta(delta_of(base, new))`, applied to base, gives new. Must not know: versions, clusters.
+Versions are compared in 2-byte words, the size of a bfloat16 or float16. A small optimizer step changes few words, and
+most of those by 1. A delta has four sections:
+
+1. A header of three little-endian 8-byte counts: changed words, long differences, and bytes in section 4.
+2. The long differences, 2 bytes each. These are the differences that do not fit into section 3.
+3. One signed byte per changed word, with its difference modulo 2**16. The value -128 means "use the next long
+   difference".
+4. For each changed word, the number of unchanged words since the previous change. The number is a sum of bytes, and the
+   first byte below 255 ends it.
+
+For example, word 2 grows by 1 and word 303 grows by 500. The header is (2, 1, 3), section 2 is [500], section 3 is [1,
+-128], and section 4 is [2, 255, 45].
 """
 
 from __future__ import annotations
@@ -27,13 +33,13 @@ _HEAD = struct.Struct("<QQQ")
 _LONG = -128
 _MORE = 255
 _PIECE = 1 << 19
-"""Words that are compared and copied at a time. With fewer, two threads mostly wait for the interpreter's lock."""
+"""The number of words that are compared and copied at a time. With fewer, two threads mostly wait for the GIL."""
 WORTH = 0.6
-"""A delta that is no shorter than this share of the whole is not sent."""
+"""A delta is sent only if it is smaller than this fraction of the full version."""
 
 
 def delta_of(base: Flat, new: Flat) -> tuple[Flat, int] | None:
-    """The delta, as float32 with zeros behind it, and its size in bytes; None if it is not worth it."""
+    """Return the delta as a zero-padded float32 array, and its size in bytes. Return None if it would be too large."""
     if base.size != new.size:
         return None
     flat = base.copy()
@@ -43,8 +49,10 @@ def delta_of(base: Flat, new: Flat) -> tuple[Flat, int] | None:
 
 
 class DeltaBuilder:
-    """Puts a new version in the place of the one before, and keeps in mind what differs: both in one pass, piece by
-    piece, while a piece is in the processor's cache."""
+    """Overwrites the previous version with a new one and records the differences.
+
+    It does both in one pass over small pieces, so that each piece is still in the CPU cache.
+    """
 
     def __init__(self, flat: Flat) -> None:
         self._raw = flat.view(np.uint8)
@@ -53,10 +61,10 @@ class DeltaBuilder:
         self._changed: list[npt.NDArray[np.signedinteger]] = []
         self._differences: list[Words] = []
         self._left = self._most = int(WORTH * flat.nbytes) // 2
-        """How many more words may differ until a delta is surely not worth it."""
+        """How many more words may differ before the delta is certain to be too large."""
 
     def put(self, start: int, new: npt.NDArray[np.uint8]) -> None:
-        """New bytes from byte `start` on. Calls ascend."""
+        """Write `new` at byte offset `start`. Successive calls must use ascending offsets."""
         if start % _WORD.itemsize or new.size % _WORD.itemsize:
             self._put_odd(start, new)
             return
@@ -69,7 +77,7 @@ class DeltaBuilder:
             np.copyto(place, piece)
 
     def _put_odd(self, start: int, new: npt.NDArray[np.uint8]) -> None:
-        """Bytes that share a word with others before or behind them."""
+        """Write bytes whose start or end is in the middle of a word."""
         first, end = start // _WORD.itemsize, -(-(start + new.size) // _WORD.itemsize)
         before = self._words[first:end].copy()
         self._raw[start : start + new.size] = new
@@ -83,19 +91,19 @@ class DeltaBuilder:
             self._changed.append((places + first).astype(self._place_type))
 
     def go_on(self, later: DeltaBuilder) -> None:
-        """Add what was put behind all of this, into the same memory."""
+        """Append the differences from another builder that worked on a later range of the same memory."""
         self._changed += later._changed
         self._differences += later._differences
         self._left += later._left - self._most
 
     def delta(self) -> tuple[Flat, int] | None:
-        """As `delta_of`."""
+        """Return the encoded delta, in the same form as `delta_of`."""
         if self._left < 0:
             return None
         changed = np.concatenate([np.full(1, -1, self._place_type), *self._changed])
         differences = np.concatenate([np.empty(0, _WORD), *self._differences])
         gaps, changed = np.diff(changed), changed[1:]
-        if changed.size and gaps.min() < 1:  # a word of two small tensors, both of which changed
+        if changed.size and gaps.min() < 1:  # Two tensors share a word, and both changed it.
             changed, place = np.unique(changed, return_inverse=True)
             summed = np.zeros(changed.size, _WORD)
             np.add.at(summed, place, differences)
@@ -119,10 +127,10 @@ class DeltaBuilder:
 
 
 class Delta:
-    """What differs, ready to be put into place."""
+    """A decoded delta that can be applied to a version."""
 
     def __init__(self, delta: npt.NDArray[np.uint8]) -> None:
-        """Raises ProtocolError."""
+        """Decode the bytes of a delta. Raises ProtocolError."""
         count, longs, length = _HEAD.unpack_from(delta.data) if delta.size >= _HEAD.size else (0, 0, -1)
         at = _HEAD.size + longs * _WORD.itemsize
         if length < 0 or at + count + length != delta.size:
@@ -130,7 +138,7 @@ class Delta:
         gaps, short = delta[at + count :], delta[at : at + count].view(np.int8)
         long = short == _LONG
         self.places = _places(gaps)
-        """Of the words."""
+        """The indexes of the changed words."""
         if self.places.size != count or np.count_nonzero(long) != longs:
             raise ProtocolError("invalid delta: the numbers of positions and differences do not match")
         self._differences = short.astype(np.int16).view(_WORD)
@@ -138,15 +146,15 @@ class Delta:
             self._differences[long] = delta[_HEAD.size : at].view(_WORD)
 
     def apply(self, to: Flat) -> None:
-        """Make the new version of the one in `to`. Raises ProtocolError, and then `to` is as it was."""
+        """Update the base version in `to` in place. If this raises ProtocolError, `to` is unchanged."""
         words = to.view(_WORD)
         if self.places.size and self.places[-1] >= words.size:
             raise ProtocolError("invalid delta: a position is beyond the end of the version")
-        np.add.at(words, self.places, self._differences)  # one visit to each place, where += makes two
+        np.add.at(words, self.places, self._differences)  # This visits each word once, whereas += would visit it twice.
 
 
 def _true_places(flags: npt.NDArray[np.bool_]) -> npt.NDArray[np.intp]:
-    """`np.flatnonzero`, which is slow where few are true: so groups of eight without any are left out first."""
+    """Return `np.flatnonzero(flags)`, but faster for sparse flags, by first skipping groups of eight false values."""
     if flags.size % 8:
         return np.flatnonzero(flags)
     groups = flags.view(np.uint64)
@@ -156,7 +164,7 @@ def _true_places(flags: npt.NDArray[np.bool_]) -> npt.NDArray[np.intp]:
 
 
 def _places(gaps: npt.NDArray[np.uint8]) -> npt.NDArray[np.int64]:
-    """The places that these bytes of a delta stand for. Raises ProtocolError."""
+    """Decode the last section of a delta into word indexes. Raises ProtocolError."""
     if gaps.size and gaps[-1] == _MORE:
         raise ProtocolError("invalid delta: its last position is truncated")
     more = np.flatnonzero(gaps == _MORE)

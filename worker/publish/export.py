@@ -1,4 +1,4 @@
-"""Writes and reads export files. Must not know: clusters, how tensors are compressed."""
+"""Writes and reads export files. `compression.py` defines their contents."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from paramserver.worker.publish.weights import Weights
 
 
 def check_target(path: str | os.PathLike[str]) -> Path:
-    """Check the path of a new export before any work is done for it. Raises InvalidArgument."""
+    """Check the output path before an export starts. Raises InvalidArgument."""
     if Path(path).suffix.lower() != SAFETENSORS and not Path(path).is_dir():
         raise InvalidArgument(f"{str(path)!r} does not end in {SAFETENSORS}", "exports are safetensors files")
     return check_path(path, reading=False, library=False)

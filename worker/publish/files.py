@@ -1,14 +1,15 @@
-"""Published versions as files, kept up to date for programs that read files.
+"""Mirrors published versions into a directory, for programs that read weights from files.
 
-A mirror is a folder with a folder for each version, of which `latest` is a symbolic link to the newest:
+The directory has one subdirectory per version, named EPOCH-VERSION. If a different version already has that name, a
+part of the digest is appended. `latest` is a symbolic link to the newest version:
 
-    DIR/latest -> 1-120            epoch and version, and a part of the digest where another version has that place
+    DIR/latest -> 1-120
     DIR/1-120/model.safetensors
-    DIR/1-120/version.json         version, epoch, digest
-    DIR/1-120/config.json          and whatever else belongs to the model
+    DIR/1-120/version.json         version, epoch and digest
+    DIR/1-120/config.json          optional, like the model's other files
 
-Invariants: what `latest` names is complete and durable, since it is renamed into place last; what another program laid
-into the folder stays. Must not know: clusters.
+`latest` always points to a complete and durable version, because the link is replaced last. Files that other programs
+put into the directory are not deleted.
 """
 
 from __future__ import annotations
@@ -37,21 +38,26 @@ if TYPE_CHECKING:
 LATEST, WEIGHTS, ABOUT = "latest", "model.safetensors", "version.json"
 UNFINISHED = ".unfinished"
 OF_WEIGHTS = (".safetensors", *TORCH, INDEX, ".h5", ".msgpack", ".gguf", ".onnx", ".ot", ".tflite")
-"""Ends of names of files that hold weights, or say where they are: a mirror has those that were published."""
+"""The suffixes of weights files and their indexes. Such files are not copied, because the published weights replace
+them.
+"""
 _VERSION = re.compile(r"\d+-\d+(-[0-9a-f]{8})?")
 
 
-# What Transformers needs from a mirrored version: the header of its weights file, and the type in config.json.
+# Transformers needs metadata in the header of the weights file, and the right dtype in config.json.
 
 CONFIG = "config.json"
 DTYPES = {"F64": "float64", "F32": "float32", "F16": "float16", "BF16": "bfloat16"}
 DTYPE_KEYS = ("dtype", "torch_dtype")
-"""In Transformers 5 and 4."""
+"""The keys for the dtype in Transformers 5 and Transformers 4."""
 
 
 def safetensors_file(contents: NamedTensors, *, unwrap: bool) -> list[bytes | memoryview]:
-    """The pieces of a safetensors file, with the metadata that Transformers 4 requires. `unwrap`: remove the prefixes
-    of PyTorch's wrappers, with which `from_pretrained` would initialize the model randomly."""
+    """Return the header and the tensor bytes of a safetensors file, with the metadata that Transformers 4 requires.
+
+    With `unwrap`, remove the name prefixes that PyTorch's wrappers add. `from_pretrained` would not recognize such
+    names, and would initialize the model randomly.
+    """
     names = unwrapped(contents) if unwrap else {}
     order = sorted(contents, key=lambda name: (-contents.bits(name)[0].itemsize, name))  # keeps each tensor aligned
     header = build_header(((names.get(name, name), *contents.tensors[name][:2]) for name in order), {"format": "pt"})
@@ -59,8 +65,11 @@ def safetensors_file(contents: NamedTensors, *, unwrap: bool) -> list[bytes | me
 
 
 def with_dtype(config: bytes, contents: NamedTensors) -> bytes:
-    """`config`, naming the floating-point type that most of the weights have. The configuration of a quantized model
-    names the type for computing, and stays as it is; so does a file that is not a Transformers configuration."""
+    """Return `config` with its dtype set to the float type that most of the weights have.
+
+    A file that is not a Transformers configuration is returned unchanged. So is the configuration of a quantized model,
+    whose dtype is the compute type.
+    """
     elements: Counter[str] = Counter()
     for name, (kind, _, _) in contents.tensors.items():
         if kind in DTYPES:
@@ -80,12 +89,14 @@ def with_dtype(config: bytes, contents: NamedTensors) -> bytes:
 
 
 class ExportDirectory:
-    """Of one name; one process at a time writes it."""
+    """The directory that mirrors one published name. Only one process may write to it at a time."""
 
     def __init__(self, folder: Path, keep: int = 2, beside: Path | None = None) -> None:
-        """`keep`: versions, the newest among them. `beside`: a folder whose files are laid beside the weights of each
-        version, such as a model's configuration and tokenizer; weights there are left out. Makes the folder. Raises
-        InvalidArgument."""
+        """Create the directory. Raises InvalidArgument.
+
+        `keep` is the number of versions to keep, including the newest. The files in the directory `beside`, such as a
+        configuration and a tokenizer, are copied into each version. Weights files are skipped.
+        """
         self._folder = folder
         self._keep = keep
         self._beside: list[Path] = []
@@ -99,7 +110,7 @@ class ExportDirectory:
             ) from None
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            tempfile.TemporaryFile(dir=folder).close()  # the first version may be hours away
+            tempfile.TemporaryFile(dir=folder).close()  # Check write access now. The first version may be hours away.
             latest = folder / LATEST
             if latest.exists() and not (latest.is_symlink() and _age(latest.resolve())):
                 raise InvalidArgument(f"{str(latest)!r} exists and is not from a mirror", "use another directory")
@@ -108,9 +119,9 @@ class ExportDirectory:
             raise InvalidArgument(f"{str(folder)!r}: {cause}", "use another directory") from None
 
     def put(self, weights: Weights) -> Path:
-        """Write a version, and then have `latest` name it. Returns its folder. Raises CheckpointError."""
+        """Write a version, point `latest` to it, and return its directory. Raises CheckpointError."""
         place = self._folder / f"{weights.epoch}-{weights.version}"
-        if place.exists() and not self._holds(place, weights):  # of a name that was deleted, or of another cluster
+        if place.exists() and not self._holds(place, weights):  # It is from a deleted name or from another cluster.
             place = self._folder / f"{place.name}-{weights.digest[:8]}"
         try:
             pieces = safetensors_file(weights._contents, unwrap=any(one.name == CONFIG for one in self._beside))
@@ -154,18 +165,21 @@ class ExportDirectory:
         _sync(self._folder)
 
     def _drop_older(self, newest: Path) -> None:
-        """By when they were written: after a cluster was made anew, numbers begin anew, too."""
+        """Delete the oldest versions. Age is judged by write time, because version numbers restart in a new cluster."""
         ages = {one: age for one in self._folder.iterdir() if one != newest and (age := _age(one)) is not None}
         for one in sorted(ages, key=ages.__getitem__)[: -(self._keep - 1) or None]:
-            # Half removed under its own name, it could not be told from somebody else's folder.
+            # Rename first. A half-deleted version could not be distinguished from another program's directory.
             with contextlib.suppress(OSError):
                 one.replace(self._folder / f"{UNFINISHED}.{one.name}")
-        for one in self._folder.glob(f"{UNFINISHED}.*"):  # also those of a process that was killed
+        for one in self._folder.glob(f"{UNFINISHED}.*"):  # This includes the leftovers of a killed process.
             shutil.rmtree(one, ignore_errors=True)
 
 
 def _age(folder: Path) -> tuple[int, ...] | None:
-    """Less for older versions. None: no mirror wrote it. The name is not enough to tell: a month is called 2024-11."""
+    """Return a sort key that is lower for older versions, or None if a mirror did not write this directory.
+
+    The name alone is not enough, because an unrelated directory could be called 2024-11.
+    """
     if not _VERSION.fullmatch(folder.name) or folder.is_symlink():
         return None
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):

@@ -1,8 +1,8 @@
-"""The bytes that a reader has, and how it gets the next ones from them (P5 exact-deltas).
+"""Caches a reader's current version, and builds the next version from it by applying deltas (P5 exact-deltas).
 
-Two versions are kept: the last one, and the one before, whose memory the next one takes once nobody else looks at it.
-So a small change costs no copy of the whole. Invariant: memory that a caller still sees is never written to. Must not
-know: clusters, epochs.
+The cache keeps two buffers: the current version and a spare, which holds the previous version. Once the caller has
+dropped all references to the spare, it is reused for the next version. A small change therefore needs no full copy.
+Memory that a caller still references is never overwritten.
 """
 
 from __future__ import annotations
@@ -21,41 +21,45 @@ from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.deltas import Delta
 
 _OURS = 2
-"""References to an array that only this module has: the attribute, and the argument of `getrefcount`."""
+"""The reference count of an array that no caller holds: one for our attribute, one for the argument of `getrefcount`.
+"""
 
 
 @dataclass(slots=True)
 class _Before:
     flat: Flat
     deltas: Sequence[Delta] | None
-    """They lead to the last version; None: it was sent as a whole."""
+    """The deltas that turn `flat` into the current version, or None if the current version was downloaded in full."""
 
 
 class VersionCache:
-    """Of one reader. Runs on any thread, one call at a time."""
+    """The cache of one reader. Any thread may call it, but only one call may run at a time."""
 
     def __init__(self) -> None:
         self.named = b""
-        """The digest of the last version; empty: there is none."""
+        """The digest of the current version, or empty if there is none."""
         self._flat: Flat | None = None
         self._before: _Before | None = None
         self._taking = threading.Lock()
-        """Of `_before`: a `catch_up` that nobody waits for any more runs beside the next call."""
+        """Protects `_before`, because a cancelled `catch_up` may still be running during the next call."""
 
     def room(self, elements: int) -> Flat:
-        """Memory for a whole version."""
+        """Return a buffer for a full version, reusing the spare if possible."""
         before = self._taken()
         return before.flat if before is not None and before.flat.size == elements else np.empty(elements, FLOAT)
 
     def whole(self, flat: Flat, size: int, named: bytes) -> None:
-        """Take what was filled as the last version. Raises ProtocolError if it is another one."""
+        """Make a fully downloaded buffer the current version. Raises ProtocolError if its digest is not `named`."""
         if (found := digest([flat.view(np.uint8)[:size].data])) != named:
             raise ProtocolError(f"a version has digest {found.hex()}, not {named.hex()}")
         self._put(flat, named, None)
 
     def lead_on(self, deltas: Sequence[Delta], size: int, named: bytes) -> bool:
-        """Make the version of that digest the last one. False: it is not what these deltas lead to from here, since the
-        caller has written into what it was given; nothing is held then."""
+        """Apply deltas to produce the version with digest `named`, and make it the current version.
+
+        Return False and empty the cache if the result has a different digest. That happens if the caller has modified
+        the arrays of an earlier version.
+        """
         last, before = self._flat, self._taken()
         if last is None:
             return False
@@ -76,12 +80,12 @@ class VersionCache:
         return well
 
     def catch_up(self) -> None:
-        """Lead the memory that the next version takes to the last one, while there is time."""
+        """Bring the spare buffer up to the current version while the reader is idle, to speed up the next update."""
         with self._taking:
             last, before = self._flat, self._before
             if last is None or before is None or not before.deltas or sys.getrefcount(before.flat) > _OURS:
                 return
-            self._before = None  # whoever does not wait for this takes other memory
+            self._before = None  # A concurrent call then allocates new memory.
         for delta in before.deltas:
             delta.apply(before.flat)
         with self._taking:
@@ -89,7 +93,7 @@ class VersionCache:
                 self._before = _Before(before.flat, ())
 
     def taken(self, size: int) -> NamedTensors:
-        """The last version, in place. Its tensors are hashed here, before a caller can write into them."""
+        """Return views of the current version. The tensors are hashed here, before a caller can modify them."""
         if self._flat is None:
             raise ValueError("nothing is held")
         contents = NamedTensors(self._flat.view(np.uint8)[:size])
@@ -102,7 +106,7 @@ class VersionCache:
             self._flat, self.named = flat, named
 
     def _taken(self) -> _Before | None:
-        """The version before, unless somebody else still looks at it."""
+        """Remove and return the spare buffer. Return None if there is no spare or a caller still references it."""
         with self._taking:
             before, self._before = self._before, None
         return before if before is not None and sys.getrefcount(before.flat) <= _OURS else None

@@ -1,13 +1,15 @@
-"""Tensor names without the prefixes that PyTorch's wrappers add to a state dict."""
+"""Removes the prefixes that PyTorch's wrappers add to the tensor names in a state dict."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 WRAPPERS = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})
-"""Of torch.compile, FSDP and activation checkpointing, which can wrap any submodule."""
+"""The name components that torch.compile, FSDP and activation checkpointing add. They can wrap any submodule."""
 PARALLEL = "module."
-"""Of DistributedDataParallel and DataParallel. It is also an ordinary attribute name, so all tensors must have it."""
+"""The prefix that DistributedDataParallel and DataParallel add. `module` is also an ordinary attribute name, so the
+prefix is removed only if all tensors have it.
+"""
 
 
 def unwrapped(names: Iterable[str]) -> dict[str, str]:

@@ -1,12 +1,14 @@
 """Publishes a version whose parts come from several processes (P1 whole-versions).
 
-Each process publishes its part under a name of its own, and so holds a lease of its own. The process of part 0 waits
-until all parts have the version, and then publishes a list of their digests: only with that command readers see it.
-When part 0 starts, it discards all parts that readers cannot see yet, because they may be left over from an earlier run
-of the trainer. Publishers that are still running notice this and send their parts again.
+Each process publishes its part under a separate internal name, with its own lease. The process of part 0 waits until
+all parts have the version. It then publishes the list of their digests under the main name, which makes the version
+visible to readers. The code calls this list the "whole".
 
-Invariants: what readers see names parts that are there; nobody goes on to the next version before. Must not know: how
-bytes get there.
+When part 0 starts, it discards all parts that are not visible yet, because they may be left over from an earlier run of
+the trainer. Publishers that are still running notice this and send their parts again.
+
+A visible version refers only to parts that exist. No publisher starts the next version until the current one is
+visible.
 """
 
 from __future__ import annotations
@@ -39,16 +41,16 @@ class _Discarded(Exception):
 
 
 class PartPublishing:
-    """As `Publishing`, of one part."""
+    """Publishes one part. It has the same interface as `Publishing`."""
 
     def __init__(self, to: PublishingContext, name: str, keep: Retention, part: int, parts: int) -> None:
         self.name = name
         self.state = ""
-        """What it waits for, for error messages."""
+        """What this publisher is waiting for, as text for error messages."""
         self._to = to
         self._part = part
         self._parts = parts
-        # One more than readers see, for a version that other parts do not have yet.
+        # Keep one extra version, for a version that the other parts have not published yet.
         self._own = Publishing(to, part_name(name, part), replace(keep, versions=keep.versions + 1))
         self._whole = Publishing(to, name, replace(keep, deltas=0)) if part == 0 else None
         self._layouts: list[bytes] = []
@@ -57,7 +59,8 @@ class PartPublishing:
     async def open(self) -> None:
         await self._own.open()
         if self._whole is not None:
-            async with contextlib.AsyncExitStack() as on_error:  # nobody else could publish this part
+            # Release the leases on failure, or they would block other publishers.
+            async with contextlib.AsyncExitStack() as on_error:
                 on_error.push_async_callback(self._own.close)
                 await self._whole.open()
                 on_error.push_async_callback(self._whole.close)
@@ -65,7 +68,11 @@ class PartPublishing:
                 on_error.pop_all()
 
     async def _discard_leftovers(self) -> None:
-        """If a server is too old for that, raise FailedPrecondition for leftovers of a publisher that has ended."""
+        """Discard the parts that are not visible yet.
+
+        If a server is too old to support that, raise FailedPrecondition for any leftover part whose publisher has
+        exited.
+        """
         try:
             await self._own.discard_parts()
         except (RankTaken, LeaseGone):
@@ -88,7 +95,7 @@ class PartPublishing:
                 raise FailedPrecondition(cause, f"upgrade all servers, or run: paramserver {command}") from None
 
     async def _newest(self, name: str) -> tuple[int, bool]:
-        """The newest version of a part or of the whole (-1 if there is none), and whether it has a publisher."""
+        """Return the newest version under `name` (-1 if there is none), and whether a publisher holds its lease."""
         try:
             found = await self._to.catalogue.describe(name)
         except NotFound:
@@ -96,7 +103,7 @@ class PartPublishing:
         return found.published[-1].version if found.published else -1, found.ranks[0].held
 
     async def publish(self, packing: Callable[[Packed | None], Packed], version: int) -> Published:
-        """Returns when readers see all parts."""
+        """Publish this part, and return when the complete version is visible to readers."""
         rollbacks = self._own.rollbacks
         if self._whole is None and not self._has_sent:
             await self._outwait_leftover(version, rollbacks)
@@ -108,7 +115,8 @@ class PartPublishing:
                 raise
             except _Discarded:
                 pass
-            except (FailedPrecondition, NotFound):  # taking a lease again deletes what was being sent under it
+            # Reacquiring a lease deletes any upload in progress, so retry in that case.
+            except (FailedPrecondition, NotFound):
                 if self._lease_epochs() == leases:
                     raise
             self._own.forget()
@@ -142,7 +150,7 @@ class PartPublishing:
                 raise _Discarded
             self.state = ""
             return replace(mine, epoch=whole.epoch, digest=whole.digest.hex())
-        # Parts are discarded only by a process that has taken this lease, so the list is valid while the lease lasts.
+        # A process must take this lease to discard parts, so the list stays valid while we hold the lease.
         lease_epoch = self._whole.lease_epoch
         found = [await self._there(part_name(self.name, part), mine, rollbacks) for part in range(self._parts)]
         if _replaced(mine, found[:1]):
@@ -155,8 +163,11 @@ class PartPublishing:
         return replace(published, size=mine.size, new_layout=mine.new_layout or published.new_layout)
 
     async def _there(self, name: str, mine: Published, rollbacks: int) -> PublishedVersion:
-        """The version of `mine` of a part, or of the whole, once it is published. Raises FailedPrecondition if versions
-        went back since there were so many `rollbacks`, and _Discarded: it may never come then."""
+        """Wait until `name` has the same version number as `mine`, and return that version.
+
+        Raises FailedPrecondition if the servers' rollback count no longer equals `rollbacks`, and _Discarded if our own
+        part was discarded. In both cases the version might never appear.
+        """
         known, look_s = NOTHING, LOOK_S
         while True:
             self.state = f"{name!r} has no version {mine.version} yet"
@@ -173,7 +184,7 @@ class PartPublishing:
                 raise _Discarded
 
     async def _check_names(self, version: int) -> None:
-        """Raises InvalidArgument if a tensor is in two parts."""
+        """Raise InvalidArgument if a tensor is in two parts."""
         places: dict[str, int] = {}
         for part in range(self._parts):
             weights = await VersionReader(self._to, part_name(self.name, part)).pull(version, 0, NOTHING)
@@ -185,7 +196,9 @@ class PartPublishing:
                     )
 
     async def roll_back(self, to: int) -> Published:
-        """The whole and all parts go back with the first call; each process makes one, to say that it knows."""
+        """Roll back to version `to`. The first process to call this rolls back all parts. The others must call it to
+        acknowledge the rollback.
+        """
         rolled = None if self._whole is None else await self._whole.roll_back(to)
         mine = await self._own.roll_back(to)
         return rolled or mine
@@ -202,14 +215,18 @@ def _replaced(mine: Published, published: Sequence[PublishedVersion]) -> bool:
 
 
 def listing(parts: Sequence[PublishedVersion]) -> Packed:
-    """What is published as the whole. Its layout is that of all parts, so that another one of a part raises the epoch
-    that readers see."""
+    """Return the list of part digests that is published under the main name.
+
+    Its layout digest covers the layouts of all parts, so a layout change in any part raises the epoch that readers see.
+    """
     digests = np.frombuffer(b"".join(one.digest for one in parts), np.uint8).reshape(len(parts), -1)
     made = packed({PARTS: digests}, None, NonFinite.REJECT)
     return replace(made, layout=digest([one.layout for one in parts]))
 
 
 def size_of(whole: PublishedVersion, parts: Sequence[Sequence[PublishedVersion]]) -> int:
-    """Bytes of the weights of a version. `parts`: the versions of each part, in their order, if there are any."""
+    """Return the size of a version's weights in bytes. `parts` lists the kept versions of each part, in part order, and
+    is empty if there are no parts.
+    """
     found = [one for part in parts for one in part if one.version == whole.version]
     return sum(one.size for one in found) if found and listing(found).named == whole.digest else whole.size

@@ -1,9 +1,9 @@
-"""Publishes weights as whole versions under one name.
+"""The public `Publisher`, which publishes weights as atomic versions under one name.
 
     with paramserver.Publisher(client, "policy", dtype="bf16") as publisher:
         publisher.publish(state_dict, version=step)
 
-Checks what the caller gives, and runs the rest on the client's thread. Must not know: how a version gets there.
+This module validates the arguments. The protocol is in `publishing.py`, and runs on the client's background thread.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ __all__ = ["Published", "Publisher"]
 
 KEEP_MAX = 64
 NAME_MAX = NAME_CHARACTERS_MAX - 36
-"""Models that hold versions and parts have longer names."""
+"""The limit leaves room for the suffixes of the internal models that store versions and parts."""
 
 
 class Publisher:
@@ -102,7 +102,7 @@ class Publisher:
         keep: Retention,
         part: tuple[int, int] | None,
     ) -> None:
-        """All but the lease."""
+        """Validate the arguments and initialize the object, without taking the lease."""
         check_name("name", name)
         if len(name) > NAME_MAX:
             raise InvalidArgument(f"the name has {len(name)} characters", f"use at most {NAME_MAX}")
@@ -215,7 +215,7 @@ class Publisher:
             self._calls.result(closing)
 
     def _start_close(self) -> Future[None] | None:
-        """None: there is nothing to do."""
+        """Start releasing the lease. Return None if there is nothing to release."""
         if self._closed or self._calls.closed or not self._calls.own_process:
             return None
         self._closed = True
@@ -236,8 +236,10 @@ class Publisher:
 
 
 def check_weights(weights: Mapping[str, Any], dtype: str | None) -> None:
-    """Refuse what `publish` would, before there is a publisher: its name would be listed, also without versions.
-    Raises InvalidArgument, NonFinite."""
+    """Raise InvalidArgument or NonFinite if `publish` would reject these weights.
+
+    Call this before creating a publisher, because a publisher registers its name even if it publishes nothing.
+    """
     _check_tensor_names(weights)
     checked(weights, dtype, NonFinite.REJECT)
 

@@ -1,8 +1,10 @@
-"""How a version gets to the servers: beside what readers have, and then in its place, as a whole (P1 whole-versions, P3
-one-publisher).
+"""Sends a version to the servers and makes it visible atomically (P1 whole-versions, P3 one-publisher).
 
-Owns the publisher's lease, which is that of rank 0 of the published model. Invariant: a call that fails has changed
-nothing for readers, or says that it may have. Must not know: readers, threads.
+The publisher first uploads the bytes into staging models that readers cannot see (`staging.py`). One command then makes
+them the newest version. It uploads the full version, a delta from the previous version, or both.
+
+The publisher's lease is the lease on rank 0 of the published model. A failed call has either changed nothing for
+readers, or its error states that it may have. This code runs on the client's event loop.
 """
 
 from __future__ import annotations
@@ -68,8 +70,11 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """What the servers keep: whole versions and deltas, together at most `size` bytes (None: no bound). Versions below
-    `delta_from` bytes are sent as a whole as fast."""
+    """How many full versions and deltas the servers keep.
+
+    `size` limits their total bytes, and None means no limit. Versions below `delta_from` bytes are always sent in full,
+    because a delta would not be faster.
+    """
 
     versions: int = KEEP
     deltas: int = KEEP_DELTAS
@@ -86,20 +91,21 @@ class Publishing:
         self._keep = keep
         self._turn = asyncio.Lock()
         self.state = ""
-        """As that of `PartPublishing`; here it is the catalogue that knows."""
+        """Always empty. It exists to match `PartPublishing`, which reports here what it is waiting for."""
         self._lost: ParameterServerError | None = None
         self._model: Description
         self._lease: RankLease
         self.rollbacks = 0
-        """Those that this publisher knows of, as the servers count them."""
+        """The servers' rollback count, as this publisher last acknowledged it."""
         self._last: Packed | None = None
-        """What was published last, or was to be: the next version is written over it."""
+        """The bytes from the last call to `publish`, even if it failed. The next version overwrites them."""
         self._published: tuple[int, tuple[PublishedVersion, ...]] | None = None
-        """What is kept since this publisher's last command, and the epoch of its lease then: nobody else changes it
-        under that lease. None: ask."""
+        """The lease epoch and the kept versions after this publisher's last command. No other client can change the
+        versions under that lease. None means that the servers must be asked.
+        """
         self._ahead: PreparedBuffer | None = None
         self._later: tuple[int, PreparedBuffer] | None = None
-        """A version that was published as a delta, and its whole, which is sent beside the next ones."""
+        """The number of a version that was published as a delta, and the background upload of its full copy."""
 
     async def open(self) -> None:
         """Take the lease. Raises RankTaken, SpecMismatch."""
@@ -119,7 +125,7 @@ class Publishing:
         self._lease.start()
 
     async def _create(self, asked: ModelSpec) -> Description:
-        """A model that was left without values does not keep the name."""
+        """Create the model. If an uninitialized model was abandoned under the same name, replace it."""
         catalogue = self._to.catalogue
         while True:
             try:
@@ -140,15 +146,18 @@ class Publishing:
     async def publish(
         self, packing: Callable[[Packed | None], Packed], version: int, parts: int = 0, only_under: int = 0
     ) -> Published:
-        """`packing`: makes the bytes, in the memory of the last version, which it is given. `parts`: how many hold this
-        version; 0: it has none. `only_under`: see `_under_lease`."""
+        """Publish a version.
+
+        `packing(previous)` returns the bytes, and may reuse the memory of the previous version. `parts` is the number
+        of parts, or 0 for an undivided version. See `_under_lease` for `only_under`.
+        """
         async with self._turn:
             self._check_lease()
             last, self._last = self._last, None
             try:
                 contents = self._last = await self._to.aside(lambda: packing(last))
             except InvalidArgument:
-                self._last = last  # as it was
+                self._last = last  # Validation failed before anything was overwritten.
                 raise
             return await self._under_lease(partial(self._put, contents, version, parts), only_under)
 
@@ -172,14 +181,18 @@ class Publishing:
                 "publish a higher version, or call rollback(to=) first",
             )
         self._published = lease_epoch, await self._send(contents, version, parts, published, lease_epoch)
-        # As group 0 counts: nobody else published since `head`, for the lease was checked with the command.
+        # Compute the epoch as the metadata group does. The command checked our lease, so nothing else was published
+        # after `head`.
         new_layout = head is not None and head.layout != contents.layout
         epoch = head.epoch + new_layout if head is not None else 1
         return Published(version, epoch, contents.named.hex(), contents.size, new_layout)
 
     async def go_on(self, rollbacks: int) -> tuple[PublishedVersion, ...]:
-        """What is kept now. Raises FailedPrecondition if versions went back since there were so many `rollbacks`: what
-        follows them then belongs to what is gone."""
+        """Return the versions that the servers keep.
+
+        Raises FailedPrecondition if their rollback count differs from `rollbacks`, because this publisher's next
+        version would then build on deleted versions.
+        """
         now = await self._to.catalogue.describe_again(self._model)
         if now.rollbacks != rollbacks:
             raise self._went_back(now.published)
@@ -190,7 +203,7 @@ class Publishing:
         self._published = None
 
     async def discard_parts(self) -> None:
-        """As `Catalogue.discard_parts`."""
+        """Discard all parts that readers cannot see yet (see `Catalogue.discard_parts`)."""
         self.forget()
         await self._under_lease(partial(self._to.catalogue.discard_parts, self._model))
 
@@ -205,10 +218,12 @@ class Publishing:
         )
 
     async def _under_lease(self, work: Callable[[int], Awaitable[T]], only_under: int = 0) -> T:
-        """`work` is given the lease's epoch. If the lease has ended, as after this process stood still, it is taken
-        again, and the work done once more. Raises RankTaken if there is another publisher.
+        """Run `work(lease_epoch)`.
 
-        `only_under`: the work is valid only under the lease of this epoch, and is not repeated under a new one."""
+        If the lease has expired, for example after this process was paused, take it again and repeat the work once. If
+        `only_under` is set, the work is valid only under that lease epoch and is not repeated. Raises RankTaken if
+        another publisher has taken over.
+        """
         lease_epoch = only_under or self._lease.lease_epoch
         try:
             return await work(lease_epoch)
@@ -233,8 +248,7 @@ class Publishing:
         published: tuple[PublishedVersion, ...],
         lease_epoch: int,
     ) -> tuple[PublishedVersion, ...]:
-        """The whole, or what differs from the newest version, or both; one command opens them. Returns what is kept
-        then."""
+        """Upload the full version, its delta, or both, and publish them with one command. Return the kept versions."""
         delta = self._delta(contents, published)
         later: Staging | None = None
         later_version, ahead = self._later or (0, None)
@@ -290,22 +304,25 @@ class Publishing:
         return described.published
 
     def _half_way(self, published: tuple[PublishedVersion, ...]) -> bool:
-        """Whether it is time to send a whole version: half of the deltas that readers put up with are there."""
+        """Return whether a full version is due, because the chain of deltas has reached half its limit."""
         base = rests_on(published, len(published) - 1) or 0
         deltas = [one.delta_size for one in published[base + 1 :]]
         return len(deltas) * 2 >= self._keep.deltas or sum(deltas) * 2 >= WORTH * published[base].size
 
     def _delta(self, contents: Packed, published: tuple[PublishedVersion, ...]) -> tuple[Flat, int] | None:
-        """From the newest version, if this publisher has it and a delta is worth it."""
+        """Return the delta from the newest published version, or None if no useful delta is available."""
         if not published or not self._keep.deltas or contents.size < self._keep.delta_from:
             return None
         if published[-1].digest == contents.named:
-            return DeltaBuilder(contents.flat).delta()  # none
+            return DeltaBuilder(contents.flat).delta()  # Nothing changed, so the delta is empty.
         return contents.delta if published[-1].digest == contents.base else None
 
     def _leads_on(self, size: int, published: tuple[PublishedVersion, ...]) -> bool:
-        """Whether readers can do without the whole of the next version: the servers keep a whole one from which few
-        enough deltas lead there, which are less than it."""
+        """Return whether the next version can be published as only a delta of `size` bytes.
+
+        The servers must keep a full version, and the chain of deltas from it must stay within the limits on count and
+        size.
+        """
         base = rests_on(published, len(published) - 1)
         if base is None:
             return False
@@ -318,7 +335,7 @@ class Publishing:
         )
 
     async def _place(self, name: str, version: int, elements: int) -> Staging:
-        """The one that was made ahead, if it fits."""
+        """Return a staging model for `elements`. Use the prepared one if it fits, and create one otherwise."""
         ahead, self._ahead = self._ahead, None
         place = await ahead.take() if ahead is not None else None
         if place is not None and elements <= place.elements <= elements * ROOM * ROOM and not place.broken:
@@ -336,7 +353,7 @@ class Publishing:
     async def _roll_back(self, to: int, lease_epoch: int) -> Published:
         self._published = None
         rolled = await self._to.catalogue.roll_back(self._model, lease_epoch, to, self.rollbacks)
-        if rolled.published[-1].version != to:  # another publisher went further back since
+        if rolled.published[-1].version != to:  # Another publisher has since rolled back further.
             raise self._went_back(rolled.published)
         self._published, self.rollbacks = (lease_epoch, rolled.published), rolled.rollbacks
         return _shown(rolled.published[-1])
@@ -353,7 +370,8 @@ class Publishing:
         await self._drop_later()
         await self._lease.close()
         if self._lost is None:
-            with contextlib.suppress(NotFound, LeaseGone):  # it has ended, as after a rollback by another part
+            # The lease may have ended, as after a rollback by another part.
+            with contextlib.suppress(NotFound, LeaseGone):
                 await self._lease.release()
 
     def _lose(self, error: ParameterServerError) -> None:

@@ -1,4 +1,4 @@
-"""Publishing from a process group of PyTorch: all processes make the calls, and only the first one has the lease."""
+"""Publishes from a PyTorch process group. All processes make the calls, but only the first holds the lease."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paramserver.worker.errors import InvalidArgument
 
 
 def group_for(process_group: Any) -> WorkerGroup:
-    """Raises InvalidArgument."""
+    """Wrap a PyTorch process group. None gives a group of only this process. Raises InvalidArgument."""
     if process_group is None:
         return WorkerGroup()
     from paramserver.worker.adapters.pytorch.process_group import group_of
@@ -20,12 +20,12 @@ def group_for(process_group: Any) -> WorkerGroup:
 
 
 def gathered(weights: Mapping[str, Any], group: WorkerGroup) -> Mapping[str, Any]:
-    """In the first process, the weights with each DTensor complete in host memory. Raises InvalidArgument."""
+    """Return the weights with each DTensor gathered into the first process's host memory. Raises InvalidArgument."""
     if "torch.distributed.tensor" not in sys.modules or not isinstance(weights, Mapping):
         return weights
     from paramserver.worker.adapters.pytorch.process_group import TorchGroup, check_supported, is_sharded
 
-    # Looking at the values of another kind of mapping could read them from a file.
+    # Inspect only a dict, because other mappings may load their values from a file.
     sharded = {name: one for name, one in weights.items() if is_sharded(one)} if isinstance(weights, dict) else {}
     processes = group if isinstance(group, TorchGroup) else TorchGroup(None)
 

@@ -1,9 +1,9 @@
-"""Where the bytes of a version are sent, before readers see them: a model beside those that readers have, as a
-checkpoint is loaded.
+"""Manages staging models, which receive the bytes of a version before readers can see it.
 
-Making one takes the servers several decisions, so one for the next version is made ahead, while the trainer computes.
-Invariants: it stays as long as this process says so, and no longer; what does not become a version is deleted. Must not
-know: what the bytes mean, which versions there are.
+A staging model is created and filled in the same way as the model of a checkpoint load. Creating it takes several
+consensus rounds, so the staging model for the next version is created while the trainer computes.
+
+A staging model exists only while this process renews its lease. Unless it becomes a version, it is deleted.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ RENEWALS_A_LEASE = 4
 SMALLEST_LEASE_MS = 100
 GIVE_UP_S = 5.0
 ROOM = 1.25
-"""What is made ahead for a delta, over the size of the last one."""
+"""The staging model that is prepared for the next delta is this many times as large as the last delta."""
 
 
 class Staging:
-    """One place, which becomes a version or is given up."""
+    """One staging model, which is either published or deleted."""
 
     def __init__(self, to: PublishingContext, grant: LoadGrant) -> None:
         self._to = to
@@ -46,7 +46,7 @@ class Staging:
 
     @classmethod
     async def made(cls, to: PublishingContext, name: str, version: int, elements: int) -> Staging:
-        spec = weights_spec(name, elements, BLOCK_BYTES_MAX)  # each block costs every server some time, however small
+        spec = weights_spec(name, elements, BLOCK_BYTES_MAX)  # Every block has a fixed cost, so use large blocks.
         try:
             return cls(to, await to.catalogue.load(spec, version, ()))
         except SpecMismatch:
@@ -56,17 +56,17 @@ class Staging:
             ) from None
 
     async def send(self, flat: Flat) -> None:
-        """Returns when a majority of the servers has it. Raises FailedPrecondition if the place is gone."""
+        """Upload `flat`, and return when a majority has it. Raises FailedPrecondition if the staging model is gone."""
         if flat.size < self.elements:
             flat = np.concatenate([flat, np.zeros(self.elements - flat.size, FLOAT)])
         await self._sender.send(self._to.network, self._to.routes, flat, self._layout)
 
     def connect(self) -> None:
-        """Have connections ready for `send`."""
+        """Open the connections for `send` in advance."""
         self._sender.connect(self._to.network, self._to.routes)
 
     async def keep(self) -> None:
-        """Say that this process is there. Returns when the servers say that the place is gone, or a version."""
+        """Renew the lease until the servers report that the staging model was deleted or published."""
         while True:
             await asyncio.sleep(max(self._grant.lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000)
             try:
@@ -81,11 +81,11 @@ class Staging:
         return self._sender.broken
 
     async def close(self) -> None:
-        """End the connections of `connect`."""
+        """Close the connections that `connect` opened."""
         await self._sender.close()
 
     async def give_up(self) -> None:
-        """Delete it now, if that is quick; otherwise the end of its lease does."""
+        """Delete the staging model. If that fails or times out, the servers delete it when its lease expires."""
         await self.close()
         with contextlib.suppress(TimeoutError, ParameterServerError):
             async with asyncio.timeout(GIVE_UP_S):
@@ -93,7 +93,11 @@ class Staging:
 
 
 class PreparedBuffer:
-    """A place that is made while there is time: for the next version, or `filled` with one that is published."""
+    """A staging model that is created in the background.
+
+    Without `filled`, it stays empty for the next version. Otherwise it receives `filled`, the full copy of a version
+    that was published as a delta.
+    """
 
     def __init__(
         self, to: PublishingContext, name: str, version: int, elements: int, filled: Flat | None = None
@@ -111,7 +115,7 @@ class PreparedBuffer:
                 made.connect()
             else:
                 await beside(made.send(filled), made.keep())
-        except ParameterServerError:  # whoever wants one makes it, and learns why that is not possible
+        except ParameterServerError:  # The publisher then creates its own staging model, and sees the error.
             self._made.set_result(None)
             if made is not None:
                 await made.give_up()
@@ -129,7 +133,7 @@ class PreparedBuffer:
         return self._made.done()
 
     async def take(self) -> Staging | None:
-        """The caller keeps it from now on. None: there is none."""
+        """Wait for the staging model and return it, or None on failure. The caller must then renew its lease."""
         try:
             await asyncio.wait([self._made])
             return self._made.result()
@@ -148,7 +152,7 @@ async def kept(places: Iterable[Staging]) -> None:
 
 
 def weights_spec(name: str, elements: int, block_bytes: int) -> ModelSpec:
-    """Bytes, four in each element, which no server computes with."""
+    """Return the spec of a model that stores opaque bytes, four per float32 element. Servers never compute on them."""
     return ModelSpec(
         name,
         (TensorSpec("bytes", (elements,)),),

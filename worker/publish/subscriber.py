@@ -1,12 +1,13 @@
-"""Reads whole versions of published weights, and of models that are trained on the servers (P1 whole-versions, P2
-never-backwards).
+"""Reads complete versions of published weights, and of models that are trained on the servers.
 
     subscriber = paramserver.Subscriber(client, "policy")
     weights = subscriber.pull(min_version=step - 4)
     for weights in subscriber.follow(): ...
 
-Invariants: what is returned is one version, whose digest was checked; a subscriber never returns an older version than
-before, in the order of (epoch, version), unless that one was asked for. Must not know: publishers.
+Every result is a single version whose digest was verified (P1 whole-versions). Versions are ordered by (epoch,
+version). A subscriber never returns an older version than before, unless the caller requests it (P2 never-backwards).
+
+`Subscriber` runs on the caller's thread, and `VersionReader` on the client's event loop.
 """
 
 from __future__ import annotations
@@ -66,21 +67,22 @@ __all__ = ["Subscriber", "Weights"]
 T = TypeVar("T")
 
 NEWS_WAIT_MS = 2000
-"""How long one question for a newer version may wait at the server."""
+"""How long a server may hold a long-poll request for a newer version."""
 LOOK_S = 0.05
-"""How often to look at first for a next step of a model that is trained, and for a model that does not exist yet."""
+"""The initial polling interval for a trained model's next step, and for a model that does not exist yet."""
 LOOK_S_MAX = 1.0
-"""How often at last: a hundred readers may wait for a trainer that starts late, or whose steps take long."""
+"""The maximum polling interval. A hundred readers may be waiting for a trainer that starts late or has slow steps."""
 IDLE_S = 0.1
-"""After so long without news a reader makes ready for them."""
+"""After this long without a new version, a reader prepares its buffer for the next one."""
 HOLD_S = 0.5
-"""How often a reader says that it still reads, for which the servers keep a version for two seconds."""
+"""How often a reader asks the servers to keep the version that it is reading. Each request lasts for two seconds."""
 NOTHING = (0, 0)
-"""Below every (epoch, version)."""
+"""A value below every real (epoch, version)."""
 
 Waiting: TypeAlias = Generator[Future[Any] | float | Callable[[], Any], Any, T]
-"""Work that can be waited for on a thread and on an event loop. It yields a call that was started, seconds to pause, or
-what takes a thread some time, and is sent the result."""
+"""A generator that both blocking and asyncio code can run. It yields a future to wait for, a number of seconds to
+sleep, or a slow function to call. The runner sends the result back into the generator.
+"""
 
 
 class VersionReader:
@@ -89,34 +91,34 @@ class VersionReader:
     def __init__(self, to: PublishingContext, name: str) -> None:
         self.name = name
         self.seen = NOTHING
-        """(epoch, version) of what the caller received last."""
+        """The (epoch, version) that the caller received last."""
         self._delivered: Mapping[str, Fingerprint] = {}
-        """The tensors of that version."""
+        """The type, shape and digest of each tensor in that version."""
         self._delivering = threading.Lock()
         self.state = ""
-        """What it waits for."""
+        """What the reader is waiting for, as text for error messages."""
         self._problems: Mapping[int, str] = {}
-        """Group -> what keeps it from reading the version that is being read."""
+        """For each Raft group, the problem that is delaying the current read."""
         self._to = to
         self._held = VersionCache()
         self._turn = asyncio.Lock()
-        """Of who reads into `_held`, as it gives what was read last."""
+        """Serializes reads into `_held`, which can return only the most recently read version."""
         self._taking = threading.Lock()
-        """The same for steps of a model that is trained, which come on the callers' threads."""
+        """Protects `_held` for the steps of a trained model, which arrive on the callers' threads."""
         self.deltas = 0
-        """How many versions came as deltas."""
+        """The number of versions that arrived as deltas."""
         self.received = 0
-        """Bytes of weights and deltas so far."""
+        """The total bytes of weights and deltas received."""
         self.models = [name]
-        """The trained models behind the name: itself, or the fragments of a run."""
+        """The names of the trained models to read: `name` itself, or the fragments of a DiLoCo run."""
         self._model = 0
-        """Its id, when it was described last."""
+        """The model's id in the most recent response."""
         self._known: dict[int, Description] = {}
-        """Models that hold the newest version, and are held for this reader now."""
+        """The internal models that store the newest version, by id. The servers currently keep them for this reader."""
         self._parts: list[VersionReader] = []
 
     def why(self) -> str:
-        """What it waits for, and why for so long, for error messages."""
+        """Return what the reader is waiting for and what delays it, for error messages."""
         return "; ".join([self.state, *(f"group {group}: {said}" for group, said in sorted(self._problems.items()))])
 
     def deliver(self, weights: Weights) -> Weights:
@@ -130,7 +132,10 @@ class VersionReader:
         return weights
 
     async def pull(self, version: int | None, min_version: int, newer_than: tuple[int, int]) -> Weights | None:
-        """None: the model is trained here. Pass the result to `deliver`."""
+        """Wait for a matching version and read it. Pass the result to `deliver`.
+
+        Return None if the name refers to a model that is trained on the servers.
+        """
         catalogue, known = self._to.catalogue, newer_than
         wait_ms = 0 if newer_than == NOTHING else NEWS_WAIT_MS
         look_s = LOOK_S
@@ -147,10 +152,10 @@ class VersionReader:
                     continue
                 described, models = fragments[0], [one.spec.name for one in fragments]
             self.models = models
-            # A checkpoint that was loaded has another id as well, but its generation is a higher epoch.
+            # Loading a checkpoint also changes the id, but it raises the generation, so versions stay ordered.
             loaded = described.spec.mode is not Mode.PUBLISHED and described.generation > self.seen[0]
             if self._model not in (0, described.model) and not loaded:
-                newer_than = self.seen = NOTHING  # it was deleted, and versions began anew
+                newer_than = self.seen = NOTHING  # The name was deleted and recreated, so versions restart.
             self._model = described.model
             if described.spec.mode is not Mode.PUBLISHED:
                 return None
@@ -173,7 +178,9 @@ class VersionReader:
             known, wait_ms = (newest[0].epoch, newest[0].version) if newest else NOTHING, NEWS_WAIT_MS
 
     async def _catch_up(self) -> None:
-        """What does not have to wait for the next version. Readers of the same machine may still be at the last one."""
+        """Prepare the spare buffer for the next version. Pause first, because other readers on this machine may still
+        be reading the last version.
+        """
         await asyncio.sleep(IDLE_S)
         async with self._turn:
             await self._to.aside(self._held.catch_up)
@@ -185,7 +192,7 @@ class VersionReader:
         min_version: int,
         newer_than: tuple[int, int],
     ) -> PublishedVersion | None:
-        """None: it is not there yet."""
+        """Return the version to read, or None if it is not published yet. Raises Gone if it is no longer kept."""
         if not published:
             return None
         head = published[-1]
@@ -202,8 +209,11 @@ class VersionReader:
         return found
 
     def _way(self, published: tuple[PublishedVersion, ...], place: int) -> tuple[int, bool] | None:
-        """Where to begin, so that deltas lead to the version at `place`, and whether that one is held; otherwise it is
-        read as a whole. None: there is no way."""
+        """Choose the starting version from which deltas lead to `published[place]`.
+
+        Return its index, and whether it is already cached. If it is not cached, it must be downloaded in full. Return
+        None if the target cannot be reconstructed.
+        """
         base = rests_on(published, place)
         deltas = 0
         for at in range(place, -1, -1):
@@ -234,12 +244,15 @@ class VersionReader:
                 self.deltas += held and len(steps) > 0
                 contents = await aside(partial(self._held.taken, wanted.size))
                 return Weights(contents, wanted.version, wanted.epoch, wanted.digest.hex())
-            if not held:  # the base came just now, so nobody has written into it
+            if not held:  # The base was just downloaded, so the caller cannot have modified it.
                 raise ProtocolError(f"the deltas of version {wanted.version} of {self.name!r} do not match its digest")
 
     async def _whole_and_deltas(self, base: PublishedVersion, steps: Sequence[PublishedVersion]) -> list[Delta]:
-        """Take `base` as the last version. The deltas are read first: they would be gone when a slow reader has the
-        whole, and it would begin anew for as long as versions are published."""
+        """Download `base` into the cache, and return the deltas of `steps`.
+
+        The deltas are read first. Otherwise they could be deleted while a slow reader downloads the base, and the
+        reader would start over forever.
+        """
         if base.weights not in self._known:
             self._known[base.weights] = await self._to.catalogue.hold(base.weights)
 
@@ -261,7 +274,9 @@ class VersionReader:
         return [found[one.delta] for one in steps]
 
     async def _aside(self, function: Callable[[], T]) -> T:
-        """For functions of `_held`, which is left to one that runs on when this is cancelled."""
+        """Run a method of `_held` in a thread. On cancellation the thread keeps running, so replace the cache with a
+        new one.
+        """
         try:
             return await self._to.aside(function)
         except asyncio.CancelledError:
@@ -269,7 +284,7 @@ class VersionReader:
             raise
 
     async def _joined(self, listed: Weights) -> Weights:
-        """A version that was published in parts, of which `listed` has the digests. Raises Gone."""
+        """Read all parts of a version and combine them. `listed` holds the digests of the parts. Raises Gone."""
         digests = [bytes(one) for one in listed[PARTS]]
         if len(self._parts) != len(digests):
             self._parts = [VersionReader(self._to, part_name(self.name, at)) for at in range(len(digests))]
@@ -281,13 +296,16 @@ class VersionReader:
         try:
             await all_of(read(at) for at in range(len(digests)))
         except Gone:
-            await asyncio.sleep(LOOK_S)  # it was rolled back: the whole follows its parts in a moment
+            await asyncio.sleep(LOOK_S)  # The parts were rolled back, and the main name will be shortly.
             raise
         contents = NamedTensors.joined([found[at]._contents for at in range(len(digests))])
         return Weights(contents, listed.version, listed.epoch, listed.digest)
 
     async def exactly(self, version: int, named: bytes) -> Weights:
-        """The version of that digest, without waiting; of one in parts their list. Raises Gone."""
+        """Read the version with digest `named` without waiting for it. Raises Gone.
+
+        For a version in parts, the result is only the list of part digests.
+        """
         described = await self._to.catalogue.published(self.name, NOTHING, 0)
         wanted = next((one for one in described.published if (one.version, one.digest) == (version, named)), None)
         if wanted is None:
@@ -295,7 +313,7 @@ class VersionReader:
         return await self._read(described, wanted)
 
     async def _bytes(self, number: int, version: int, room: Callable[[int], Flat] | None = None) -> Flat:
-        """All of a model that holds weights or a delta. `room`: gives the memory for it."""
+        """Download the internal model `number`, which stores a version or a delta. `room` allocates the buffer."""
         to = self._to
         model: Description = self._known.pop(number) if number in self._known else await to.catalogue.hold(number)
         layout = Layout(model.spec)
@@ -311,20 +329,20 @@ class VersionReader:
             unknown=lambda: to.catalogue.check_exists(model),
         )
         self._problems = puller.problems
-        joins = not self._held.named  # who follows goes first
+        joins = not self._held.named  # A new reader has lower priority than readers that already follow.
         await puller.pull(PullTarget(patient=joins), flat)
         self.received += flat.nbytes
         return flat
 
     async def _hold(self, weights: int) -> None:
-        """Have the servers keep them while they are being read (P4 bounded-versions)."""
+        """Keep asking the servers not to delete this internal model while it is being read (P4 bounded-versions)."""
         while True:
             await asyncio.sleep(HOLD_S)
             with contextlib.suppress(ParameterServerError):
                 await self._to.catalogue.hold(weights)
 
     def trained(self, found: Sequence[tuple[Tensors, Description]]) -> Weights:
-        """A step of a model that is trained, or a round of all fragments of a run, as a version."""
+        """Convert a step of a trained model, or a round of all fragments of a DiLoCo run, to `Weights`."""
         arrays = {name: one[t.name] for one, model in found for t in model.spec.tensors for name in names_of(t)}
         made = packed(arrays, None, NonFinite.ALLOW) if arrays else written({})
         step, model = min(one.version for one, _ in found), found[0][1]
@@ -415,7 +433,7 @@ class Subscriber:
     def _start_pull(
         self, version: int | None, min_version: int | None, newer_than: tuple[int, int], timeout: float | None
     ) -> Future[Weights | None]:
-        """As `VersionReader.pull`."""
+        """Validate the arguments, and start `VersionReader.pull` on the event loop."""
         if version is not None:
             check_version("version", version)
         if min_version is not None and not (isinstance(min_version, int) and min_version < 0):
@@ -456,7 +474,9 @@ class Subscriber:
             yield self._core.deliver(found)
 
     def _left(self, end: float | None) -> float:
-        """Seconds for one attempt. Without an end it may take as long as it does: what is broken off begins anew."""
+        """Return the timeout for one attempt. Without a deadline use the maximum, because an aborted download starts
+        over.
+        """
         return TIMEOUT_S_MAX if end is None else max(0.001, end - time.monotonic())
 
     @property
@@ -482,7 +502,7 @@ class Subscriber:
             newest = self._result(self._newest_step(self._end(None)))
         return 0 if newest <= self._core.seen else max(1, newest[1] - max(0, self._core.seen[1]))
 
-    # --- models that are trained on the servers: a version is a step, an epoch a generation
+    # --- models that are trained on the servers, where the version is the step and the epoch is the generation
 
     def _step(
         self, version: int | None, min_version: int, newer_than: tuple[int, int] | None, end: float
@@ -490,7 +510,7 @@ class Subscriber:
         began = time.monotonic()
 
         def passed(model: Description) -> int:
-            """The newest step that is not wanted."""
+            """Return the highest step that is too old for this request."""
             same = newer_than is not None and newer_than[0] == model.generation
             return max(newer_than[1] if newer_than is not None and same else -1, min_version - 1)
 
@@ -529,7 +549,7 @@ class Subscriber:
             try:
                 found, tables = yield from look()
             except DeadlineExceeded:
-                if pause < end - now:  # the last look has no time, so its timeout is not the cause
+                if pause < end - now:  # The last attempt has no time left, so its timeout is not the real cause.
                     raise
         weights: Weights = yield partial(self._core.trained, found)
         weights.tables.update(tables)
@@ -538,7 +558,7 @@ class Subscriber:
     def _round(
         self, version: int | None, min_version: int, newer_than: tuple[int, int] | None, end: float
     ) -> Waiting[list[tuple[Tensors, Description]]]:
-        """All fragments at the round that all have completed; none if that one is not wanted."""
+        """Read all fragments at the newest round that all have completed. Return [] if that round is not wanted."""
         generation, newest = yield from self._newest_step(end)
         stale = newer_than is not None and (generation, newest) <= newer_than
         if newest < version if version is not None else stale or newest < min_version:
@@ -563,7 +583,7 @@ class Subscriber:
         return found
 
     def _newest_step(self, end: float) -> Waiting[tuple[int, int]]:
-        """(generation, step)"""
+        """Return the generation, and the newest step that all fragments have reached."""
 
         def start(model: Model) -> Future[Tensors]:
             if not model.spec.tensors:
@@ -577,7 +597,7 @@ class Subscriber:
         return found[0][1].generation, min(tensors.version for tensors, _ in found)
 
     def _of_model(self, name: str, start: Callable[[Model], Future[T]], end: float) -> Waiting[tuple[T, Description]]:
-        """What the call gives that `start` starts, and the model that it is of."""
+        """Open the model if necessary, and run `start(model)`. Return the result and the model's description."""
         while True:
             try:
                 if name not in self._trained:
@@ -590,14 +610,14 @@ class Subscriber:
             except FailedPrecondition as error:
                 if isinstance(error, Gone) or name not in self._trained:
                     raise
-                yield self._trained.pop(name).close  # a checkpoint was loaded: there is another generation
-            except NotFound:  # it was deleted: the caller waits for the name again
+                yield self._trained.pop(name).close  # A checkpoint was loaded, so open the new generation.
+            except NotFound:  # The model was deleted. The caller waits for the name again.
                 while self._trained:
                     yield self._trained.popitem()[1].close
                 raise
 
     def _result(self, waiting: Waiting[T]) -> T:
-        """Wait on this thread."""
+        """Run a `Waiting` generator to completion on this thread, and return its result."""
         answer: Callable[[], Any] = partial(next, waiting)
         while True:
             try:
@@ -616,7 +636,7 @@ class Subscriber:
             except ParameterServerError as error:
                 answer = partial(waiting.throw, error)
 
-    # --- parts
+    # --- helpers
 
     def _start(self, work: Coroutine[Any, Any, T], timeout: float | None) -> Future[T]:
         try:

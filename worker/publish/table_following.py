@@ -1,7 +1,8 @@
-"""Follows the tables of a model that is trained on the servers, for a `Subscriber`.
+"""Gives a `Subscriber` access to the embedding tables of a model that is trained on the servers.
 
-A cache reads rows with linearizable lookups. A copy is updated like a checkpoint is read, from a pinned step (R4
-pinned-step), but receives only the rows that changed or were evicted since its previous step.
+There are two modes. A cache fetches rows on demand with linearizable lookups. A copy holds all rows. To update a copy,
+the subscriber pins a step so that the servers keep it (R4 pinned-step). It then downloads only the rows that changed or
+were evicted since the previous update.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ Step = tuple[Tensors | None, Mapping[str, TableReader]]
 
 class TableFollowing:
     def __init__(self, to: PublishingContext, cache_rows: int, refresh_s: float, *, copies: bool) -> None:
-        """Raises InvalidArgument."""
+        """Validate the options. Raises InvalidArgument."""
         if isinstance(cache_rows, bool) or not isinstance(cache_rows, int) or cache_rows < 0:
             raise InvalidArgument(f"cache_rows {cache_rows!r}", "expected an integer of at least 0")
         if isinstance(refresh_s, bool) or not isinstance(refresh_s, int | float) or not 0 <= refresh_s < math.inf:
@@ -49,7 +50,7 @@ class TableFollowing:
         """The handle that `_tables` belong to. A model that is loaded or created again gets another handle."""
         self._tables: Mapping[str, TableReader] = {}
         self._step: int | None = None
-        """The step of the copies."""
+        """The step at which the copies were last updated."""
         self._updated_s = -math.inf
         self._turn = asyncio.Lock()
         self._saver: Saver | None = None
@@ -57,8 +58,11 @@ class TableFollowing:
         """The bytes of rows and evictions that the copies have received."""
 
     def start(self, model: Model, dense: Tensors | None, timeout: float) -> Future[Step]:
-        """The tables for these dense weights. Copies come with the dense weights of their own step. `dense` is None
-        if the model was replaced after they were read."""
+        """Start reading the tables. The future returns the dense weights and the tables.
+
+        Caches are returned with `dense`, which is None if the model was replaced after it was read. Copies are returned
+        with the dense weights of their own step.
+        """
         if model is not self._model:
             self._model, self._step = model, None
             self._tables = {} if self._copies else self._caches(model)
@@ -96,7 +100,7 @@ class TableFollowing:
 
     async def _update(self, model: Model) -> Step:
         to, described = self._to, model._engine.model
-        # The parts of an asynchronous model share no step, so there is none from which to request changes.
+        # The partitions of an asynchronous model share no common step, so its tables are always read in full.
         before, since = self._tables, None if described.spec.mode.asynchronous else self._step
 
         async def read(spec: TableSpec, pages: Pages, arrived: Callable[[int], None]) -> TableCopy:
@@ -129,7 +133,10 @@ class TableFollowing:
 
 
 def start_version(model: Model, newer_than: int, timeout: float) -> Future[Any]:
-    """Like `pull_later(if_newer_than=)`, for a model that has only tables: empty `Tensors` with a version, or None."""
+    """Start a check for a newer step of a model that has only tables, like `pull_later(if_newer_than=)`.
+
+    The future returns empty `Tensors` that carry the version, or None if there is no newer step.
+    """
 
     async def work() -> Tensors | None:
         engine = model._engine

@@ -1,4 +1,4 @@
-"""What a subscriber's version has in `Weights.tables`: a cache of hot rows, or a copy of a table at one step."""
+"""Implements `Weights.tables`. Each table is either a cache of recently used rows or a full copy at one step."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class TableReader(ABC):
 
     @abstractmethod
     def _rows(self, hashes: Hashes) -> Flat:
-        """A new array with the row of each of these ascending hashes."""
+        """Return a new array with one row for each key hash. The hashes must be ascending."""
 
 
 class TableReaders(dict[str, TableReader]):
@@ -118,14 +118,14 @@ class CachedTable(TableReader):
 
 
 class _Layer(NamedTuple):
-    """The changes of some consecutive steps. A key that lost its row has its initial value, and is not `stored`."""
+    """The row changes of several consecutive steps. An evicted key has its initial value and is not `stored`."""
 
     hashes: Hashes
     values: Flat
     stored: npt.NDArray[np.bool_]
 
     def find(self, hashes: Hashes) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.bool_]]:
-        """The position of each hash, and whether it is there. A layer is never empty."""
+        """Return the position of each hash and whether it was found. A layer is never empty."""
         places = np.minimum(self.hashes.searchsorted(hashes), len(self.hashes) - 1)
         return places, self.hashes[places] == hashes
 
@@ -136,7 +136,8 @@ class TableCopy(TableReader):
     def __init__(self, spec: TableSpec, layers: Sequence[_Layer] = ()) -> None:
         self.spec = spec
         self._layers = tuple(layers)
-        """Oldest first, each more than twice as large as the next. Later versions share the older layers."""
+        """The layers, oldest first. Each is more than twice as large as the next. Later copies share the older layers.
+        """
 
     def rows(self) -> tuple[npt.NDArray[np.int64], Flat]:
         """Return the keys that have a row, in no useful order, and a copy of their rows. It raises nothing."""
@@ -152,7 +153,7 @@ class TableCopy(TableReader):
         return rows
 
     def _after(self, pages: Sequence[Page]) -> TableCopy:
-        """The copy with these changed and evicted rows."""
+        """Return a new copy that includes the changed and evicted rows in these pages."""
         pieces = [_Layer(page.hashes, page.values, np.ones(len(page.hashes), bool)) for page in pages]
         if len(evicted := np.concatenate([page.evicted for page in pages])):
             pieces.append(_Layer(evicted, initial_rows(self.spec, evicted), np.zeros(len(evicted), bool)))
@@ -165,7 +166,7 @@ class TableCopy(TableReader):
 
 
 def _merged(spec: TableSpec, layers: Sequence[_Layer], *, oldest: bool) -> _Layer:
-    """One layer in which later layers take precedence. `oldest`: no layer is below it, so evicted keys are dropped."""
+    """Merge layers, with later layers taking precedence. If the result is the `oldest` layer, drop evicted keys."""
     hashes = np.concatenate([np.empty(0, HASH), *(layer.hashes for layer in layers)])
     stored = np.concatenate([np.empty(0, bool), *(layer.stored for layer in layers)])
     order = hashes.argsort(kind="stable")

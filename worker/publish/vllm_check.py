@@ -1,7 +1,7 @@
 """Checks that weights fit a vLLM model, without changing the model.
 
-Only the model's own `load_weights` knows how it renames, merges and splits tensors. It is therefore run on a copy of
-the model whose tensors are on the meta device, and what it would write is counted. Must not know: clusters, versions.
+Only the model's own `load_weights` knows how it renames, merges and splits tensors. The check therefore runs that
+method on a copy of the model on the meta device, and counts the elements that it would write.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ _aten = torch.ops.aten
 def check(model: Any, weights: Iterable[tuple[str, torch.Tensor]], *, strict: bool, ranks: int) -> None:
     """Raise InvalidArgument if `model` cannot load `weights`.
 
-    `strict`: also if a parameter is not written completely, or a tensor is larger than what is read of it. `ranks`: the
-    number of workers among which a tensor can be split."""
+    With `strict`, also raise if a parameter is only partly written or a tensor is only partly read. `ranks` is the
+    number of workers among which a tensor can be split.
+    """
     empty = _on_meta(model, {})
     with torch.no_grad(), _DryRun(model, ranks) as run:
         try:
@@ -45,7 +46,7 @@ def check(model: Any, weights: Iterable[tuple[str, torch.Tensor]], *, strict: bo
 
 
 def _on_meta(layer: Any, copies: dict[int, Any]) -> Any:
-    """A copy of the module tree, with tensors as vLLM restores them for a reload: before they were repacked."""
+    """Copy the module tree to the meta device. Tensors have their form before repacking, as in a vLLM reload."""
     if layer is None or id(layer) in copies:
         return copies.get(id(layer))
     made = copies[id(layer)] = object.__new__(type(layer))
@@ -82,7 +83,7 @@ class _DryRun(TorchDispatchMode):
         self._ranks = ranks
         self._real = {_storage(one) for one in (*model.parameters(), *model.buffers())}
         self._written: dict[int, dict[Any, int]] = defaultdict(dict)
-        """Storage -> region -> elements. A region that is written twice counts once."""
+        """The number of elements written, by storage and region. A region that is written twice counts once."""
         self._source = 0
         self._read = 0
         self._padded = False
@@ -92,8 +93,8 @@ class _DryRun(TorchDispatchMode):
             self.current = f"tensor {name!r} of shape {tuple(tensor.shape)}"
             self._source, self._read, self._padded = _storage(tensor), 0, False
             yield name, tensor
-            # Loaders cut out their rank's share, and ignore the rest. Padded vocabularies and stacks of experts are not
-            # split evenly.
+            # A loader reads only its rank's share of a tensor. Padded vocabularies and stacked experts are not split
+            # evenly, so they cannot be checked.
             even = self._ranks == 1 or not (self._padded or tensor.ndim > 2)
             if even and 0 < self._read * self._ranks < tensor.numel():
                 self.oversized.append(f"{name} {tuple(tensor.shape)}")
@@ -119,7 +120,7 @@ class _DryRun(TorchDispatchMode):
 
 
 def _incomplete(model: Any, empty: Any, run: _DryRun) -> list[str]:
-    """The names of the tensors that a reload would leave with old or uninitialized values."""
+    """Return the names of the tensors that a reload would leave with old or uninitialized values."""
     real = dict(model.named_parameters(remove_duplicate=False))
     missing: dict[str, Any] = {}
     complete = set()

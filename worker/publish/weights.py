@@ -1,4 +1,4 @@
-"""One version of weights, as a subscriber returns it."""
+"""Defines `Weights`, the version of the weights that a subscriber returns."""
 
 from __future__ import annotations
 
