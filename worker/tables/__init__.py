@@ -1,1 +1,6 @@
-"""The client's side of embedding tables: lookups, row gradients and initial rows."""
+"""The client side of embedding tables.
+
+`lookup` reads rows by key, and `gradient` prepares row gradients for a push. `loading` sends initial rows, and
+`missing_rows` checks that they were loaded. `pages` reads all rows for a checkpoint. `arrays` and `recent_keys` are
+helpers.
+"""

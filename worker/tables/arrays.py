@@ -1,4 +1,4 @@
-"""Reads keys and rows from NumPy, CuPy and PyTorch arrays, and returns rows in the library of the keys."""
+"""Reads keys and rows from NumPy, CuPy and PyTorch arrays, and returns rows as the same kind of array as the keys."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _KEYS_HINT = "convert identifiers to 64-bit integers first, for example with a h
 
 
 def check_names(field: str, given: object, tables: Sequence[TableSpec]) -> None:
-    """Raises InvalidArgument unless `given` is a mapping whose keys are names of these tables."""
+    """Raise InvalidArgument unless `given` is a mapping whose keys are names of these tables."""
     if not isinstance(given, Mapping):
         raise InvalidArgument(f"{field}: {type(given).__name__}", "expected a mapping with table names as its keys")
     names = [table.name for table in tables]
@@ -30,7 +30,7 @@ def check_names(field: str, given: object, tables: Sequence[TableSpec]) -> None:
 
 
 def keys_of(table: TableSpec, keys: Any) -> Keys:
-    """The keys as int64, in their shape. Unsigned 64-bit keys keep their bits. Raises InvalidArgument."""
+    """Return the keys as an int64 array of the same shape. uint64 keys keep their bits. Raises InvalidArgument."""
     where = f"keys of table {table.name!r}"
     if isinstance(keys, np.ndarray) or is_cupy(keys) or hasattr(keys, "__dlpack__"):
         array = array_of(f"{table.name} keys", keys)
@@ -50,7 +50,9 @@ def keys_of(table: TableSpec, keys: Any) -> Keys:
 
 
 def pair_of(table: TableSpec, pair: object, what: str) -> tuple[Keys, Flat]:
-    """Flat keys and one float32 row per key. `what` names the rows. Raises InvalidArgument."""
+    """Validate a (keys, rows) pair, and return flat keys with one float32 row per key. `what` names the rows in errors.
+    Raises InvalidArgument.
+    """
     if not isinstance(pair, tuple | list) or len(pair) != 2:
         raise InvalidArgument(f"table {table.name!r}: {type(pair).__name__}", f"expected a pair of keys and {what}")
     keys, rows = keys_of(table, pair[0]), array_of(f"{table.name} {what}", pair[1])
@@ -60,12 +62,12 @@ def pair_of(table: TableSpec, pair: object, what: str) -> tuple[Keys, Flat]:
         raise InvalidArgument(cause, f"pass one row of {table.dim} values per key")
     if rows.size and rows.dtype.kind != "f":
         raise InvalidArgument(f"{what} of table {table.name!r}: expected floats, received {rows.dtype}")
-    with np.errstate(all="ignore"):  # a value beyond float32 becomes infinite, and is judged as such
+    with np.errstate(all="ignore"):  # Values that overflow float32 become infinite, and callers check for that.
         return keys.reshape(-1), np.ascontiguousarray(rows, FLOAT).reshape(-1, table.dim)
 
 
 def like(keys: Any, rows: Flat) -> Any:
-    """The rows in the library and on the device of the keys, if these are CuPy or PyTorch arrays."""
+    """If `keys` is a CuPy or PyTorch array, convert the rows to that library and device."""
     if is_cupy(keys):
         with guarded("copying rows to the device"), keys.device:
             return sys.modules["cupy"].asarray(rows)

@@ -1,5 +1,8 @@
-"""The row gradients of one step: summed by key, checked before anything is sent (S10 whole-gradient-decisions), and cut
-into the frames of each part."""
+"""Prepares the row gradients of one step for a push.
+
+The gradients are summed by key, and checked before anything is sent (S10 whole-gradient-decisions). They are then split
+into frames for each part. A part is the range of key hashes that one Raft group stores.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +29,19 @@ from paramserver.worker.tables.arrays import check_names, pair_of
 from paramserver.worker.tables.recent_keys import distinct_again
 
 Rows: TypeAlias = Mapping[str, Any]
-"""By table: a pair of keys and their gradients, or a `RowGradients` in which repeated keys are already summed."""
+"""Maps each table name to a (keys, gradients) pair, or to a `RowGradients` in which repeated keys are already summed.
+"""
 Payloads: TypeAlias = Sequence[tuple[memoryview, int]]
 """The frames of one part, each with its CRC32C."""
 
 
 @dataclass(frozen=True, slots=True)
 class RowGradient:
-    """`batches` is empty if no table has a gradient. `skips`: a value is not finite, and the policy skips the step."""
+    """The row gradients of all tables for one step.
+
+    `batches` is empty if no table has a gradient. `skips` is true if a value is not finite and the model's policy is to
+    skip the step.
+    """
 
     batches: Batches = ()
     skips: bool = False
@@ -49,7 +57,7 @@ class RowGradient:
         return replace(self, batches=batches)
 
     def payloads(self, model: Description) -> list[Payloads]:
-        """A copy of the rows for each part, which is sent again unchanged after a failure (S12 encode-once)."""
+        """Encode the rows for each part. A retry sends the same bytes again (S12 encode-once)."""
         return [self._payloads(model, part) for part in range(model.parts)] if self.batches else []
 
     def _payloads(self, model: Description, part: int) -> Payloads:
@@ -64,7 +72,7 @@ NO_ROWS = RowGradient()
 
 
 def summed_rows(spec: ModelSpec, rows: Rows | None, *, partial: bool, step: int) -> RowGradient:
-    """Raises InvalidArgument and NonFinite."""
+    """Validate the row gradients, and sum those with the same key. Raises InvalidArgument or NonFinite."""
     if rows is None and not spec.tables:
         return NO_ROWS
     rows = {} if rows is None else rows
@@ -104,7 +112,7 @@ def _batch(table: TableSpec, given: object) -> RowGradients:
 
 
 def checked_rates(spec: ModelSpec, rates: Mapping[str, float]) -> tuple[float, ...]:
-    """The value of `Plan.table_rates`. Raises InvalidArgument."""
+    """Validate per-table learning rates, and return them in table order. Raises InvalidArgument."""
     check_names("table_rates", rates, spec.tables)
     for name, rate in rates.items():
         if isinstance(rate, bool) or (not isinstance(rate, Real) and getattr(rate, "shape", None) != ()):

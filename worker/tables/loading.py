@@ -1,4 +1,4 @@
-"""Sends the initial rows of a new model's tables, under its initialization lease (M3 initial-values-once)."""
+"""Sends the initial rows of a new model's tables, under the model's initialization lease (M3 initial-values-once)."""
 
 from __future__ import annotations
 
@@ -28,8 +28,9 @@ from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import LeaseGone, to_error
 
 InitialRows: TypeAlias = Mapping[str, tuple[Any, Any] | Callable[[], Iterable[Any]] | str | os.PathLike[str]]
-"""By table: a pair of keys and rows, or a function that returns an iterator of such pairs or of pages. The function is
-called again if the lease is lost."""
+"""Maps each table name to a (keys, rows) pair, a file path, or a function that returns an iterator of pairs or pages.
+The function is called again if the lease is lost.
+"""
 
 log = logging.getLogger("paramserver")
 
@@ -48,7 +49,7 @@ def check_initial_rows(rows: InitialRows | None, tables: Sequence[TableSpec], *,
 
 
 class RowLoader:
-    """`aside` runs a function of the caller without blocking the event loop."""
+    """Sends initial rows. `aside` runs the user's functions without blocking the event loop."""
 
     def __init__(
         self,
@@ -67,7 +68,9 @@ class RowLoader:
         self._rows = rows
 
     async def load(self, model: Description, epoch: int) -> None:
-        """Returns when all rows are committed. Raises LeaseGone, InvalidArgument, and what the functions raise."""
+        """Send all rows and wait until they are committed. Raises LeaseGone, InvalidArgument, or a user function's
+        error.
+        """
         for position, table in enumerate(model.spec.tables):
             if table.name in self._rows:
                 pages = _pages(table, self._rows[table.name])

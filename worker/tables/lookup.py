@@ -1,7 +1,8 @@
-"""Reads rows of tables from any replica, all at one version (T3 lookups-change-nothing).
+"""Reads table rows from any replica, all at the same version (T3 lookups-change-nothing).
 
-The keys are split into one request per part, or more if they exceed a request's limits. `Puller` chooses the replica
-for each request and retries it elsewhere.
+A part is the range of key hashes that one Raft group stores. The keys are split into one request per part, or into more
+if they exceed a request's limits. `Puller` chooses the replica for each request, and retries on another replica after a
+failure.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ from paramserver.worker.pull.blocks import ChecksumMismatch
 from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, PullTarget, _Order, _Silent
 
 LANE_BYTES = 128 << 10
-"""A response of this size is faster on a data connection (lane) than over gRPC."""
+"""Responses of at least this size are faster over a data connection (lane) than over gRPC."""
 REQUESTS_MAX = 16
-"""The requests of one lookup that are in flight at a time."""
+"""The maximum number of requests that one lookup has in flight."""
 
 
 @dataclass(frozen=True, slots=True)
 class LookupResult:
-    """`rows`: for each table of the model, one row per hash."""
+    """The result of a lookup. `rows` has one array per table, with one row per requested hash."""
 
     rows: Sequence[Flat]
     version: int
@@ -45,7 +46,7 @@ class LookupResult:
 
 @dataclass(slots=True)
 class _Request:
-    """Some keys of one part. `targets`: the bytes of the result that its response fills, in order."""
+    """A request for some keys of one part. The response is written, in order, into the buffers in `targets`."""
 
     part: int
     hashes: list[Hashes]
@@ -57,13 +58,15 @@ class _Request:
 
 
 class RowReader(Puller):
-    """For one model handle."""
+    """Reads rows for one model handle."""
 
     _seen = 0
-    """The highest version that a read of the newest rows has returned. Later ones do not go back."""
+    """The highest version that a read of the newest rows has returned. Later reads never return a lower version."""
 
     async def read(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
-        """`hashes`: ascending, for each table of the model. The call has no time limit: the caller cancels it."""
+        """Read rows. `hashes` has one ascending array per table. There is no timeout, so the caller must cancel the
+        call.
+        """
         tables = self._model().spec.tables
         rows = [np.empty((len(keys), table.dim), FLOAT) for table, keys in zip(tables, hashes, strict=True)]
         requests = list(self._requests(hashes, rows)) or [_Request(0, list(hashes))]
@@ -75,7 +78,8 @@ class RowReader(Puller):
             return LookupResult(rows, min(one.version for one in requests), max(one.age_ms for one in requests))
         least = max(self._seen, want.min_version)
         while True:
-            # Parts differ by at most one step, so those that are ahead usually still have the lowest version.
+            # Read the newest rows, and then read again at the lowest version from the parts that were ahead. Parts
+            # differ by at most one step, so they usually still have that version.
             with contextlib.suppress(Gone):
                 await self._ask(requests, replace(want, min_version=least))
                 lowest, age_ms = min(one.version for one in requests), max(one.age_ms for one in requests)
@@ -170,7 +174,7 @@ def _check(frame: BlockFrame, want: PullTarget, left: int) -> None:
 
 
 def _copy(payload: memoryview, targets: list[memoryview]) -> None:
-    """Fill the targets, starting with the last one, and remove what was filled from the list."""
+    """Copy `payload` into `targets`, which is a stack of buffers, and pop each buffer that becomes full."""
     while len(payload):
         target = targets.pop()
         size = min(len(target), len(payload))

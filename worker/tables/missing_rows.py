@@ -28,7 +28,9 @@ log = logging.getLogger("paramserver")
 
 
 async def check_rows_loaded(spec: ModelSpec, rows: InitialRows, reader: RowReader) -> None:
-    """Raise FailedPrecondition if rows are missing from a model that has had no step, and log a warning after that."""
+    """Check that the initial rows were loaded. If they are missing, raise FailedPrecondition before the model's first
+    step, and only log a warning once training has started.
+    """
     model, tables, read = spec.name, spec.tables, partial(reader.read, want=PullTarget(consistency=LINEARIZABLE))
     nothing = [np.empty(0, HASH)] * len(tables)
     trained = (await read(nothing)).version > 0
@@ -54,7 +56,7 @@ async def check_rows_loaded(spec: ModelSpec, rows: InitialRows, reader: RowReade
 
 
 def _sample(table: TableSpec, given: Any) -> Hashes:
-    """Ascending hashes of some keys whose rows differ from zero and from their random initial values."""
+    """Return the sorted hashes of a sample of keys whose rows are neither zero nor their random initial values."""
     chunk = next(iter(given()), None) if callable(given) else given
     if chunk is None:
         return np.empty(0, HASH)

@@ -1,6 +1,7 @@
-"""Reads the stored rows of a pinned model in pages, from any replica (R4 pinned-step).
+"""Reads all stored rows of a table in pages, from any replica (R4 pinned-step).
 
-Pages are the same on every replica, so a read that loses its server resumes on another one.
+The caller must hold a pin, which makes the servers keep one version of the model. Pages are identical on every replica,
+so a read resumes on another replica if its server fails.
 """
 
 from __future__ import annotations
@@ -27,9 +28,13 @@ from paramserver.worker.pull.blocks import ChecksumMismatch
 from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, PullTarget, _Order, _Silent
 
 GONE_RETRIES, GONE_RETRY_S = 20, 0.5
-"""The reachable replicas may not have applied the pin yet, or may have been restored from a later snapshot."""
+"""A Gone error is retried, because the reachable replicas may not have applied the pin yet, or may have been restored
+from a later snapshot.
+"""
 SILENCE_S = 5.0
-"""Before its first page a replica orders the rows, so it gets longer than in a pull."""
+"""How long to wait for a response. It is longer than for a pull, because a replica sorts the rows before the first
+page.
+"""
 
 
 @dataclass(slots=True)
@@ -39,16 +44,17 @@ class _Exchange:
 
 
 class PageReader(Puller):
-    """For one model. Its calls have no time limit: the caller cancels them."""
+    """Reads the pages of one model. Its calls have no timeout, so the caller must cancel them."""
 
     async def pages(
         self, table: int, version: int, *, since: int | None = None, state: bool = True, pin: int = 0
     ) -> AsyncIterator[Page]:
-        """The rows of the table at that position, in ascending order of their hashes, with at least one page.
+        """Yield the rows of the table with index `table` in ascending hash order, in at least one page.
 
-        `version` must be pinned. With `since`, only the changes of that step and later ones, including evictions.
-        Without `state`, only weights. Raises Gone if the pin has ended or `since` is too old. An asynchronous
-        model is read by the number of its `pin` instead of `version`."""
+        `version` must be pinned. An asynchronous model is read by the number of its `pin` instead. With `since`, yield
+        only the changes and evictions from that step on. If `state` is false, omit the optimizer state. Raises Gone if
+        the pin has expired or `since` is too old.
+        """
         model = self._model()
         spec = model.spec.tables[table]
         for part in sorted(range(model.parts), key=lambda part: spec.part(part, model.parts).start):
@@ -64,7 +70,7 @@ class PageReader(Puller):
                 yield page
 
     async def part_versions(self) -> list[int]:
-        """The current version of each part, confirmed by a majority."""
+        """Return the current version of each partition of the tables, confirmed by a majority."""
         model = self._model()
         keys = pack_keys([RowGradients.empty(table).hashes for table in model.spec.tables])
         options = {"min_version": 0, "linearizable": True, "keys": keys}

@@ -11,13 +11,15 @@ from paramserver.numerics.tables.keys import Distinct, Keys, distinct
 from paramserver.numerics.tables.spec import TableSpec
 
 KEYS_MIN, KEYS_MAX = 1 << 10, 1 << 20
-"""Fewer keys are deduplicated quickly, and more would keep too much memory."""
+"""The range of key counts that is cached. Fewer keys are cheap to deduplicate, and more would use too much memory."""
 
 _last: WeakKeyDictionary[TableSpec, tuple[bytes, Distinct]] = WeakKeyDictionary()
 
 
 def distinct_again(table: TableSpec, keys: Keys) -> Distinct:
-    """As `distinct`. Keys are compared by content, because the caller may have refilled the same array."""
+    """Return `distinct(keys)`, reusing the last result if possible. Keys are compared by content, because the caller
+    may have refilled the same array.
+    """
     if not KEYS_MIN <= keys.size <= KEYS_MAX:
         return distinct(keys)
     flat = np.ascontiguousarray(keys).reshape(-1)
