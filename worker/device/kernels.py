@@ -35,7 +35,7 @@ SOURCE = r"""
 #ifndef KERNEL
 #define KERNEL extern "C" __global__
 #define INLINE __device__ __forceinline__
-/* Without .ftz, whatever the compiler was told. */
+/* Inline PTX without .ftz keeps denormals, regardless of compiler options. */
 INLINE float product(float left, float right) {
     float made;
     asm("mul.rn.f32 %0, %1, %2;" : "=f"(made) : "f"(left), "f"(right));
@@ -60,7 +60,7 @@ typedef unsigned short u16;
 #define PIECE 4096ull
 #define TWO_TO_MINUS_24 5.9604644775390625e-8f
 
-/* To nearest, ties to the even one; a NaN in one form. */
+/* Both encoders round to nearest even, and map every NaN to one bit pattern. */
 INLINE u16 bf16_of(u32 bits) {
     if ((bits & 0x7FFFFFFFu) > 0x7F800000u) return 0x7FC0;
     return (u16)((bits + 0x7FFFu + ((bits >> 16) & 1u)) >> 16);
@@ -70,10 +70,10 @@ INLINE u16 fp16_of(u32 bits) {
     u32 magnitude = bits & 0x7FFFFFFFu;
     u32 sign = (bits >> 16) & 0x8000u;
     if (magnitude > 0x7F800000u) return 0x7E00;
-    if (magnitude >= 0x477FF000u) return (u16)(sign | 0x7C00u);     /* 65520 and more */
-    if (magnitude >= 0x38800000u)                                   /* 2^-14 and more: a normal half */
+    if (magnitude >= 0x477FF000u) return (u16)(sign | 0x7C00u);     /* 65520 or more overflows */
+    if (magnitude >= 0x38800000u)                                   /* 2^-14 or more is a normal float16 */
         return (u16)(sign | ((magnitude + 0xFFFu + ((magnitude >> 13) & 1u) - (112u << 23)) >> 13));
-    if (magnitude < 0x33000000u) return (u16)sign;                  /* below 2^-25 */
+    if (magnitude < 0x33000000u) return (u16)sign;                  /* below 2^-25 rounds to zero */
     u32 shift = 126u - (magnitude >> 23);                           /* 14 to 24 */
     u32 significand = (magnitude & 0x7FFFFFu) | 0x800000u;
     u32 kept = significand >> shift;
@@ -91,8 +91,8 @@ INLINE u32 float_of_fp16(u16 bits) {
     return sign | __float_as_uint((float)significand * TWO_TO_MINUS_24);     /* exact */
 }
 
-/* One block of threads a piece: tensor piece_tensor[p] from its element piece_start[p] on, to `flat` at the tensor's
-   place. first: the least place in `flat` whose magnitude is `limit` (as bits) or more. */
+/* Thread block p copies up to PIECE elements of tensor piece_tensor[p] into `flat`, starting at element
+   piece_start[p]. `first` receives the lowest index in `flat` whose magnitude bits are `limit` or more. */
 KERNEL void gather(const u64 *addresses, const int *kinds, const u64 *offsets, const u64 *sizes,
                    const int *piece_tensor, const u64 *piece_start, u32 *flat, float factor, u32 limit, u64 *first) {
     int tensor = piece_tensor[blockIdx.x];
@@ -112,7 +112,7 @@ KERNEL void gather(const u64 *addresses, const int *kinds, const u64 *offsets, c
     }
 }
 
-/* The way back. */
+/* The reverse of gather: copy from `flat` into the tensors. */
 KERNEL void scatter(const u64 *addresses, const int *kinds, const u64 *offsets, const u64 *sizes,
                     const int *piece_tensor, const u64 *piece_start, const u32 *flat) {
     int tensor = piece_tensor[blockIdx.x];
@@ -129,7 +129,8 @@ KERNEL void scatter(const u64 *addresses, const int *kinds, const u64 *offsets, 
     }
 }
 
-/* Elements start to stop - 1. A thread has four beside each other, at once where all of them are meant. */
+/* Convert elements start to stop - 1. Each thread handles four adjacent elements, with one vector load and
+   one vector store if all four are in range. */
 #define CODEC(NAME, FROM, FROM4, TO, TO4, ONE)                                                     \
     KERNEL void NAME(const FROM *from, TO *to, u64 start, u64 stop) {                              \
         u64 at = (start / 4 + (u64)blockIdx.x * blockDim.x + threadIdx.x) * 4;                     \
