@@ -52,7 +52,7 @@ class Bundled:
         network = build("mlp" if units else "cnn", self._image, self._classes, tuple(units[:-1]))
         if network.shapes() != shapes:
             size = " x ".join(map(str, self._image))
-            raise ValueError(f"these are no weights of a bundled network for {self._classes} classes and {size} pixels")
+            raise ValueError(f"the weights do not fit a bundled network for {self._classes} classes and {size} pixels")
         return network
 
     def _images(self, inputs: Any) -> Array:
@@ -63,7 +63,7 @@ class Bundled:
         try:
             images = np.asarray(inputs, np.float32)
         except (ValueError, TypeError, OverflowError):
-            raise ValueError(f"{expected}; these are no numbers, or not the same number in each row") from None
+            raise ValueError(f"{expected}; got non-numeric values or rows of different lengths") from None
         if images.ndim != 3 or images.shape[1:] != self._image:
             raise ValueError(f"{expected}; got {' x '.join(map(str, images.shape)) or 'a number'}")
         if images.size and not (images.min() >= np.float32(low) and images.max() <= np.float32(high)):

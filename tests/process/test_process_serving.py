@@ -213,7 +213,7 @@ def test_the_bundled_networks_answer(cluster: Cluster, client: paramserver.Clien
     with ReservedPorts(1) as ports:
         other = serve(cluster, tmp_path, ports.numbers[0], "net", "--data", "digits")
         assert other.wait(60) == codes.CHECK_FAILED
-        assert "these are no weights of a bundled network for 10 classes and 8 x 8 pixels" in other.last_words()
+        assert "the weights do not fit a bundled network for 10 classes and 8 x 8 pixels" in other.last_words()
 
 
 @pytest.mark.timeout(120)

@@ -103,7 +103,7 @@ def get(prefer: str = "auto") -> Device:
         raise InvalidArgument(f"device cupy: {gpu.why}", f"{gpu.hint}; or use --device numpy")
     # If CuPy was never installed, NumPy is what the user expects.
     problem = f"{gpu.why}; {gpu.hint}" if gpu.installed else ""
-    return Device("numpy", np, f"CPU, for {problem}" if problem else "CPU", problem=problem)
+    return Device("numpy", np, f"CPU, because no GPU is usable: {problem}" if problem else "CPU", problem=problem)
 
 
 def of_number(number: int) -> Device:

@@ -144,11 +144,11 @@ def _fetched(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
 
 def _unreadable(name: str, value: Any, error: Exception) -> InvalidArgument:
     """Build the error for an array whose library raised `error` when the array was read."""
-    hint = "expected an array of floats (NumPy, CuPy, or anything with DLPack; of PyTorch: tensor.detach())"
+    hint = "expected an array of floats (NumPy, CuPy, or anything with DLPack); for PyTorch, use tensor.detach()"
     if getattr(value, "is_meta", False):
         hint = "a tensor on the meta device has no values: load or initialize it on the CPU or a GPU first"
     elif not getattr(value, "requires_grad", True):
-        hint = "expected a dense array of floats; of PyTorch: tensor.to_dense(), tensor.float()"
+        hint = "expected a dense array of floats; for PyTorch, use tensor.to_dense() or tensor.float()"
     kind = getattr(value, "dtype", None)
     return InvalidArgument(
         f"tensor {name!r}: {_of(value)}{'' if kind is None else f' of {kind}'} cannot be read: {error}", hint
@@ -193,7 +193,7 @@ def _exchanged(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
         raise InvalidArgument(
             f"tensor {name!r}: expected an array in host memory, received {_of(value)} on {where}, and CuPy, which "
             "would copy it, is not installed",
-            "pip install 'paramserver[gpu]', or copy it to the host first (of PyTorch: tensor.cpu())",
+            "pip install 'paramserver[gpu]', or copy it to the host first (for PyTorch, use tensor.cpu())",
         ) from None
     array, bfloat16 = _on_device(name, value)
     return _copied(name, array), bfloat16
@@ -282,10 +282,10 @@ class Destination:
         """
         if not isinstance(out, Mapping):
             raise InvalidArgument(
-                f"out: {type(out).__name__}", "expected what pull(), push_pull() or buffer() gave, or name -> array"
+                f"out: {type(out).__name__}", "expected a result of pull(), push_pull() or buffer(), or a mapping"
             )
         problems = [
-            f"tensor {name!r}: expected one of the model, received an unknown one" for name in _beyond(out, shapes)
+            f"tensor {name!r}: expected a tensor of the model, received an unknown one" for name in _beyond(out, shapes)
         ]
         problems += [
             f"tensor {name!r}: expected shape {shape}, received nothing"
@@ -325,9 +325,9 @@ class Destination:
                 else:
                     np.copyto(array, _as(array.dtype, weights[name]))
         except DeviceFailed as error:
-            raise type(error)(f"{error.cause}; what was to be filled holds no version now", error.hint) from error
+            raise type(error)(f"{error.cause}; the output arrays may now mix two versions", error.hint) from error
         except MemoryError as error:
-            error.add_note("what was to be filled holds no version now")
+            error.add_note("the output arrays may now mix two versions")
             raise
         return weights
 
@@ -376,8 +376,8 @@ def _writable(name: str, value: Any, shape: tuple[int, ...]) -> Any:
             raise InvalidArgument(f"tensor {name!r}: expected shape {shape}, received shape {array.shape}")
         if isinstance(array, np.ndarray) and not array.flags.writeable:
             raise InvalidArgument(
-                f"tensor {name!r}: expected an array that may be written, received a read-only one of {_of(value)}",
-                "of PyTorch: tensor.numpy(), or of bfloat16 with NumPy 2.1 or later the tensor itself",
+                f"tensor {name!r}: expected a writable array, received a read-only one of {_of(value)}",
+                "for PyTorch, pass tensor.numpy(); for bfloat16, pass the tensor itself and use NumPy 2.1 or later",
             )
     except InvalidArgument as error:
         raise InvalidArgument(f"out: {error.cause}", error.hint) from None

@@ -76,7 +76,7 @@ class Cuda:
                 raise InvalidArgument(
                     f"tensor {name!r}: expected an array on device {self._device.id}, received one on "
                     f"device {value.device.id}",
-                    f"`with cupy.cuda.Device({self._device.id}):` around what makes it, or Link() before it",
+                    f"create the array inside `with cupy.cuda.Device({self._device.id}):`, or create the Link first",
                 )
             return cupy.ascontiguousarray(value).reshape(value.shape)  # ascontiguousarray turns a 0-d array into 1-d.
 

@@ -28,17 +28,17 @@ _MEMORY_NAMES = re.compile(r"_ALLOC(ATION)?_FAILED|_OUT_OF_MEMORY|_INSUFFICIENT_
 _COMPILER = frozenset({"CompileException", "NVCCException", "JitifyException", "NVRTCError"})
 _MISSING = re.compile(r"\blib(cu|nv)\w+\.so|Failed to find CUDA headers")
 """CuPy raises ImportError without cuBLAS, and RuntimeError without NVRTC or the headers."""
-LIBRARIES = "install CUDA's libraries beside CuPy: pip install 'paramserver[gpu]'"
-DRIVER = "install or update NVIDIA's driver, or take a CuPy for the CUDA that nvidia-smi names"
+LIBRARIES = "install the CUDA libraries for CuPy: pip install 'paramserver[gpu]'"
+DRIVER = "install or update NVIDIA's driver, or install CuPy for the CUDA version that nvidia-smi reports"
 REPAIRS = {
     35: DRIVER,  # cudaErrorInsufficientDriver
     36: DRIVER,  # cudaErrorCallRequiresNewerDriver
     222: DRIVER,  # cudaErrorUnsupportedPtxVersion
-    803: "restart the machine, or load the driver's module again: it was updated while it was loaded",
+    803: "restart the machine, or reload the driver's kernel module: the driver was updated while in use",
     804: DRIVER,  # cudaErrorCompatNotSupportedOnDevice
     209: "install a CuPy that was built for this GPU",  # cudaErrorNoKernelImageForDevice
-    100: "look at nvidia-smi and at CUDA_VISIBLE_DEVICES: no GPU is seen",  # cudaErrorNoDevice
-    101: "look at nvidia-smi and at CUDA_VISIBLE_DEVICES: no GPU has this number",  # cudaErrorInvalidDevice
+    100: "check nvidia-smi and CUDA_VISIBLE_DEVICES: no GPU is visible",  # cudaErrorNoDevice
+    101: "check nvidia-smi and CUDA_VISIBLE_DEVICES: no GPU has this number",  # cudaErrorInvalidDevice
 }
 """A repair hint for each CUDA status code that indicates a problem with the machine's setup."""
 _CAUSE_CHARACTERS = 500
@@ -70,7 +70,7 @@ def repair(error: BaseException) -> str | None:
         return LIBRARIES
     kind = type(error).__name__
     if kind in _COMPILER:
-        return "CuPy could not compile a kernel: look at its version and at CUDA's headers (paramserver[gpu] has both)"
+        return "CuPy could not compile a kernel: check its version and the CUDA headers (paramserver[gpu] has both)"
     return REPAIRS.get(getattr(error, "status", 0)) if kind in _OF_CUDA else None
 
 
@@ -87,12 +87,12 @@ def guarded(what: str) -> Iterator[None]:
         cause = f"{what}: {in_a_line(error)}"
         if _lacks_memory(error):
             raise DeviceOutOfMemory(
-                cause, "the device works on: free some of its memory, or compute with less, such as a smaller batch"
+                cause, "the device still works: free some of its memory, or use a smaller batch"
             ) from error
         raise DeviceFailed(
             cause,
             repair(error)
-            or "CUDA keeps the error for as long as this process lives: start it again, it takes its rank and step up",
+            or "CUDA errors persist until the process exits: restart it, and it resumes with its rank and step",
         ) from error
 
 

@@ -64,7 +64,7 @@ class Incoming:
         """
         if self.landing.version == NO_VERSION:
             raise FailedPrecondition(
-                "the weights that were awaited last have not all come", "pull() again, or Model.wait() for the step"
+                "the last requested weights have not arrived completely", "pull() again, or Model.wait() for the step"
             )
         backend, stream = self._backend, self._backend.caller()
         self._loading, self.whole = True, False

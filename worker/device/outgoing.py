@@ -142,7 +142,9 @@ class Outgoing:
     def put_all(self, gradients: Mapping[str, Any]) -> None:
         """Add the gradients of all tensors, and gather them with one kernel. Raises the same errors as `put`."""
         if self._arrays:
-            raise InvalidArgument("gradients of all tensors, and some that were put before", "pass them one way")
+            raise InvalidArgument(
+                "all gradients were passed after put() had added some", "use only one of the two ways per step"
+            )
         if not isinstance(gradients, Mapping):
             raise InvalidArgument(f"gradients: {type(gradients).__name__}", "expected a mapping of names to arrays")
         arrays: dict[int, Array] = {}
@@ -222,9 +224,9 @@ class Outgoing:
         if position is None:
             if name in self._known:
                 raise InvalidArgument(f"tensor {name!r}: expected no gradient, because it is frozen")
-            raise InvalidArgument(f"tensor {name!r}: expected one of the model, received an unknown one")
+            raise InvalidArgument(f"tensor {name!r}: expected a tensor of the model, received an unknown one")
         if position in self._arrays:
-            raise InvalidArgument(f"tensor {name!r}: expected once a step, received again")
+            raise InvalidArgument(f"tensor {name!r}: its gradient was passed twice in one step")
         return position
 
     def _array(self, position: int, name: str, gradient: Any) -> Array:

@@ -47,12 +47,12 @@ def found() -> Gpu | NoGpu:
     try:
         count = cupy.cuda.runtime.getDeviceCount()
         if count < 1:
-            return NoGpu("CuPy sees no GPU", "look at nvidia-smi and at CUDA_VISIBLE_DEVICES", True)
+            return NoGpu("CuPy sees no GPU", "check nvidia-smi and CUDA_VISIBLE_DEVICES", True)
         number = _number(cupy, count)
         name = cupy.cuda.runtime.getDeviceProperties(number)["name"]
         _try(cupy)
     except Exception as error:
-        return NoGpu(in_a_line(error), repair(error) or "look at nvidia-smi: is the GPU free and well?", True)
+        return NoGpu(in_a_line(error), repair(error) or "check with nvidia-smi that the GPU is free and healthy", True)
     name = name.decode() if isinstance(name, bytes) else str(name)
     return Gpu(cupy, number, name if count == 1 else f"{name}, GPU {number} of {count}")
 
@@ -77,4 +77,4 @@ def _try(cupy: Any) -> None:
     ones = flat.reshape(2, 2)
     made = (ones @ ones + ones).get()
     if not np.array_equal(made, np.full((2, 2), 3, np.float32)):
-        raise ArithmeticError(f"1 * 1 + 1 * 1 + 1 is {made.tolist()} there")
+        raise ArithmeticError(f"the GPU computed 1 * 1 + 1 * 1 + 1 as {made.tolist()}")

@@ -383,7 +383,7 @@ class DiLoCoRun:
             while fragment.sent_steps:
                 if fragment.overdue and fragment.is_deserted():
                     if self._group.leads:
-                        message = "%s: the other workers have left, so the last %d local steps are in no round"
+                        message = "%s: the other workers have left, so no round includes the last %d local steps"
                         log.warning(message, fragment.model.name, fragment.sent_steps)
                     break
                 self._be_patient(fragment)

@@ -42,7 +42,7 @@ class DiLoCoSettings:
             ("weight", 1 if self.weight is None else self.weight, 1, WEIGHT_MAX),
         ):
             if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
-                raise InvalidArgument(f"{option} {value!r}", f"expected a whole number from {least} to {most}")
+                raise InvalidArgument(f"{option} {value!r}", f"expected an integer from {least} to {most}")
         if isinstance(self.alpha, bool) or not isinstance(self.alpha, int | float) or not 0 <= self.alpha <= 1:
             raise InvalidArgument(f"alpha {self.alpha!r}", "expected a number from 0 to 1")
         if self.late not in LATE:

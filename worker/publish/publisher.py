@@ -162,7 +162,9 @@ class Publisher:
             Forked: The client was created before a fork.
         """
         if self._group.size > 1 and len(set(versions := self._group.collect(lambda: repr(version)))) > 1:
-            raise InvalidArgument(f"the processes publish the versions {', '.join(versions)}", "pass the same in all")
+            raise InvalidArgument(
+                f"the processes publish the versions {', '.join(versions)}", "pass the same version in every process"
+            )
         whole = gathered(weights, self._group)
         return self._in_first_process(lambda: self._start_publish(whole, version, timeout))
 

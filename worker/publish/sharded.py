@@ -36,11 +36,13 @@ def gathered(weights: Mapping[str, Any], group: WorkerGroup) -> Mapping[str, Any
             if len(ranks) > 1 and not set(ranks) <= set(processes.ranks):
                 raise InvalidArgument(
                     f"tensor {name!r}: a DTensor is distributed over the processes {ranks}",
-                    "create the Publisher in all of them with process_group=, and call publish() in all",
+                    "create the Publisher in all of them with process_group=, and call publish() in each",
                 )
         return list(sharded)
 
     first, *others = group.collect(check)
     if any(other != first for other in others):
-        raise InvalidArgument("the processes of the group publish different tensors", "pass the same state dict in all")
+        raise InvalidArgument(
+            "the processes of the group publish different tensors", "pass the same state dict in every process"
+        )
     return {**weights, **{name: processes.gather(one) for name, one in sharded.items()}} if sharded else weights

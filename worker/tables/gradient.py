@@ -105,7 +105,7 @@ def summed_rows(spec: ModelSpec, rows: Rows | None, *, partial: bool, step: int)
 def _batch(table: TableSpec, given: object) -> RowGradients:
     if isinstance(given, RowGradients):
         if given.gradients.shape != (len(given), table.dim) or (given.counts is not None) != table.counted:
-            raise InvalidArgument(f"table {table.name!r}: the summed rows are those of another table")
+            raise InvalidArgument(f"table {table.name!r}: the summed rows belong to another table")
         return given
     flat_keys, gradients = pair_of(table, given, "gradients")
     return summed(table, distinct_again(table, flat_keys), gradients)

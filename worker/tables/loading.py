@@ -106,8 +106,8 @@ def _pages(table: TableSpec, given: Any) -> Iterator[Page]:
         if expires and rows.any():
             expires = False
             log.warning(
-                "table %r has initial rows and expire_after_steps=%d: a pretrained row that so many steps do not "
-                "update is evicted, and its key gets a random initial value",
+                "table %r has initial rows and expire_after_steps=%d: a pretrained row that is not updated for that "
+                "many steps is evicted, and its key gets a random initial value",
                 table.name,
                 table.expire_after_steps,
             )

@@ -28,7 +28,7 @@ NO_CUBLAS = ImportError('Failure finding "libcublasLt.so.12": No such file: libc
         ("launch decode_bf16", RuntimeError('Failure finding "libnvrtc.so.12"'), "libnvrtc", r"paramserver\[gpu\]"),
         ("launch decode_bf16", CUDARuntimeError(35), "cudaError35", "update NVIDIA's driver"),
         ("launch decode_bf16", RuntimeError("line\n" * 1000), "RuntimeError: line line", "nvidia-smi"),
-        ("malloc", OutOfMemoryError(10, 20), "Out of memory", "is the GPU free"),
+        ("malloc", OutOfMemoryError(10, 20), "Out of memory", "the GPU is free"),
     ],
 )
 def test_a_gpu_on_which_nothing_can_be_computed_is_left_alone_and_it_is_said_why(

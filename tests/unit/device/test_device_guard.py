@@ -46,8 +46,8 @@ def test_lack_of_memory_may_be_tried_again(error: Exception) -> None:
 @pytest.mark.parametrize(
     ("error", "hint"),
     [
-        (CUDARuntimeError(700), "start it again"),
-        (of_library("cublas", "CUBLASError", "CUBLAS_STATUS_EXECUTION_FAILED", 13), "start it again"),
+        (CUDARuntimeError(700), "restart it"),
+        (of_library("cublas", "CUBLASError", "CUBLAS_STATUS_EXECUTION_FAILED", 13), "restart it"),
         (of_library("nvrtc", "NVRTCError", "NVRTC_ERROR_PROGRAM_CREATION_FAILURE (2)", 2), "could not compile"),
         (CompileException("kernel.cu(1): error\n" * 10_000), "could not compile"),
         (CUDARuntimeError(35), "update NVIDIA's driver"),

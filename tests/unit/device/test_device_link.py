@@ -304,7 +304,7 @@ def test_a_device_that_is_lost_in_a_step_sends_no_part_of_it(kernel: str) -> Non
                 link.push_pull({name: late(world, device, gradients[name]) for name in SHAPES})
             assert not isinstance(lost.value, errors.DeviceOutOfMemory)
             assert not lost.value.retryable
-            assert "start it again" in lost.value.hint
+            assert "restart it" in lost.value.hint
             with pytest.raises(errors.DeviceFailed):
                 link.pull()
             assert (len(cluster.frames), model.step) == (BLOCKS, 0)
@@ -377,7 +377,7 @@ def test_all_that_is_wrong_with_arrays_on_a_device_is_named_at_once() -> None:
             model.push_pull({name: device.from_host(array) for name, array in wrong.items()})
         assert refused.value.cause == (
             "tensor 'a': expected shape (40, 50), received shape (2, 2); "
-            "tensor 'x': expected one of the model, received an unknown one; "
+            "tensor 'x': expected a tensor of the model, received an unknown one; "
             "tensor 'b': expected bfloat16, float16, float32 or float64, received int32; "
             "tensor 'c': expected shape (1,), received nothing"
         )
@@ -490,7 +490,7 @@ def test_weights_that_came_in_part_are_not_loaded(monkeypatch: pytest.MonkeyPatc
         with pytest.raises(errors.DeadlineExceeded):
             link.pull(timeout=0.3)
         cluster.down = set()
-        with pytest.raises(errors.FailedPrecondition, match=r"not all come; pull\(\) again"):
+        with pytest.raises(errors.FailedPrecondition, match=r"not arrived completely; pull\(\) again"):
             link.load()
         assert np.array_equal(device.to_host(link.pull()["a"]), link.landed["a"])
 
@@ -513,6 +513,6 @@ def test_arrays_of_the_callers_that_were_filled_in_part_are_said_to_be_so() -> N
         out = {name: device.from_host(np.zeros((*SHAPES[name], 2), np.float32))[..., 0] for name in SHAPES}
         model.pull(out=out)
         world.fail("malloc", CUDARuntimeError(2), after=1)
-        with pytest.raises(errors.DeviceOutOfMemory, match="holds no version now"):
+        with pytest.raises(errors.DeviceOutOfMemory, match="may now mix two versions"):
             model.pull(out=out)
         assert np.array_equal(device.to_host(out["a"]), model.pull(out=out)["a"])

@@ -167,8 +167,8 @@ def test_what_is_wrong_is_named_and_what_was_put_stays(kind: str) -> None:
         gradients = random_gradients(SHAPES)
         out.put("a", late(world, device, gradients["a"]))
         for name, value, words in (
-            ("x", gradients["a"], "tensor 'x': expected one of the model, received an unknown one"),
-            ("a", gradients["a"], "tensor 'a': expected once a step, received again"),
+            ("x", gradients["a"], "tensor 'x': expected a tensor of the model, received an unknown one"),
+            ("a", gradients["a"], "tensor 'a': its gradient was passed twice in one step"),
             ("b", np.zeros(3, np.float32), r"tensor 'b': expected shape \(3000,\), received shape \(3,\)"),
             (
                 "b",
@@ -181,7 +181,7 @@ def test_what_is_wrong_is_named_and_what_was_put_stays(kind: str) -> None:
                 out.put(name, value)
         with pytest.raises(InvalidArgument, match=r"tensor 'b': expected shape \(3000,\), received nothing; tensor"):
             out.take()
-        with pytest.raises(InvalidArgument, match="put before"):
+        with pytest.raises(InvalidArgument, match="had added some"):
             out.put_all(gradients)
         for name in ("b", "c", "d", "e"):
             out.put(name, late(world, device, gradients[name]))
