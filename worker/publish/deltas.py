@@ -10,8 +10,8 @@ most of those by 1. A delta has four sections:
 4. For each changed word, the number of unchanged words since the previous change. The number is a sum of bytes, and the
    first byte below 255 ends it.
 
-For example, word 2 grows by 1 and word 303 grows by 500. The header is (2, 1, 3), section 2 is [500], section 3 is [1,
--128], and section 4 is [2, 255, 45].
+For example, word 2 grows by 1 and word 303 grows by 500. The header is (2, 1, 3), section 2 is [500],
+section 3 is [1, -128], and section 4 is [2, 255, 45].
 """
 
 from __future__ import annotations
