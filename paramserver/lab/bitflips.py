@@ -50,7 +50,8 @@ def bitflip_wal(data_folder: str | Path, draws: random.Random, *, group: int | N
     ]
     if not places:
         raise NothingToFlip(
-            f"no durable, committed entry is live in the log in {folder}", "let it run under load first"
+            f"the log in {folder} has no committed, durable entry that is still needed",
+            "run the server under load first",
         )
     number, index, place = draws.choice(places)
     path = segment_path(f"{folder}/wal", place.segment)
@@ -68,7 +69,7 @@ def bitflip_snapshot(data_folder: str | Path, draws: random.Random) -> Flip:
     ]
     if not found:
         raise NothingToFlip(
-            f"the log in {folder} names no snapshot that is there",
+            f"the log in {folder} refers to no existing snapshot",
             "start servers with a small --snapshot-log-bytes-min and -max, and let them run under load first",
         )
     number, meta = draws.choice(found)
@@ -82,7 +83,7 @@ def bitflip_snapshot(data_folder: str | Path, draws: random.Random) -> Flip:
 def _stopped(data_folder: str | Path) -> str:
     folder = str(data_folder)
     if in_use(folder):
-        raise ProcessError(f"a server runs on {folder}", "stop it first")
+        raise ProcessError(f"a running server is using {folder}", "stop it first")
     return folder
 
 

@@ -220,7 +220,7 @@ class Cluster:
         server.start()
         self.wait_for(lambda: WAITING in server.output() or not server.running, f"{server.name} to wait")
         if not server.running:
-            raise ProcessError(f"{server.name} ended with {server.code}", f"log {server.log}:\n{server.last_words()}")
+            raise ProcessError(f"{server.name} exited with {server.code}", f"log {server.log}:\n{server.last_words()}")
         return self.addresses[node]
 
     def retire(self, node: int) -> None:
@@ -234,7 +234,7 @@ class Cluster:
         if self._hosts is not None:
             return self._hosts.address(node)
         if self._links is not None:
-            raise ValueError(f"no links for node {node}; those that may come later are {sorted(self._spare)}")
+            raise ValueError(f"no links for node {node}; the nodes that may join are {sorted(self._spare)}")
         ports = ReservedPorts(1)
         self._more_ports.append(ports)
         return f"{ports.host}:{ports.numbers[0]}"
@@ -276,7 +276,7 @@ class Cluster:
     @property
     def links(self) -> Links:
         if self._links is None:
-            raise ValueError("this cluster has no links: Cluster(links=True)")
+            raise ValueError("this cluster has no network proxy; use Cluster(links=True)")
         return self._links
 
     @property
@@ -287,7 +287,7 @@ class Cluster:
     def faults(self, node: int) -> NodeFaults:
         """Return the interface that injects faults into a node's disk, clock, data connections and interpreter."""
         if not self._faults:
-            raise ValueError("this cluster's servers take no faults: Cluster(faults=True)")
+            raise ValueError("this cluster's servers do not accept faults; use Cluster(faults=True)")
         return NodeFaults(node, self._sockets.path(f"faults-{node}"))
 
     # --- workers
@@ -306,7 +306,7 @@ class Cluster:
         for worker in self.workers.values():
             code = worker.wait(timeout_s)
             if code != 0:
-                raise ProcessError(f"{worker.name} ended with {code}", f"log {worker.log}:\n{worker.last_words()}")
+                raise ProcessError(f"{worker.name} exited with {code}", f"log {worker.log}:\n{worker.last_words()}")
 
     def start_child(self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None) -> Child:
         """Start another process, such as a benchmark client. It logs to `folder` and ends with the cluster."""
@@ -439,5 +439,5 @@ def wait_for(condition: Callable[[], T | None], what: str, timeout_s: float, pol
         if value is not None and value is not False:
             return value
         if patience.over:
-            raise DeadlinePassed(f"waited {timeout_s:g} s for {what}", "the logs of the servers say more")
+            raise DeadlinePassed(f"waited {timeout_s:g} s for {what}", "see the servers' logs")
         time.sleep(max(poll_s, min(5 * (time.monotonic() - asked_s), SLOW_POLL_S)))

@@ -98,7 +98,7 @@ def find_model(answers: tuple[status.Answer, ...], name: str) -> status.ModelSna
         for model in node.models:
             if model.name == name:
                 return model
-    raise ProcessError(f"no server knows a model {name!r}", "did the workers create it? see their logs")
+    raise ProcessError(f"no server has a model named {name!r}", "did the workers create it? see their logs")
 
 
 def _settled(cluster: Cluster, model_name: str, version: int) -> bool:

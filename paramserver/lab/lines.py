@@ -34,10 +34,10 @@ class LineClient:
         try:
             line = self._exchange(json.dumps(request).encode() + b"\n", timeout_s)
         except OSError as error:
-            raise ProcessError(f"{self._what} does not answer: {error}", f"its socket: {self.path}") from None
+            raise ProcessError(f"{self._what} does not respond: {error}", f"its socket: {self.path}") from None
         answer = json.loads(line)
         if not answer.pop("ok", False):
-            raise ProcessError(f"{self._what} refuses {request.get('op')}: {answer.get('error')}", "see its log")
+            raise ProcessError(f"{self._what} rejected {request.get('op')}: {answer.get('error')}", "see its log")
         return dict(answer)
 
     def _exchange(self, line: bytes, timeout_s: float) -> bytes:

@@ -141,7 +141,7 @@ class Child:
 
     def start(self) -> None:
         if self.running:
-            raise ValueError(f"{self.name} runs already")
+            raise ValueError(f"{self.name} is already running")
         self.log.parent.mkdir(parents=True, exist_ok=True)
         with self.log.open("ab") as log:
             self._log_start = log.tell()
@@ -188,8 +188,8 @@ class Child:
             raise ValueError(f"{self.name} was never started")
         if not self._ends(timeout_s):
             raise NotReady(
-                f"{self.name} did not end within {timeout_s:g} s",
-                f"log {self.log}; its last words:\n{self.last_words()}",
+                f"{self.name} did not exit within {timeout_s:g} s",
+                f"last lines of {self.log}:\n{self.last_words()}",
             )
         return self._process.wait()
 
@@ -215,14 +215,14 @@ class Child:
                     return line.rstrip("\n")
             if not running:
                 raise Died(
-                    f"{self.name} ended with {self.code} before it said {prefix.strip()!r}",
-                    f"log {self.log}; its last words:\n{self.last_words()}",
+                    f"{self.name} exited with {self.code} before it printed {prefix.strip()!r}",
+                    f"last lines of {self.log}:\n{self.last_words()}",
                     code=self.code or 0,
                 )
             if patience.over or unless():
                 raise NotReady(
-                    f"{self.name} did not say {prefix.strip()!r} within {timeout_s:g} s",
-                    f"log {self.log}; its last words:\n{self.last_words()}",
+                    f"{self.name} did not print {prefix.strip()!r} within {timeout_s:g} s",
+                    f"last lines of {self.log}:\n{self.last_words()}",
                 )
             time.sleep(POLL_S)
 

@@ -37,7 +37,7 @@ def main() -> None:
     parser.add_argument("--rank", type=int, required=True)
     parser.add_argument("--session", type=Path, required=True)
     parser.add_argument("--record", type=Path, required=True)
-    parser.add_argument("--pace-ms", type=float, required=True, help="between a step and the next")
+    parser.add_argument("--pace-ms", type=float, required=True, help="pause between steps")
     options = parser.parse_args()
     lines = Lines(options.record)
     elements = counting.BLOCKS * counting.BLOCK_ELEMENTS

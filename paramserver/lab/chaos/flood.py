@@ -68,7 +68,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--servers", required=True)
     parser.add_argument("--clients", type=int, required=True)
-    parser.add_argument("--sessions", type=Path, required=True, help="folder: who comes again takes up its models")
+    parser.add_argument("--sessions", type=Path, required=True, help="directory for the clients' session files")
     options = parser.parse_args()
     clients = Clients(options.servers, options.sessions)
     halves = max(1, options.clients // 2)
@@ -141,7 +141,7 @@ def persist(call: Callable[[], T]) -> T:
         try:
             return call()
         except ParameterServerError as error:
-            print(f"again: {error}", flush=True)
+            print(f"retrying after: {error}", flush=True)
 
 
 if __name__ == "__main__":

@@ -61,7 +61,7 @@ def unwatched(found: Sequence[Growth], minutes: float) -> list[str]:
     """Return a problem if the soak was long enough to measure growth, but no server process ran long enough."""
     if minutes < WATCHED_MINUTES_MIN or any(one.rss_mb_per_minute is not None for one in found):
         return []
-    return [f"no server lived for {SLOPE_MINUTES_MIN:g} minutes: nothing says whether memory and descriptors grow"]
+    return [f"no server ran for {SLOPE_MINUTES_MIN:g} minutes, so memory and descriptor growth could not be measured"]
 
 
 def growth(node: int, incarnation: int, points: Sequence[tuple[float, int, int]]) -> Growth:

@@ -76,7 +76,7 @@ class Register:
 
     def add(self, kind: Kind) -> None:
         if kind.name in self.kinds:
-            raise ValueError(f"fault kind {kind.name!r} is there already")
+            raise ValueError(f"fault kind {kind.name!r} is already registered")
         self.kinds[kind.name] = kind
 
 

@@ -182,11 +182,11 @@ class Load:
         for one in self.ranks:
             if not one.process.running and one.process.code != -9:
                 raise ProcessError(
-                    f"{one.load} rank {one.rank} ended with {one.process.code}",
-                    f"log {one.process.log}; its last words:\n{one.process.last_words()}",
+                    f"{one.load} rank {one.rank} exited with {one.process.code}",
+                    f"last lines of {one.process.log}:\n{one.process.last_words()}",
                 )
         if self.reader is not None and not self.reader.running and self.reader.code != -9:
-            raise ProcessError(f"the reader ended with {self.reader.code}", self.reader.last_words())
+            raise ProcessError(f"the reader exited with {self.reader.code}", self.reader.last_words())
 
 
 def _module(name: str) -> list[str]:

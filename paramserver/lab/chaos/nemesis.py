@@ -86,14 +86,14 @@ def run_stage(
     options = ServerOptions(flags=(*SERVER_FLAGS, *server_flags), environment=environment or {})
     joined = ", joined by proxies that emulate network faults" * run.proxied
     joined += ", each in its own network namespace" * run.namespaces
-    tell(f"stage {stage.name}: {plan.nodes} servers are started{joined}")
+    tell(f"stage {stage.name}: starting {plan.nodes} servers{joined}")
     hosts = hosts if run.namespaces else None
     try:
         with Cluster(
             plan.nodes, folder=folder, options=options, links=run.proxied, faults=run.seams, seed=seed, hosts=hosts
         ) as cluster:
             run.nodes = plan.nodes
-            tell("workers train; faults begin in a few seconds")
+            tell("workers are training; faults begin in a few seconds")
             load = Load(cluster, plan, seed)
             run.seen = load.seen
             sampler = Sampler(cluster)
@@ -208,7 +208,7 @@ class _Nemesis:
             scene.heal_all()
             scene.await_whole(SETTLE_S)
         except ProcessError as error:
-            self._run.failed.append(f"given up: {error.cause}")
+            self._run.failed.append(f"stage aborted: {error.cause}")
             return False
         self._mark()
         return self._load.await_steps(self._plan.margin, self._since_s, self._plan.hang_s)
@@ -245,5 +245,5 @@ class _Nemesis:
                 if len({copy.version for copy in copies.values()}) > 1:
                     return False
                 if len({copy.digest for copy in copies.values()}) > 1:
-                    raise ProcessError("replicas show one version and different digests", str(copies))
+                    raise ProcessError("replicas have the same version but different digests", str(copies))
         return bool(models)

@@ -89,11 +89,11 @@ def parse(data: Any, name: str = "plan") -> FaultPlan:
             _take(fields, key, value, check, problems)
     entries = data.get("faults")
     if not isinstance(entries, list) or not entries:
-        problems.append("faults: expected a list with at least one")
+        problems.append("faults: expected a list with at least one fault")
         entries = []
     parsed = [entry for at, one in enumerate(entries) if (entry := _entry(one, f"faults[{at}]", problems)) is not None]
     if sum(entry.repetitions for entry in parsed) > INJECTED_MAX:
-        problems.append(f"faults: more than {INJECTED_MAX} in all")
+        problems.append(f"faults: more than {INJECTED_MAX} in total")
     if problems:
         raise PlanError(problems)
     return FaultPlan(faults=tuple(parsed), **fields)
@@ -106,7 +106,7 @@ def _entry(data: Any, path: str, problems: list[str]) -> Entry | None:
         return None
     kind = data.get("kind")
     if not isinstance(kind, str) or kind not in kinds:
-        problems.append(f"{path}.kind: {kind!r} is no kind of fault{_did_you_mean(str(kind), kinds)}")
+        problems.append(f"{path}.kind: {kind!r} is not a kind of fault{_did_you_mean(str(kind), kinds)}")
         return None
     repetitions: dict[str, Any] = {}
     ranges: dict[str, Range] = {}
@@ -205,7 +205,7 @@ def narrowed(plan: FaultPlan, kinds: Sequence[str], repetitions: int | None) -> 
     A kind that the plan lacks is added with its defaults. Raises PlanError for an unknown kind.
     """
     known = all_kinds()
-    unknown = [f"{kind!r} is no kind of fault{_did_you_mean(kind, known)}" for kind in kinds if kind not in known]
+    unknown = [f"{kind!r} is not a kind of fault{_did_you_mean(kind, known)}" for kind in kinds if kind not in known]
     if unknown:
         raise PlanError(unknown)
     entries = plan.faults

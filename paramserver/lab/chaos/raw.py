@@ -67,7 +67,7 @@ class Model:
 
     def describe(self) -> None:
         patience = Patience(DESCRIBE_S)
-        said = "nobody was asked"
+        said = "no node was asked"
         while not patience.over:
             for node in tuple(self.nodes.addresses):
                 stub: Any = services.CatalogueStub(self.nodes.channel(node))
@@ -82,7 +82,7 @@ class Model:
                 else:
                     return
             time.sleep(PAUSE_S)
-        raise Failed("DEADLINE_EXCEEDED", f"nobody described model {self.name!r} within {DESCRIBE_S:g} s: {said}")
+        raise Failed("DEADLINE_EXCEEDED", f"no node described model {self.name!r} within {DESCRIBE_S:g} s: {said}")
 
     @property
     def groups(self) -> tuple[int, ...]:

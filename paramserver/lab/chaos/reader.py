@@ -199,7 +199,7 @@ def main() -> None:
     threading.excepthook = _end_all
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--servers", required=True)
-    parser.add_argument("--nodes", type=Path, required=True, help="JSON file: node -> address, now")
+    parser.add_argument("--nodes", type=Path, required=True, help="JSON file with the current address of each node")
     parser.add_argument("--record", type=Path, required=True)
     parser.add_argument("--counted", type=Path, nargs="+", required=True, help="records of the counting ranks")
     parser.add_argument("--digits", default="", help="the model whose digests are taken")

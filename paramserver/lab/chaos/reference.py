@@ -47,7 +47,7 @@ def _computed(seed: int, ranks: int, versions: set[int], network: str) -> dict[i
         check=False,
     )
     if done.returncode != 0:
-        raise ProcessError("the faultless run could not be computed", done.stderr.strip()[-500:])
+        raise ProcessError("the reference run without faults could not be computed", done.stderr.strip()[-500:])
     return {int(version): found for version, found in json.loads(done.stdout).items()}
 
 

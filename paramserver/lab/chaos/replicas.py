@@ -92,7 +92,7 @@ class Replicas:
             leader = status.leader_of(answers, group)
             state = leader.group(group) if leader is not None else None
             if state is None:
-                problems.append(f"the replicas of group {group}: nobody said that it leads it")
+                problems.append(f"the replicas of group {group} are unknown, because it has no leader")
                 continue
             found += [(member.node, group) for member in state.members]
         return [(node, group) for node, group in found if node in self._cluster.addresses], problems

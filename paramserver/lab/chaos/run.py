@@ -73,7 +73,7 @@ def run_chaos(options: ChaosOptions, tell: Tell) -> ChaosResult:
             _remove(options, folder)
         raise
     except Exception:
-        tell(f"logs and data folders: {folder}")
+        tell(f"logs and data: {folder}")
         raise
     if result.passed and not options.keep:
         _remove(options, folder)
@@ -118,7 +118,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
                 hosts=options.hosts,
             )
         )
-    tell("the same training again without faults, to compare every bit")
+    tell("repeating the training without faults, to compare the weights")
     judged = [_judge(one, plan, options.seed, origin_s) for one in runs]
     faults_found = tuple(fault for faults, _ in judged for fault in faults)
     judged_stages = tuple(stage for _, stage in judged)
@@ -259,5 +259,5 @@ def line_of(one: Struck, run: StageRun, number: int, total: int) -> str:
     elif one.hang:
         came = "HANG"
     else:
-        came = f"training stood still for {stall:.0f} ms" if stall is not None else "no step since"
+        came = f"training stalled for {stall:.0f} ms" if stall is not None else "no step completed since"
     return f"{number}{f'/{total}' if total else ''} {one.kind} ({one.target}): {came}"

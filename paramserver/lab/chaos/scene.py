@@ -192,12 +192,14 @@ class Scene:
         patience = Patience(timeout_s)
         while True:
             if ended := self._ended():
-                raise Died(f"not whole again: {ended}", "see its log")
+                raise Died(f"the cluster did not recover: {ended}", "see its log")
             missing = self.not_whole()
             if not missing:
                 return
             if patience.over:
-                raise DeadlinePassed(f"not whole again within {timeout_s:g} s: {missing}", "see the servers' logs")
+                raise DeadlinePassed(
+                    f"the cluster did not recover within {timeout_s:g} s: {missing}", "see the servers' logs"
+                )
             time.sleep(POLL_S)
 
     def not_whole(self) -> str:
@@ -208,7 +210,7 @@ class Scene:
         nodes = status.reached(answers)
         if len(nodes) < len(self.cluster.servers):
             silent = sorted(self.cluster.servers.keys() - {node.node for node in nodes})
-            return f"nodes {silent} give no answer"
+            return f"nodes {silent} do not respond"
         led = status.leaders(answers)
         groups = sorted({state.group for node in nodes for state in node.groups if not state.removed})
         for group in groups:
@@ -226,7 +228,7 @@ class Scene:
                     (state.problem, state.problem),
                     (state.forgetful, "forgetful"),
                     (state.distrusted, state.distrusted),
-                    (state.storage_stalled, "its disk stands still"),
+                    (state.storage_stalled, "its disk is stalled"),
                     (one.disk_full, "its disk is full"),
                 ):
                     if wrong:
@@ -239,7 +241,7 @@ class Scene:
         """Describe the first server that is not running, with its last log line. Return "" if all are running."""
         for node, server in self.cluster.servers.items():
             if not server.running:
-                return f"server {node} ended with {server.code}: {server.last_words().splitlines()[-1]}"
+                return f"server {node} exited with {server.code}: {server.last_words().splitlines()[-1]}"
         return ""
 
     def has_snapshot(self, node: int) -> bool:

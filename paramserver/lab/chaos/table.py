@@ -10,7 +10,7 @@ from paramserver.lab.markup import markdown as text
 from paramserver.lab.markup import markdown_code as code
 
 HEAD = (
-    "fault", "n", "seen as", "stall p50", "p99", "max", "reads away", "writes away", "lost", "doubled", "stale reads",
+    "fault", "n", "seen as", "stall p50", "p99", "max", "reads unavailable", "writes unavailable", "lost", "duplicated", "stale reads",
     "bit-identical", "leader changes",
 )  # fmt: skip
 
@@ -23,12 +23,12 @@ def markdown(result: ChaosResult) -> str:
         (
             f"{summary.faults} faults, {summary.invalid} invalid; {summary.lost} updates lost, {summary.duplicated} "
             f"applied twice, {summary.stale_reads} stale linearizable reads, {summary.not_identical} not "
-            f"bit-identical, {summary.hangs} hangs. Times are milliseconds; away: median time without an answer."
+            f"bit-identical, {summary.hangs} hangs. Times are in milliseconds; unavailable times are medians."
         ),
         "",
         (
             f"{code(result.command)}: {text(result.machine.get('cores'))} cores of {text(result.machine.get('cpu'))}, "
-            f"durability {text(result.durability)}, {result.seconds:g} s. The same plan again: {code(result.replay)}."
+            f"durability {text(result.durability)}, {result.seconds:g} s. To repeat this plan: {code(result.replay)}."
         ),
         "",
         _row(HEAD),
@@ -46,7 +46,7 @@ def markdown(result: ChaosResult) -> str:
     lines += [part for line in network_lines(result) for part in ("", text(line))]
     if result.problems:
         lines += ["", "## What failed", "", *(f"- {text(problem)}" for problem in result.problems)]
-        lines += [f"- logs and data folders: {text(result.kept)}"] * bool(result.kept)
+        lines += [f"- logs and data: {text(result.kept)}"] * bool(result.kept)
     return "\n".join([*lines, ""])
 
 
@@ -84,7 +84,7 @@ def row(kind: str, some: Sequence[FaultResult]) -> list[str]:
 
 
 def _ms(value: float | None) -> str:
-    return "for ever" if value is None else f"{value:.0f}"
+    return "indefinite" if value is None else f"{value:.0f}"
 
 
 def _row(cells: Sequence[str]) -> str:

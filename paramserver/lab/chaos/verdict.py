@@ -78,7 +78,9 @@ def differing(looks: Iterable[Digests], reference: Reference) -> list[str]:
             right = reference.get(version)
             if right is None or block >= len(right) or right[block] != digest:
                 where = f" on node {look.node}" if look.node else ""
-                found.append(f"block {block} of the digits at version {version}{where}: other bits than without faults")
+                found.append(
+                    f"block {block} of the digits at version {version}{where}: weights differ from the run without faults"
+                )
     return found
 
 
@@ -243,18 +245,18 @@ def _invalid(one: Struck, steps: Around, *, reads: int, looks: int, margin: int)
     if one.hang:
         return ""
     if one.problem:
-        return f"not injected, or not taken back as it should be: {one.problem.splitlines()[0]}"
-    reasons = [f"not seen: {what}" for what in one.unseen]
+        return f"the fault could not be injected or removed: {one.problem.splitlines()[0]}"
+    reasons = [f"not checked: {what}" for what in one.unseen]
     if steps.before < margin:
         reasons.append(f"{steps.before} steps before it, not {margin}")
     if one.during is During.STEPS and steps.during < DURING_STEPS_MIN:
-        reasons.append(f"{steps.during} steps while it was there, not {DURING_STEPS_MIN}")
+        reasons.append(f"{steps.during} steps while it was active, not {DURING_STEPS_MIN}")
     if steps.after < margin:
         reasons.append(f"{steps.after} steps after it, not {margin}")
     if not reads:
-        reasons.append("no linearizable read ended well")
+        reasons.append("no linearizable read succeeded")
     if not looks:
-        reasons.append("nobody looked at the digits' bits")
+        reasons.append("the weights of the digits model were not checked")
     return "; ".join(reasons)
 
 
@@ -324,11 +326,11 @@ def problems(
         name = f"{one.kind} {one.repetition} ({one.target})"
         for wrong, said in (
             (one.invalid, f"invalid: {one.invalid}"),
-            (one.hang, "hang: no progress after it was taken back"),
+            (one.hang, "hang: no progress after the fault was removed"),
             (one.lost, f"{one.lost} acknowledged updates are lost"),
             (one.duplicated, f"{one.duplicated} updates were applied twice"),
             (one.stale_reads, f"{one.stale_reads} linearizable reads were stale"),
-            (not one.bit_identical, "other bits than without faults"),
+            (not one.bit_identical, "weights differ from the run without faults"),
         ):
             if wrong:
                 found.append(f"{name}: {said}")
@@ -344,7 +346,7 @@ def grows(one: Growth) -> list[str]:
     name = f"node {one.node}, start {one.incarnation}"
     found = []
     if one.rss_mb_per_minute is not None and one.rss_mb_per_minute > FLAT_MB_PER_MINUTE:
-        found.append(f"{name}: memory grew by {one.rss_mb_per_minute} MB a minute")
+        found.append(f"{name}: memory grew by {one.rss_mb_per_minute} MB per minute")
     if one.descriptors_per_minute is not None and one.descriptors_per_minute > FLAT_DESCRIPTORS_PER_MINUTE:
-        found.append(f"{name}: descriptors grew by {one.descriptors_per_minute} a minute")
+        found.append(f"{name}: descriptors grew by {one.descriptors_per_minute} per minute")
     return found

@@ -130,7 +130,7 @@ class Links:
         line = [sys.executable, "-m", "paramserver.lab.links", "--control", path, "--seed", str(self._seed)]
         self.process = self._start("links", line)
         self.process.await_line("ready", READY_TIMEOUT_S)
-        self._client = LineClient(path, "the proxy of the links")
+        self._client = LineClient(path, "the network proxy")
         for listens, known in ((self._listens, self._addresses), (self._peer_listens, self._peer_addresses)):
             for (one, other), listen in listens.items():
                 self.ask({"op": "add", "from": one, "to": other, "listen": listen, "target": known[other]})

@@ -197,8 +197,8 @@ def _address(text: str) -> tuple[str, int]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Forwards between the nodes of a lab's cluster, with faults.")
-    parser.add_argument("--control", required=True, help="path of the Unix socket on which it is told what to do")
-    parser.add_argument("--seed", type=int, default=0, help="of its draws")
+    parser = argparse.ArgumentParser(description="Forward traffic between the nodes of a test cluster, with faults.")
+    parser.add_argument("--control", required=True, help="path of the Unix socket for control requests")
+    parser.add_argument("--seed", type=int, default=0, help="random seed for loss, duplication and jitter")
     options = parser.parse_args()
     serve(options.control, options.seed)

@@ -92,7 +92,7 @@ def parse_augmentation(text: str) -> Augmentation:
         if name not in known:
             raise ValueError(f"expected none, or some of {', '.join(known)} with an amount each, such as rotate:10")
         if name in given:
-            raise ValueError(f"{name} stands there twice")
+            raise ValueError(f"{name} is given twice")
         try:
             given[name] = int(amount) if name == "crop" else float(amount)
         except ValueError:

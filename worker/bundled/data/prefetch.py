@@ -51,7 +51,7 @@ class Prefetch(Generic[T]):
                 self._changed.wait(LOOK_S)
             made, value = self._ready.popleft()
             if made != step:
-                raise AssertionError(f"step {made} stands where step {step} belongs")
+                raise AssertionError(f"expected the value of step {step}, found that of step {made}")
             self._next += 1
             self._changed.notify_all()
             return value

@@ -319,7 +319,7 @@ class _Patience:
             return ""
         if spec.mode is Mode.ELASTIC:
             there = spec.ranks - len(self._absent)
-            few = f"{there} worker{'s' * (there != 1)} there, and a step takes at least {spec.min_workers}: start more"
+            few = f"{there} worker{'s' * (there != 1)} present, but a step needs {spec.min_workers}: start more"
             return few if there < spec.min_workers else ""
         ranks = ", ".join(map(str, self._absent))
         return f"rank{'s' * (len(self._absent) > 1)} {ranks} not held by any worker: start it" if ranks else ""

@@ -46,7 +46,7 @@ class Comer:
             nonlocal made
             made += sum(isinstance(event, Step) and event.time_s >= since_s for event in self._tail.read())
             if not self.process.running:
-                raise ProcessError(f"{self.name} ended with {self.process.code}", self.process.last_words())
+                raise ProcessError(f"{self.name} exited with {self.process.code}", self.process.last_words())
             return made >= STEPS
 
         self._scene.until(enough, f"steps of {self.name}")
@@ -82,6 +82,6 @@ def join_worker(scene: Scene, _draw: Draw) -> Injection:
     with training(scene) as workers:
         scene.begins()
         workers.append(Comer(scene))
-        yield f"{workers[-1].name}, beside {WORKERS} workers"
+        yield f"{workers[-1].name}, in addition to {WORKERS} workers"
         for worker in workers:
             worker.await_steps()

@@ -30,11 +30,11 @@ def transfer_storm(scene: Scene, draw: Draw) -> Injection:
         try:
             scene.wish(transfer=pb.TransferTo(group=group, to_node=target))
         except ProcessError as error:
-            scene.note(f"hand-over of group {group} to node {target}: {error.cause}")
+            scene.note(f"leadership transfer of group {group} to node {target}: {error.cause}")
         if dies:
             scene.cluster.kill(target)
             killed = target
-            scene.note(f"node {target} killed while group {group} went to it")
+            scene.note(f"node {target} killed while it was taking over group {group}")
         time.sleep(PAUSE_S)
     yield f"groups {', '.join(map(str, groups))}"
     if killed:
@@ -55,7 +55,7 @@ def membership_churn(scene: Scene, draw: Draw) -> Injection:
     address = scene.cluster.join(spare)
     scene.load.tell_nodes()
     scene.insist(add=pb.AddNode(node=spare, address=address))
-    scene.until_view(lambda view: (found := view.node(spare)) is not None and found.up, f"node {spare} to be there")
+    scene.until_view(lambda view: (found := view.node(spare)) is not None and found.up, f"node {spare} to be up")
     moved, groups = [], scene.groups()
     for group in choice.sample(groups, min(len(groups), round(draw["moves"]))):
         source = choice.choice([node for node in scene.members() if node != spare])
@@ -71,9 +71,10 @@ def membership_churn(scene: Scene, draw: Draw) -> Injection:
     yield f"groups {', '.join(map(str, moved))} to node {spare} and back"
     scene.insist(drain=True, node=spare, leaders_only=False)
     scene.until_view(
-        lambda view: not view.moves and not any(spare in group.nodes() for group in view.groups), "it to be empty"
+        lambda view: not view.moves and not any(spare in group.nodes() for group in view.groups),
+        f"node {spare} to be empty",
     )
-    scene.until_view(lambda view: not view.leftovers, "what is left there to be deleted")
+    scene.until_view(lambda view: not view.leftovers, "its leftover replicas to be deleted")
     scene.insist(remove=pb.RemoveNode(node=spare))
     scene.cluster.retire(spare)
     scene.load.tell_nodes()
@@ -87,7 +88,7 @@ def replace_node(scene: Scene, draw: Draw) -> Injection:
     new = next(number for number in range(1, len(taken) + 2) if number not in taken)
     scene.begins()
     scene.cluster.kill(lost)
-    yield f"node {lost}, by node {new}"
+    yield f"node {lost}, replaced by node {new}"
     address = scene.cluster.join(new)
     scene.insist(replace=pb.ReplaceNode(node=lost, by=new, address=address))
     scene.until_view(
@@ -104,7 +105,7 @@ def rolling_restart(scene: Scene, _draw: Draw) -> Injection:
     for node in scene.members():
         code = scene.cluster.terminate(node)
         if code != 0:
-            scene.note(f"server {node} ended with {code}")
+            scene.note(f"server {node} exited with {code}")
         scene.cluster.start_server(node)
         scene.await_whole(STOP_S)
     yield "every node, one after the other"
@@ -113,5 +114,5 @@ def rolling_restart(scene: Scene, _draw: Draw) -> Injection:
 absent(
     "rolling_upgrade",
     rows=(33,),
-    why_not="it takes a second, earlier release; tests/process/test_process_upgrade.py has one",
+    why_not="it needs an earlier release; tests/process/test_process_upgrade.py covers it",
 )

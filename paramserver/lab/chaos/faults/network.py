@@ -16,7 +16,7 @@ def partition_leader(scene: Scene, draw: Draw) -> Injection:
     group, node = scene.leader(draw)
     scene.begins()
     scene.cluster.network.isolate(node)
-    yield f"node {node}, leads group {group}, alone"
+    yield f"node {node}, leads group {group}, isolated"
     scene.cluster.network.heal()
 
 
@@ -26,7 +26,7 @@ def partition_one_way(scene: Scene, draw: Draw) -> Injection:
     hears = draw.choice.random() < 0.5
     scene.begins()
     scene.cluster.network.one_way(node, hears=hears)
-    yield f"node {node}, leads group {group}, {'hears and is not heard' if hears else 'is heard and hears nothing'}"
+    yield f"node {node}, leads group {group}, {'cannot send' if hears else 'cannot receive'}"
     scene.cluster.network.heal()
 
 
@@ -35,7 +35,7 @@ def partition_bridge(scene: Scene, draw: Draw) -> Injection:
     one, other = scene.some_nodes(draw, 2)
     scene.begins()
     scene.cluster.network.bridge(one, other)
-    yield f"nodes {one} and {other} don't see each other"
+    yield f"nodes {one} and {other} cannot reach each other"
     scene.cluster.network.heal()
 
 

@@ -20,6 +20,6 @@ def overload(scene: Scene, _draw: Draw) -> Injection:
     try:
         scene.begins()
         flood.await_line("ready", READY_S)
-        yield f"{CLIENTS} clients more"
+        yield f"{CLIENTS} additional clients"
     finally:  # Stop the clients even if they never became ready, so that they do not disturb the next fault.
         flood.kill()

@@ -47,7 +47,7 @@ def full_disk(scene: Scene, draw: Draw) -> Injection:
         scene.until(lambda: set(nodes) <= scene.full_disks(), "the disk to be full", FULL_S)
     except DeadlinePassed:
         refused = sum(scene.cluster.faults(node).state().refused for node in nodes)
-        scene.note(f"{len(scene.full_disks())} of {len(nodes)} nodes found their disk full; {refused} writes refused")
+        scene.note(f"{len(scene.full_disks())} of {len(nodes)} nodes found their disk full; {refused} writes failed")
     scene.begins()
     yield f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
     for node in nodes:
@@ -60,9 +60,9 @@ def fsync_error(scene: Scene, draw: Draw) -> Injection:
     server = scene.cluster.servers[node]
     scene.begins()
     scene.cluster.faults(node).disk(fsync_error=True)
-    scene.until(lambda: not server.running, f"{server.name} to end", ENDS_S)
+    scene.until(lambda: not server.running, f"{server.name} to exit", ENDS_S)
     if server.code != STORAGE_FAILED:
-        raise ProcessError(f"{server.name} ended with {server.code}, not {STORAGE_FAILED}", server.last_words())
+        raise ProcessError(f"{server.name} exited with {server.code}, not {STORAGE_FAILED}", server.last_words())
     yield f"node {node}"
     scene.cluster.start_server(node)
 

@@ -34,13 +34,13 @@ def wipe_disk(scene: Scene, draw: Draw) -> Injection:
     said = (f"node replace {node} {node}=", WAITING)
     scene.until(
         lambda: not server.running or any(one in server.output() for one in said),
-        f"{server.name} to name the command that repairs it",
+        f"{server.name} to print the command that repairs it",
         REFUSED_S,
     )
     if not server.running:
-        raise ProcessError(f"{server.name} ended with {server.code}", server.last_words())
+        raise ProcessError(f"{server.name} exited with {server.code}", server.last_words())
     if "ready node=" in server.output():
-        raise ProcessError(f"{server.name} serves with an empty folder", server.last_words())
+        raise ProcessError(f"{server.name} is serving from an empty data directory", server.last_words())
     scene.give_place(node)
 
 
@@ -78,7 +78,7 @@ def come_back(scene: Scene, node: int) -> None:
     patience = Patience(REPAIR_S)
     while not patience.over:
         if not server.running:
-            scene.note(f"server {node} ended with {server.code}: {server.last_words().splitlines()[-1][:200]}")
+            scene.note(f"server {node} exited with {server.code}: {server.last_words().splitlines()[-1][:200]}")
             break
         if "ready node=" in server.output():
             if not (missing := scene.not_whole()):
@@ -88,4 +88,4 @@ def come_back(scene: Scene, node: int) -> None:
                 break
         time.sleep(0.1)
     scene.give_place(node)
-    scene.note(f"node {node}: its place was given to an empty folder")
+    scene.note(f"node {node} was replaced with an empty data directory")

@@ -37,9 +37,13 @@ def _strike(scene: Scene, draw: Draw, how: str, bytes_per_s: float | None = None
     faults = scene.cluster.faults(node)
     scene.begins()
     lanes = scene.until(
-        lambda: faults.lanes(how, direction, bytes_per_s=bytes_per_s) or None, f"node {node} to have a lane", STRIKES_S
+        lambda: faults.lanes(how, direction, bytes_per_s=bytes_per_s) or None,
+        f"node {node} to have a data connection",
+        STRIKES_S,
     )
-    scene.until(lambda: faults.state().lanes_struck or None, f"a lane of node {node} to be struck", STRIKES_S)
+    scene.until(
+        lambda: faults.state().lanes_struck or None, f"the fault to affect a data connection of node {node}", STRIKES_S
+    )
     yield f"node {node}, leads group {group}: {DIRECTIONS[direction]}"
-    scene.note(f"{faults.state().lanes_struck} of {lanes} lanes were struck")
+    scene.note(f"{faults.state().lanes_struck} of {lanes} data connections were affected")
     faults.heal()

@@ -17,7 +17,7 @@ from paramserver.lab.chaos.report.look import FINE, INVALID, colour_of, outcome
 from paramserver.lab.chaos.result import NO_ERROR, ChaosResult, Distribution, FaultResult
 from paramserver.lab.markup import html
 
-NO_PICTURES = "No pictures: they are drawn by matplotlib, which pip install 'paramserver[lab]' brings."
+NO_PICTURES = "The report has no charts, because matplotlib is missing: pip install 'paramserver[lab]'"
 DASH = "–"
 POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
 NOTES_SHOWN_MAX = 3
@@ -85,7 +85,7 @@ def page(result: ChaosResult, pictures: Sequence[Picture]) -> str:
         "<h2>Where it ran</h2>",
         environment(result),
         "<h2>The plan</h2>",
-        "<details><summary>as a plan file has it</summary>",
+        "<details><summary>in the format of a plan file</summary>",
         f"<pre>{lines(json.dumps(result.plan, indent=1))}</pre></details>",
     ]
     head = (
@@ -108,7 +108,7 @@ def verdict(result: ChaosResult) -> str:
         ("updates lost", summary.lost, summary.lost > 0),
         ("applied twice", summary.duplicated, summary.duplicated > 0),
         ("stale reads", summary.stale_reads, summary.stale_reads > 0),
-        ("other bits", summary.not_identical, summary.not_identical > 0),
+        ("weights differ", summary.not_identical, summary.not_identical > 0),
         ("hangs", summary.hangs, summary.hangs > 0),
     )
     cards = "".join(
@@ -120,15 +120,15 @@ def verdict(result: ChaosResult) -> str:
     if result.problems:
         found += "<ul class=problems>" + "".join(f"<li>{html(one)}</li>" for one in result.problems) + "</ul>"
     if result.kept:
-        found += f"<p>Logs and data folders: <code>{html(result.kept)}</code></p>"
+        found += f"<p>Logs and data: <code>{html(result.kept)}</code></p>"
     return found
 
 
 def how(result: ChaosResult) -> str:
     rows: list[list[object]] = [
         ["command", code(result.command)],
-        ["the same plan again", code(result.replay)],
-        ["begun", f"{result.begun}, {result.seconds:g} s in all"],
+        ["to repeat this plan", code(result.replay)],
+        ["started", f"{result.begun}, {result.seconds:g} s in total"],
         ["durability", result.durability],
     ]
     rows += [[f"load: {name}", said(load)] for name, load in result.loads.items()]
@@ -137,8 +137,8 @@ def how(result: ChaosResult) -> str:
 
 def by_kind(result: ChaosResult) -> str:
     head = (
-        "fault", "runs", "seen as", "stall ms: median", "p99", "max", "as it heals: median", "max", "reads away ms",
-        "writes away ms", "p99 step, times usual", "lost", "twice", "stale", "same bits", "leader changes",
+        "fault", "runs", "seen as", "stall ms: median", "p99", "max", "recovery stall ms: median", "max", "reads unavailable ms",
+        "writes unavailable ms", "p99 step time / baseline", "lost", "duplicated", "stale", "bit-identical", "leader changes",
     )  # fmt: skip
     kinds: dict[str, list[FaultResult]] = {}
     for one in result.faults:
@@ -166,7 +166,7 @@ def by_kind(result: ChaosResult) -> str:
             ]
         )  # fmt: skip
     rows += [[kind, "0", f"not run: {why}", *[DASH] * (len(head) - 3)] for kind, why in result.skipped.items()]
-    note = "Times are medians over the runs unless they say otherwise. Away: time without an answer."
+    note = "Times are medians over the runs, unless a column states otherwise."
     return table(head, rows, "numbers") + f"<p class=note>{note}</p>"
 
 
@@ -188,9 +188,9 @@ def picture(one: Picture) -> str:
 
 def every_fault(result: ChaosResult) -> str:
     head = (
-        "#", "at s", "fault", "struck", "drawn", "held s", "seen as", "stall ms", "as it heals",
+        "#", "at s", "fault", "target", "parameters", "duration s", "seen as", "stall ms", "recovery stall ms",
         "steps before, during, after",
-        "commits before, during, after", "lost", "twice", "stale", "same bits", "leader changes", "notes",
+        "commits before, during, after", "lost", "duplicated", "stale", "bit-identical", "leader changes", "notes",
     )  # fmt: skip
     rows: list[list[object]] = []
     for number, one in enumerate(result.faults, start=1):
@@ -220,11 +220,11 @@ def stages(result: ChaosResult) -> str:
     head = (
         "cluster",
         "nodes",
-        "links of ours",
-        "disk and clock can fail",
+        "network proxy",
+        "disk and clock faults",
         "seconds",
-        "undisturbed steps, ms",
-        "at its end",
+        "step time without faults, ms",
+        "final check",
     )
     rows: list[list[object]] = []
     for one in result.stages:
@@ -235,7 +235,7 @@ def stages(result: ChaosResult) -> str:
             [
                 one.name, one.nodes, "no, namespaces" if one.namespaces else yes(one.proxied), yes(one.seams),
                 f"{(one.end_ms - one.start_ms) / 1000:.1f}", usual,
-                bad("; ".join(one.final)) if one.final else "every replica holds what it should",
+                bad("; ".join(one.final)) if one.final else "all replicas are correct",
             ]
         )  # fmt: skip
     return table(head, rows, "numbers")
@@ -247,14 +247,14 @@ def growth(result: ChaosResult) -> list[str]:
     head = (
         "server",
         "minutes",
-        "MB at first",
-        "at last",
-        "most",
-        "MB a minute",
-        "descriptors at first",
-        "at last",
-        "most",
-        "a minute",
+        "MB at start",
+        "at end",
+        "max",
+        "MB per minute",
+        "descriptors at start",
+        "at end",
+        "max",
+        "per minute",
     )
     rows = [
         [

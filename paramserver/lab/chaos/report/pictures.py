@@ -86,11 +86,11 @@ def timeline(result: ChaosResult) -> Picture:
     handles, labels = rows[0].get_legend_handles_labels()
     figure.legend(handles, labels, loc="outside upper right", ncols=len(labels), frameon=False, fontsize=8)
     says = (
-        "Steps a second of each load (all ranks take part in each), over the whole run. Shaded: a fault is there; "
-        "paler: taken back, replicas catch up. The numbers are those of the table below. "
+        "Steps per second of each workload. Dark shading marks an active fault, and light shading the recovery "
+        "after it. The numbers refer to the table below. "
         f"Blue: fine, yellow: invalid, red: a check failed. One value every {bin_ms:g} ms."
     )
-    return Picture("Throughput, and the faults in it", says, svg(figure))
+    return Picture("Throughput and faults over time", says, svg(figure))
 
 
 def span_s(result: ChaosResult) -> tuple[float, float]:
@@ -181,11 +181,11 @@ def stalls(result: ChaosResult) -> Picture:
     axes.grid(axis="x", alpha=0.3, lw=0.5)
     figure.legend(loc="outside upper right", ncols=3, fontsize=8, frameon=False)
     says = (
-        "The longest time between two completed steps of a worker around a fault, less the run's median step, until "
-        "the fault was taken back. A dot a fault; boxes: quartiles and the median, whiskers to the least and the most. "
-        f"Stalls below {STALL_MS_MIN:g} ms are drawn there."
+        "The longest time between two completed steps of a worker while a fault was active, minus the median step "
+        "time. Each dot is one fault. Boxes show the quartiles and the median, and whiskers show the full range. "
+        f"Stalls below {STALL_MS_MIN:g} ms are drawn at that value."
     )
-    return Picture("How long training stood still", says, svg(figure))
+    return Picture("How long training stalled", says, svg(figure))
 
 
 def _shown(fault: FaultResult) -> float:
