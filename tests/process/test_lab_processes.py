@@ -41,7 +41,7 @@ def test_life(tmp_path: Path) -> None:
     one.start()
     assert one.await_line("ready", 60) == "ready now"
     assert one.running
-    with pytest.raises(ValueError, match="runs already"):
+    with pytest.raises(ValueError, match="is already running"):
         one.start()
     assert one.terminate() == 7
     one.start()
@@ -83,7 +83,7 @@ def test_a_child_hears_every_signal_whatever_we_ignore(tmp_path: Path) -> None:
 def test_death_is_told_with_last_words(tmp_path: Path) -> None:
     one = child(tmp_path, "import sys; print('the disk is full'); sys.exit(74)")
     one.start()
-    with pytest.raises(Died, match="ended with 74") as caught:
+    with pytest.raises(Died, match="exited with 74") as caught:
         one.await_line("ready", 60)
     assert caught.value.code == 74
     assert "the disk is full" in caught.value.hint

@@ -10,8 +10,8 @@ from paramserver.lab.markup import markdown as text
 from paramserver.lab.markup import markdown_code as code
 
 HEAD = (
-    "fault", "n", "seen as", "stall p50", "p99", "max", "reads unavailable", "writes unavailable", "lost", "duplicated", "stale reads",
-    "bit-identical", "leader changes",
+    "fault", "n", "seen as", "stall p50", "p99", "max", "reads unavailable", "writes unavailable", "lost",
+    "duplicated", "stale reads", "bit-identical", "leader changes",
 )  # fmt: skip
 
 

@@ -79,7 +79,8 @@ def differing(looks: Iterable[Digests], reference: Reference) -> list[str]:
             if right is None or block >= len(right) or right[block] != digest:
                 where = f" on node {look.node}" if look.node else ""
                 found.append(
-                    f"block {block} of the digits at version {version}{where}: weights differ from the run without faults"
+                    f"block {block} of the digits at version {version}{where}: "
+                    "weights differ from the run without faults"
                 )
     return found
 

@@ -31,7 +31,7 @@ def test_all_problems_of_the_flags_at_once(capsys: pytest.CaptureFixture[str], t
     assert "--suite 'quik': expected one of slice, quick, full, soak; did you mean quick?" in said
     assert "--seed '-1': expected an integer" in said
     assert f"--out {tmp_path}: exists and is not an empty directory" in said
-    assert "'kil_leader' is no kind of fault; did you mean kill_leader?" in said
+    assert "'kil_leader' is not a kind of fault; did you mean kill_leader?" in said
     assert "unknown flag --repetition; did you mean --repetitions?" in said
     assert lines[-1].startswith("hint: run paramserver chaos run --help")
 
@@ -42,12 +42,12 @@ def test_a_plan_is_checked_before_anything_is_started(capsys: pytest.CaptureFixt
     lines = refused(capsys, "run", "--plan", str(plan), "--suite", "quick")
     assert "--suite and --plan: choose one" in lines[0]
     assert "unknown key 'margins'; did you mean margin?" in lines[1]
-    assert "faults[0].kind: 'lose' is no kind of fault; did you mean loss?" in lines[2]
+    assert "faults[0].kind: 'lose' is not a kind of fault; did you mean loss?" in lines[2]
     assert "No such file" in refused(capsys, "soak", "--plan", str(tmp_path / "none.json"))[0]
 
 
 def test_what_cannot_be_run_at_all_is_refused_with_the_reason(capsys: pytest.CaptureFixture[str]) -> None:
-    assert "rolling_upgrade cannot run: it takes a second, earlier release" in refused(
+    assert "rolling_upgrade cannot run: it needs an earlier release" in refused(
         capsys, "run", "--kinds", "rolling_upgrade"
     )[0]  # fmt: skip
 

@@ -75,7 +75,7 @@ def test_a_flip_in_the_log_hits_a_committed_durable_entry_and_is_found(folder: s
 
 
 def test_a_flip_in_a_snapshot_hits_its_content_and_is_found(folder: str) -> None:
-    with pytest.raises(NothingToFlip, match="names no snapshot"):
+    with pytest.raises(NothingToFlip, match="refers to no existing snapshot"):
         bitflip_snapshot(folder, random.Random(0))
     meta = snapshot_in(folder)
     store = SnapshotFiles(OsFileSystem(), f"{folder}/snapshots")
@@ -92,8 +92,8 @@ def test_a_flip_in_a_snapshot_hits_its_content_and_is_found(folder: str) -> None
 
 def test_a_folder_in_use_and_one_without_entries_are_refused(folder: str, tmp_path: Path) -> None:
     lock = DirectoryLock(folder)
-    with pytest.raises(ProcessError, match="a server runs on"):
+    with pytest.raises(ProcessError, match="a running server is using"):
         bitflip_wal(folder, random.Random(0))
     lock.release()
-    with pytest.raises(NothingToFlip, match="no durable, committed entry"):
+    with pytest.raises(NothingToFlip, match="no committed, durable entry"):
         bitflip_wal(folder, random.Random(0), group=2)

@@ -39,7 +39,7 @@ def test_a_kind_that_cannot_be_run_is_refused_with_the_reason() -> None:
     absent = [kind for kind in all_kinds().values() if kind.why_not]
     assert [kind.name for kind in absent] == ["rolling_upgrade"]
     for kind in absent:
-        with pytest.raises(ProcessError, match=f"{kind.name} cannot be run: it takes a second, earlier release"):
+        with pytest.raises(ProcessError, match=f"{kind.name} cannot be run: it needs an earlier release"):
             next(kind.inject(None, None))  # type: ignore[arg-type]
 
 
@@ -81,7 +81,7 @@ def test_all_that_is_wrong_is_said_at_once() -> None:
         "unknown key 'margins'; did you mean margin?",
         "nodes: expected a whole number from 3 to 7, received 2",
         "rest_s: expected [from, to], received 2 above 1, received [2, 1]",
-        "faults[0].kind: 'kil_leader' is no kind of fault; did you mean kill_leader?",
+        "faults[0].kind: 'kil_leader' is not a kind of fault; did you mean kill_leader?",
         "faults[1].repetitions: expected a whole number from 1 to 10000, received 0",
         "faults[1].hold: unknown key; did you mean hold_s?; kill_leader has hold_s",
         "faults[2].ms: expected a number from 0 to 60000, received 'many'",
@@ -134,7 +134,7 @@ def test_what_cannot_be_run_is_left_out_and_said() -> None:
 
 
 def test_only_kinds_there_are_can_be_chosen() -> None:
-    with pytest.raises(PlanError, match="'kill_leadr' is no kind of fault; did you mean kill_leader"):
+    with pytest.raises(PlanError, match="'kill_leadr' is not a kind of fault; did you mean kill_leader"):
         narrowed(SUITES["quick"], ["kill_leadr"], None)
 
 

@@ -36,7 +36,7 @@ def scene_of(flood: Flood) -> Scene:
 def test_it_ends_with_the_fault() -> None:
     flood = Flood(ready=True)
     injection = overload(scene_of(flood), Draw(1, {}))
-    assert next(injection) == "20 clients more"
+    assert next(injection) == "20 additional clients"
     assert flood.running
     assert list(injection) == []
     assert not flood.running

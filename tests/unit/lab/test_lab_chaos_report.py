@@ -91,7 +91,7 @@ def test_it_tells_what_was_wrong_in_every_place() -> None:
         assert text.count(f"<td><b class=bad>{count}</b></td>") == 2  # by kind, and in its own row
     assert text.count("<b class=bad>no</b>") == 2
     assert "hang" in text
-    assert look.outcome(wrong) == "hang, updates lost, updates applied twice, stale reads, other bits"
+    assert look.outcome(wrong) == "hang, updates lost, updates applied twice, stale reads, weights differ"
     assert look.colour_of(wrong) == look.COLOURS["failed"]
     assert [look.outcome(one) for one in (fault(), fault(invalid="no load"))] == [look.FINE, look.INVALID]
 

@@ -33,7 +33,7 @@ def test_a_defect_keeps_the_logs_and_ctrl_c_does_not(
     with pytest.raises(error):
         run_chaos(options(tmp_path), told.append)
     assert (tmp_path / "stage-0").exists() is kept
-    assert told == [f"logs and data folders: {tmp_path}"] * kept
+    assert told == [f"logs and data: {tmp_path}"] * kept
 
 
 def test_a_soak_mixes_a_plan_that_has_clusters_of_its_own_for_some_kinds(

@@ -52,12 +52,12 @@ def test_a_cluster_in_which_nothing_is_missing_is_whole() -> None:
 @pytest.mark.parametrize(
     ("answers", "said"),
     [
-        ((*WELL[:2], UnreachableNode("h:3", "no")), "nodes [3] give no answer"),
+        ((*WELL[:2], UnreachableNode("h:3", "no")), "nodes [3] do not respond"),
         (tuple(replace(node, groups=(replace(LEADER, role="follower"),)) for node in WELL), "group 1 has no leader"),
         (second(problem="damaged"), "group 1 on node 2: damaged"),
         (second(forgetful=True), "group 1 on node 2: forgetful"),
         (second(distrusted="odd"), "group 1 on node 2: odd"),
-        (second(storage_stalled=True), "group 1 on node 2: its disk stands still"),
+        (second(storage_stalled=True), "group 1 on node 2: its disk is stalled"),
         (second(applied_index=90 - BEHIND_MAX - 1), "group 1 on node 2 is at 69 of 90"),
         ((WELL[0], replace(WELL[1], groups=()), WELL[2]), "group 1 has a member on node 2, which holds no replica"),
         ((WELL[0], replace(WELL[1], disk_full=True), WELL[2]), "group 1 on node 2: its disk is full"),
@@ -68,12 +68,12 @@ def test_what_is_missing_is_named(answers: tuple[Answer, ...], said: str) -> Non
 
 
 def test_a_server_that_ended_is_told_with_its_last_words() -> None:
-    assert missing(WELL, running=False) == "server 1 ended with 70: last"
+    assert missing(WELL, running=False) == "server 1 exited with 70: last"
 
 
 def test_a_server_that_ended_is_not_waited_for() -> None:
     """Nobody starts it again while the nemesis waits."""
-    with pytest.raises(Died, match="server 1 ended with 70: last"):
+    with pytest.raises(Died, match="server 1 exited with 70: last"):
         scene(WELL, running=False).await_whole(3600.0)
     scene(WELL).await_whole(0.0)
     with pytest.raises(DeadlinePassed, match="forgetful"):

@@ -131,8 +131,8 @@ def of_a_version_that_never_was(seen: Observed) -> None:
         (doubled_in_a_read, "duplicated", 1, "1 updates were applied twice"),
         (stale, "stale_reads", 1, "1 linearizable reads were stale"),
         (older_than_acknowledged, "stale_reads", 1, "1 linearizable reads were stale"),
-        (flipped, "bit_identical", False, "other bits than without faults"),
-        (of_a_version_that_never_was, "bit_identical", False, "other bits than without faults"),
+        (flipped, "bit_identical", False, "weights differ from the run without faults"),
+        (of_a_version_that_never_was, "bit_identical", False, "weights differ from the run without faults"),
     ],
 )
 def test_what_went_wrong_is_counted_at_the_fault_after_which_it_was_seen(
@@ -180,7 +180,7 @@ def test_a_hang_and_an_exception_are_told() -> None:
             lambda seen: seen.workers[1].times.__setitem__(
                 slice(None), [time_s for time_s in seen.workers[1].times if not 103.0 <= time_s < 103.48]
             ),
-            "1 steps while it was there, not 3",
+            "1 steps while it was active, not 3",
         ),
         (
             lambda seen: seen.workers[2].times.__setitem__(
@@ -188,8 +188,8 @@ def test_a_hang_and_an_exception_are_told() -> None:
             ),
             "0 steps after it, not 10",
         ),
-        (lambda seen: seen.reads.clear(), "no linearizable read ended well"),
-        (lambda seen: seen.digests.clear(), "nobody looked at the digits' bits"),
+        (lambda seen: seen.reads.clear(), "no linearizable read succeeded"),
+        (lambda seen: seen.digests.clear(), "the weights of the digits model were not checked"),
     ],
 )
 def test_without_load_around_it_a_fault_proves_nothing(doctor: Callable[[Observed], None], said: str) -> None:
@@ -271,8 +271,8 @@ def test_what_is_seen_before_the_first_fault_and_after_the_last_counts() -> None
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"problem": "server 1 ended with 1, not 74"}, "server 1 ended with 1, not 74"),
-        ({"unseen": ["node 3 did not serve version 9"]}, "not seen: node 3 did not serve version 9"),
+        ({"problem": "server 1 exited with 1, not 74"}, "server 1 exited with 1, not 74"),
+        ({"unseen": ["node 3 did not serve version 9"]}, "not checked: node 3 did not serve version 9"),
     ],
 )
 def test_a_fault_that_went_wrong_or_was_not_looked_at_is_invalid(changes: dict[str, Any], said: str) -> None:
@@ -304,5 +304,5 @@ def test_a_long_soak_without_a_life_to_watch_says_so() -> None:
     assert unwatched([GROWTH, short], 30.0) == []
     assert unwatched([short], 5.0) == [], "too short to ask for it"
     (said,) = unwatched([short], 30.0)
-    assert "no server lived for 4 minutes" in said
+    assert "no server ran for 4 minutes" in said
     assert unwatched([], 30.0) != []

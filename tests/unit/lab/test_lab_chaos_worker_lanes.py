@@ -27,7 +27,7 @@ def scene_with(lanes: int, struck: int) -> Mock:
     return scene
 
 
-@pytest.mark.parametrize(("lanes", "said"), [(0, "to have a lane"), (4, "to be struck")])
+@pytest.mark.parametrize(("lanes", "said"), [(0, "to have a data connection"), (4, "to affect a data connection")])
 def test_one_that_strikes_nothing_fails(kind: str, lanes: int, said: str) -> None:
     with pytest.raises(DeadlinePassed, match=said):
         next(all_kinds()[kind].inject(scene_with(lanes, 0), DRAW))
@@ -36,5 +36,5 @@ def test_one_that_strikes_nothing_fails(kind: str, lanes: int, said: str) -> Non
 def test_one_that_struck_says_so_and_is_healed(kind: str) -> None:
     scene = scene_with(4, 3)
     assert list(all_kinds()[kind].inject(scene, DRAW)) == ["node 2, leads group 1: from workers"]
-    scene.note.assert_called_once_with("3 of 4 lanes were struck")
+    scene.note.assert_called_once_with("3 of 4 data connections were affected")
     scene.cluster.faults(2).heal.assert_called_once_with()

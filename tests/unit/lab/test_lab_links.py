@@ -347,7 +347,7 @@ def test_what_cannot_be_is_refused(ends: Ends) -> None:
         ends.links.between(1, 7)
     with pytest.raises(ProcessError, match="op is 'melt'"):
         ends.links.ask({"op": "melt"})
-    with pytest.raises(ProcessError, match=r"refuses set: ValueError: unknown lossy"):
+    with pytest.raises(ProcessError, match=r"rejected set: ValueError: unknown lossy"):
         ends.links.ask({"op": "set", "conditions": [[1, 2, {"lossy": 1}]]})
     assert ends.links.counts()[1, 2].open >= 0
 

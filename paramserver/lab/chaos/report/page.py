@@ -137,8 +137,9 @@ def how(result: ChaosResult) -> str:
 
 def by_kind(result: ChaosResult) -> str:
     head = (
-        "fault", "runs", "seen as", "stall ms: median", "p99", "max", "recovery stall ms: median", "max", "reads unavailable ms",
-        "writes unavailable ms", "p99 step time / baseline", "lost", "duplicated", "stale", "bit-identical", "leader changes",
+        "fault", "runs", "seen as", "stall ms: median", "p99", "max", "recovery stall ms: median", "max",
+        "reads unavailable ms", "writes unavailable ms", "p99 step time / baseline", "lost", "duplicated", "stale",
+        "bit-identical", "leader changes",
     )  # fmt: skip
     kinds: dict[str, list[FaultResult]] = {}
     for one in result.faults:
