@@ -1,4 +1,8 @@
-"""Checks a gradient that is divided into shares before any block is sent (S10 whole-gradient-decisions)."""
+"""Validates and clips a gradient that is divided among the processes of a group.
+
+Each process has only its share of the gradient's blocks. The processes combine their findings before any block is sent,
+so all blocks of a step are accepted, clipped or skipped together (S10 whole-gradient-decisions).
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,8 @@ from paramserver.worker.shares.rank import SharedRank
 
 
 class Checks:
+    """Applies the `non_finite`, `reject_norm` and `clip_norm` options to the gradient of a process group."""
+
     def __init__(self, rank: SharedRank, norms: Norms) -> None:
         self._group, self._share, self._codec, self._norms = rank.group, rank.share, rank.codec, norms
         layout = rank.share.layout
@@ -26,10 +32,12 @@ class Checks:
         self._blocks = {block: place for block, place in rank.share.blocks.items() if block < layout.trained_blocks}
 
     def judged(self, values: Flat, step: int, *, finite_buffers: bool = False) -> Flat | None:
-        """The values to send, which are a copy if they are clipped. None: the model's policy skips this gradient.
+        """Return the values to send, or None if the model's `non_finite` policy skips this gradient.
+
+        If the gradient is clipped, the result is a copy. All processes must call this method together.
 
         Args:
-            finite_buffers: Apply the policy to a buffer with NaN too.
+            finite_buffers: Whether the policy also applies to a buffer that contains NaN.
 
         Raises:
             NonFinite: The model's policy rejects the values.
@@ -47,7 +55,7 @@ class Checks:
             self._policy.by_policy(element, np.float32(value), step, UNSENT)
             counts.skipped += 1
             return None
-        # An exact sum over the blocks does not depend on how they are divided.
+        # `fsum` is exact, so the norm does not depend on how the blocks are divided among the processes.
         norm = math.sqrt(math.fsum(one * one for _, norms in found for one in norms))
         if reject is not None and not norm <= reject:
             counts.rejected += 1
@@ -69,12 +77,12 @@ class Checks:
         return clipped
 
     def _first_invalid(self, values: Flat, buffers: bool) -> list[Any] | None:
-        """Its position in the complete model, and its value."""
+        """Return the first invalid element as [index in the complete model, value], or None if all are valid."""
         layout = self._share.layout
         for block, place in self._share.blocks.items() if layout.spec.non_finite is not NonFinite.ALLOW else ():
             if block in self._blocks:
                 at = first_beyond(self._codec, values[place])
-            else:  # infinity is allowed, because masks contain it
+            else:  # A buffer may contain infinity, because masks use it.
                 at = int(nan.argmax()) if buffers and (nan := np.isnan(values[place])).any() else None
             if at is not None:
                 return [layout.block_slice(block).start + at, float(values[place][at])]

@@ -1,7 +1,7 @@
-"""Connects the processes of a group to the servers, and gives each one its share of a model.
+"""Connects the processes of a group to the servers, and assigns each process its share of a model's blocks.
 
-The first process has the group's client. Another process connects only when it gets a share. If it cannot reach the
-servers, the others take its share.
+The first process always has a client. Any other process connects only when it is assigned a share. If a process cannot
+reach the servers, its share is divided among the other processes.
 """
 
 from __future__ import annotations
@@ -26,8 +26,14 @@ CONNECT_S = 10.0
 
 
 class Connections:
+    """Holds this process's client, and remembers which processes of the group can reach the servers."""
+
     def __init__(self, group: WorkerGroup, servers: object) -> None:
-        """`servers`: the group's client in the first process. The others use it only if the script passed a client."""
+        """Send the server addresses from the first process to the others.
+
+        In the first process, `servers` is the group's client. The other processes use `servers` only if it is a
+        `Client` that the script passed, and otherwise create their own client.
+        """
         self.group = group
         self._client, self._owned = servers if isinstance(servers, Client) else None, False
         self._addresses, self._cluster, self.timeout_s = group.decide(
@@ -41,12 +47,15 @@ class Connections:
         return self._client
 
     def divide(self, model: Callable[[], Description]) -> tuple[Share, Description]:
-        """The share of this process, and a description that lists only its shards. Only the first process calls
-        `model`."""
+        """Return this process's share, and a description of the model that lists only the shards in that share.
+
+        All processes must call this method, but only the first process calls the function `model`.
+        """
         found = self.group.decide(lambda: _plain(model()))
         spec, shards = spec_from_proto(pb.ModelSpec.FromString(found.pop("spec"))), found.pop("shards")
         count = min(len(shards), self.group.size)
-        wanted = [at * self.group.size // count for at in range(count)]  # spread, because a group may span machines
+        # Spread the shares evenly over the processes, because a group may span several machines.
+        wanted = [at * self.group.size // count for at in range(count)]
         if new := [index for index in wanted if index not in self._reachable]:
             connected = self.group.collect(lambda: self.group.index in new and self._connect())
             self._reachable |= {index: connected[index] for index in new}

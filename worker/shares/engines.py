@@ -1,8 +1,11 @@
-"""The engines that push and pull one share under the lease of the group's first process.
+"""Defines the engines that push and pull one process's share of a model, when several processes form one rank.
 
-Each one is an ordinary engine for a model that has only this process's shards. It cannot claim or renew the rank. It
-gets the lease from `SharedRank`, and reports there when a server has rejected it. Everything here runs on the client's
-event loop.
+An engine is the client object that sends a rank's steps to the servers. Each engine here works like an ordinary engine,
+for a model that has only this process's shards. However, it cannot claim the rank or renew the rank's lease, because
+the group's first process holds that lease. `SharedRank` passes the lease to the engine, and checks whether a server has
+rejected it.
+
+All code in this module runs on the client's event loop.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from paramserver.worker.shares.share import Share
 
 
 class BorrowedLease(RankLease):
-    """A copy of the first process's lease. That process renews and releases it, so this one never does."""
+    """A copy of the first process's lease. Only the first process renews or releases the lease."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -60,8 +63,13 @@ class BorrowedLease(RankLease):
 
 
 class ShareEngine(Engine):
+    """The engine for one share in synchronous training, and the base class for the other modes."""
+
     def borrow(self, share: Share, step: int, resumed_step: int | None) -> BorrowedLease:
-        """Use this in place of `claim` or `join`, and update the lease at once."""
+        """Create a borrowed lease and start pushing under it. This replaces `claim` and `join`.
+
+        The caller must call `update` on the returned lease immediately.
+        """
         self._share, self.step, self._seen, self._resumed_step = share, step, step, resumed_step
         if isinstance(self.codec, GradientCodec):
             self._feedback = ErrorFeedback(self.layout, self.codec, share.addressed(share.new()))
@@ -82,6 +90,8 @@ class ShareEngine(Engine):
 
 
 class AsyncShareEngine(ShareEngine, AsyncEngine):
+    """The engine for one share in asynchronous training."""
+
     def _note(self, got: dict[int, PulledBlock], *, with_weights: bool) -> None:
         super()._note(got, with_weights=with_weights)
         if got.keys() >= self._share.blocks.keys():
@@ -89,6 +99,8 @@ class AsyncShareEngine(ShareEngine, AsyncEngine):
 
 
 class MemberShareEngine(ShareEngine, MemberEngine):
+    """The engine for one share of a model that is trained in rounds."""
+
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
         self._changed = asyncio.Event()
@@ -102,11 +114,20 @@ def engine_for(mode: Mode) -> type[ShareEngine]:
 
 
 class SharedControl(StepControl):
-    """The norm of a clipped step needs the sums of all blocks (S16 one-norm). Each process reports what the leaders of
-    its blocks have sent, and handles the reports of the others as if it had received those frames itself."""
+    """Controls a clipped step whose blocks are divided among several processes.
+
+    Clipping needs the norm of the summed gradient over all blocks (S16 one-norm), but each process receives only the
+    norms of its own blocks from the servers. The processes therefore exchange these norms through `report` and `merge`.
+    A process handles a merged norm as if it had received that norm from a server.
+    """
 
     def __init__(self, layout: Layout, plan: StepPlan, blocks: int, wake: Callable[[], None]) -> None:
-        """`blocks`: how many this process has. `wake` is called when it begins to wait for the other processes."""
+        """Create the control for one step.
+
+        Args:
+            blocks: The number of blocks in this process's share.
+            wake: Called when this process has the norms of its own blocks, and needs those of the other processes.
+        """
         super().__init__(layout, plan)
         self._own_blocks, self._wake = blocks, wake
         self._own_view, self._own_summed = 0, set[int]()

@@ -1,7 +1,9 @@
-"""Gives a new model its first values from the shares of a group (M3 initial-values-once).
+"""Uploads a new model's initial values from the processes of a group, each of which sends its share of the blocks.
 
-The first process creates the model and holds the initialization lease. Whether values are needed becomes known only
-during that call, so it runs on another thread while the processes wait for its requests together.
+The first process creates the model and holds the initialization lease, which permits uploading the initial values (M3
+initial-values-once). It finds out whether values are needed only in the middle of the call that opens the model. That
+call therefore runs on a separate thread. Meanwhile, the calling threads of all processes wait together, and upload
+their shares if the call requests them.
 """
 
 from __future__ import annotations
@@ -37,11 +39,14 @@ def with_values(
     *,
     with_state: bool = False,
 ) -> T:
-    """Call `function` in the first process, as `Group.decide` does, and send values whenever its argument is used.
+    """Call `function` in the first process, and return its result in all processes.
+
+    `function` receives a `SentByCaller`, which it passes on as the model's initial values. Whenever those values are
+    requested, every process uploads its share.
 
     Args:
         values: Returns this process's share. All processes call it together.
-        with_state: Send the optimizer's first state too, as a load must.
+        with_state: Whether to send the optimizer's initial state too, which is required when replacing a model.
     """
     group, events = connections.group, queue.SimpleQueue[dict[str, Any]]()
     event: dict[str, Any] = {}
@@ -73,7 +78,7 @@ def with_values(
             failure = LeaseGone(lost) if lost else None
         finally:
             if group.leads:
-                with contextlib.suppress(concurrent.futures.InvalidStateError):  # the call has timed out
+                with contextlib.suppress(concurrent.futures.InvalidStateError):  # The call may have timed out.
                     event["reply"].set_exception(failure) if failure else event["reply"].set_result(None)
     result: T = found["result"]
     return result
@@ -89,7 +94,7 @@ def _send(
     *,
     with_state: bool,
 ) -> str:
-    """Returns why the lease was lost, or an empty string if all shares are stored."""
+    """Upload all shares. Return an empty string on success, or else the reason why the lease was lost."""
 
     async def send(client: Client) -> str:
         slots = model.spec.optimizer.first_state(share.elements)[0] if with_state else ()
@@ -114,7 +119,7 @@ def _send(
 def load(
     client: Client, model: Description, values: SentByCaller, record: Record, timeout: float | None
 ) -> Description:
-    """Replace a model with a new generation at step 0 that has these values and this record."""
+    """Replace a model with a new generation that starts at step 0, with these values and this record."""
     loader = Loader(
         network=client._network, cluster=client._cluster, routes=client._routes, catalogue=client._catalogue
     )

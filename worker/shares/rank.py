@@ -1,8 +1,11 @@
-"""A rank that the processes of a group share (E10 one-group-one-worker).
+"""Coordinates the processes of a group that together act as one rank (E10 one-group-one-worker).
 
-The first process has the `Model`, which holds and renews the lease. Every process with a share runs an engine of its
-own in the background. While they wait for these, the processes compare notes in collective calls: the lease, the norms
-of a clipped step, errors, and who is done. So all of them return or raise together.
+The first process has the `Model`, which holds and renews the rank's lease. Each process that has a share of the model's
+blocks runs its own engine, which pushes and pulls those blocks in the background.
+
+While the processes wait for their engines, they exchange reports in collective calls. A report contains the process's
+result or error, the state of the lease, and the block norms of a clipped step. All processes therefore return or raise
+together.
 """
 
 from __future__ import annotations
@@ -30,13 +33,16 @@ from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, Budget
 T = TypeVar("T")
 
 REPORT_S = 0.2
-"""A process reports at once when it is done or needs the others, and otherwise after this time."""
+"""The maximum interval between reports. A process reports earlier if it finishes or needs the others' norms."""
 LOOP_S = 60.0
 """The timeout of calls that wait only for this process's event loop."""
 
 
 class SharedRank:
-    """All processes make the same calls. `model` is None except in the first one."""
+    """The base class of `SharedSteps` and `SharedRounds`.
+
+    All processes must make the same calls in the same order. Only the first process passes a `model`.
+    """
 
     def __init__(self, connections: Connections, model: Model | None) -> None:
         self._connections, self.group, self._model = connections, connections.group, model
@@ -67,11 +73,12 @@ class SharedRank:
         return self._engine
 
     def _lend(self) -> None:
-        """Start the engines, once the first process holds the rank."""
+        """Start the engine of each process. The first process must already hold the rank."""
 
         async def lend() -> list[Any]:
             holder = self._holder
-            await all_of(pusher.close() for pusher in holder._pushers.values())  # a rank has one stream per data group
+            # A rank may have only one stream per data group, so close the model's own streams first.
+            await all_of(pusher.close() for pusher in holder._pushers.values())
             holder._pushers.clear()
             return [self._terms(), holder.step, holder._resumed_step]
 
@@ -123,7 +130,7 @@ class SharedRank:
     def _begin(
         self, work: Callable[[Budget], Coroutine[Any, Any, Any]], timeout: float | None, what: str, *, ends: bool = True
     ) -> None:
-        """Start the work in the background. `ends`: False if it keeps to the budget itself."""
+        """Start `work` on this process's event loop. Pass `ends=False` if `work` enforces the timeout itself."""
         budget = Budget(self._connections.timeout_s if timeout is None else timeout, what)
 
         async def run() -> Any:
@@ -141,14 +148,18 @@ class SharedRank:
         def ended(task: asyncio.Task[T]) -> None:
             self._news.set()
             if not task.cancelled():
-                task.exception()  # `_report` raises it, unless another process has failed first
+                # Mark any exception as retrieved. `_report` raises it, unless another process fails first.
+                task.exception()
 
         task = asyncio.create_task(work)
         task.add_done_callback(ended)
         return task
 
     def _results(self, seconds: float = math.inf) -> list[Any] | None:
-        """Wait for the work, and return its result in each process with a share. None: it continues after that time."""
+        """Wait for the work of all processes, and return one result per process that has a share.
+
+        Return None if the work is still running after `seconds`.
+        """
         deadline = time.monotonic() + seconds
 
         def report() -> dict[str, Any]:
@@ -204,7 +215,7 @@ class SharedRank:
             self._claiming = self._task(claim(terms[1]))
 
     def close(self) -> None:
-        """Stop this process's engine. It makes no collective call, and leaves the model open."""
+        """Stop this process's engine. This method makes no collective call, and leaves the model open."""
 
         async def close(engine: Engine) -> None:
             for task in filter(None, (self._work, self._claiming)):

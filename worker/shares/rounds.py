@@ -1,8 +1,15 @@
-"""A member of a model that is trained in rounds, which a group shares (E2 roster-first).
+"""Lets a group of processes act as one member of a model that is trained in rounds, as in DiLoCo.
 
-Every process with a share reports that the member is ready, follows the roster and pushes its blocks, so an exchange
-continues during local steps without any collective call. A process that is done falls silent. If another one has died,
-the member is therefore taken off the roster like any other. The shares may end at different rounds, and then catch up.
+A member reports that it is ready for a round. The servers then choose the roster, which lists the members that take
+part in the round (E2 roster-first).
+
+Each process has a share of the model's blocks. It independently reports the member as ready, waits for the roster, and
+pushes its blocks. An exchange can therefore continue during local steps without any collective call.
+
+A process stops reporting once it has finished its share. If another process of the group has died, the reports
+therefore stop altogether. The servers then remove the member from the roster, as they would remove any failed worker.
+
+The shares may finish an exchange at different rounds. The shares that are behind then pull the newer weights.
 """
 
 from __future__ import annotations
@@ -38,12 +45,14 @@ log = logging.getLogger("paramserver")
 
 
 class SharedRounds(SharedRank):
+    """Contributes one process's share to each round, and receives that share of the new weights."""
+
     def __init__(self, connections: Connections, model: Model | None, norms: Norms) -> None:
         super().__init__(connections, model)
         self._checks, self._name = Checks(self, norms), self.share.layout.spec.name
         self._joined = self._excluded = False
         self.weights = self.share.new()
-        """The result of the last pull or round. Each of them makes a new array."""
+        """This process's share of the weights from the last pull or round. Each pull or round allocates a new array."""
         self._contribution: tuple[PushKind, Any, int, Buffers] = PushKind.EMPTY, None, 0, NO_BUFFERS
 
     @property
@@ -51,7 +60,11 @@ class SharedRounds(SharedRank):
         return cast(MemberEngine, self.engine)
 
     def _catalogue(self) -> Catalogue:
-        """Only the session that holds a place may report it as ready. These engines send no command in it."""
+        """Return a catalogue client that uses the session of the first process.
+
+        Only the session that holds a rank may report that rank as ready. Sharing the session is safe, because these
+        engines send no commands through it.
+        """
         client = self._connections.client
         if self.group.leads:
             return client._catalogue
@@ -68,7 +81,7 @@ class SharedRounds(SharedRank):
         super()._adopt(lease)
 
     def join(self, timeout: float | None) -> None:
-        """Take a place, unless the group has one."""
+        """Join the run as a member, unless the group has already joined."""
 
         def join() -> bytes:
             self._on_loop(cast(MemberEngine, self._holder).join(), timeout)
@@ -93,8 +106,11 @@ class SharedRounds(SharedRank):
             pass
 
     def _align(self, versions: list[int], timeout: float | None) -> bool:
-        """Bring all shares to the newest of these versions. If some blocks stay behind, use the oldest, as
-        `MemberEngine.pull_newest` does. Returns False if that version is gone."""
+        """Bring all shares to the same version, given the version that each share has now.
+
+        The target is the newest of the versions. If some blocks do not reach it in time, the target is the oldest, as
+        in `MemberEngine.pull_newest`. Return False if the servers no longer have the target version.
+        """
         version, what = max(versions), f"pull of {self._name!r}"
 
         async def arrives(_: Budget) -> bool:
@@ -122,13 +138,13 @@ class SharedRounds(SharedRank):
         return True
 
     def contribute(self, values: Flat, buffers: Mapping[str, npt.NDArray[Any]], weight: int, timeout: float) -> None:
-        """Begin to contribute this share of a pseudo-gradient, which must not change until the round is over.
+        """Start sending this process's share of a pseudo-gradient. `values` must not change until the round is over.
 
         Args:
             buffers: This process's parts of the buffers. They are copied into `values`.
 
         Raises:
-            InvalidArgument, NonFinite, NormTooLarge: Nothing was sent.
+            InvalidArgument, NonFinite, NormTooLarge: The values were rejected, and nothing was sent.
         """
         share = self.share
         integers = {name for name, part in buffers.items() if part.dtype.kind != "f"}
@@ -152,13 +168,13 @@ class SharedRounds(SharedRank):
         self._send((PushKind.GRADIENT, share.addressed(checked), weight, given), timeout)
 
     def sit_out(self, timeout: float) -> None:
-        """Take part in the round as an excluded member."""
+        """Take part in the round with an empty contribution of weight 0, because the values are not finite."""
         if self.group.leads:
             log.warning("%s: this worker is excluded from round %d: its values are not finite", self._name, self.step)
         self._send((PushKind.EMPTY, None, 0, NO_BUFFERS), timeout)
 
     def repeat(self, other: SharedRounds, timeout: float) -> None:
-        """Send the contribution that another member of this group has in flight."""
+        """Send the contribution that `other` has in flight. `other` is another member run by the same processes."""
         self._send(other._contribution, timeout)
 
     def _send(self, contribution: tuple[PushKind, Any, int, Buffers], timeout: float) -> None:
@@ -168,20 +184,23 @@ class SharedRounds(SharedRank):
 
         async def work(_: Budget) -> list[Any]:
             done = await self._member.contribute(kind, gradient, weight, target, WAITS_SHARE * timeout, buffers)
-            self.engine._flight = None  # it refers to the contribution, whose memory is free now
+            self.engine._flight = None  # Drop the reference to the contribution, so that its memory can be freed.
             return [done.step, done.counted]
 
         self._begin(work, timeout, f"round {self.step} of {self._name!r}")
 
     def outcome(self, seconds: float, timeout: float | None) -> dict[str, Any]:
-        """Wait at most so long for the round. The result has `round`, `counted` and `excluded` if it is over, and
-        otherwise `why`. `timeout` limits the time for catching up."""
+        """Wait up to `seconds` for the round to finish.
+
+        If the round has finished, the result has the keys `round`, `counted` and `excluded`. Otherwise, it has the key
+        `why`, which explains the wait. `timeout` limits the pulls that bring all shares to the same version.
+        """
         try:
             results = self._results(seconds)
         except (InvalidArgument, FailedPrecondition):
             if not self._excluded:
                 raise
-            self.pull_newest(timeout)  # an older server cannot list an excluded member
+            self.pull_newest(timeout)  # Older servers reject a contribution of weight 0, so pull instead.
             results = [[self.step, False]]
         if results is None:
             found = self.group.collect(lambda: self._on_loop(self._why()) if self._engine is not None else "")
@@ -196,7 +215,7 @@ class SharedRounds(SharedRank):
         return "" if self._work is None or self._work.done() else self.engine.why()
 
     def lacks_members(self) -> bool:
-        """Whether too few members are left for the round to begin."""
+        """Return whether too few members are left for the round to begin."""
 
         def lacks() -> bool:
             if self._engine is None:

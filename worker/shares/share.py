@@ -1,7 +1,13 @@
-"""Divides the blocks of a model among the processes of a group.
+"""Divides the blocks of a model among the processes of a group. The blocks of one process are its *share*.
 
-A rank has one stream per data group, so the blocks of a data group are never split. A process stores its blocks one
-after the other in ascending order. Its elements of any tensor are therefore contiguous, and are called its *part*.
+A shard is the set of a model's blocks that one data group (a Raft group on the servers) stores. A rank has only one
+stream per data group, so a shard is never split between processes.
+
+A process stores its blocks in one flat array, in ascending order. Its elements of any tensor are therefore contiguous
+in that array, and are called its *part* of the tensor.
+
+For example, take two shards with the blocks {0, 2} and {1, 3}, and a tensor that spans blocks 0 to 2. Process 0 gets
+the first shard, and its part of the tensor is blocks 0 and 2. The part of process 1 is block 1.
 """
 
 from __future__ import annotations
@@ -17,28 +23,30 @@ from paramserver.worker.cluster.catalogue import ShardLocation
 
 
 class Share:
+    """The blocks of one process, and their positions in its flat array."""
+
     def __init__(self, layout: Layout, shards: Sequence[ShardLocation], owners: Sequence[int], index: int) -> None:
-        """`owners`: the processes that take the shards in turn. `index`: this process."""
+        """Assign the shards round-robin to the processes in `owners`. `index` is the index of this process."""
         self.layout, self.owners = layout, owners[: len(shards)]
         self.shards = tuple(shard for at, shard in enumerate(shards) if owners[at % len(owners)] == index)
         self._owner_of = {block: owners[at % len(owners)] for at, shard in enumerate(shards) for block in shard.numbers}
         self.blocks: dict[int, slice] = {}
-        """Where this process stores each of its blocks."""
+        """The position of each of this process's blocks in its flat array."""
         self.elements = 0
         for block in sorted(block for shard in self.shards for block in shard.numbers):
             self.blocks[block] = slice(self.elements, self.elements + layout.block_elements(block))
             self.elements = self.blocks[block].stop
         self.places = {tensor.name: layout.tensor_slice(at) for at, tensor in enumerate(layout.spec.tensors)}
-        """Where each tensor is in the flat space of the complete model."""
+        """The position of each tensor in the flat array of the complete model."""
         self.parts: dict[str, slice] = {}
-        """Where this process stores its part of each tensor. A part may be empty."""
+        """The position of each tensor's part in this process's flat array. A part may be empty."""
         end = 0
         for name in self.places:
             size = sum(stop - start for owner, start, stop in self.pieces(name) if owner == index)
             self.parts[name] = slice(end, end := end + size)
 
     def pieces(self, name: str) -> Iterator[tuple[int, int, int]]:
-        """For each block of a tensor: its process, and the start and the stop of its elements within the tensor."""
+        """Yield (owner, start, stop) for each block that the tensor overlaps, with offsets relative to the tensor."""
         place = self.places[name]
         for block in self.layout.blocks_of(place):
             bounds = self.layout.block_slice(block)
@@ -52,16 +60,19 @@ class Share:
         return np.zeros(self.elements, FLOAT)
 
     def split(self, values: Flat) -> dict[str, Flat]:
-        """Views of the part of each tensor."""
+        """Return a view of each tensor's part of `values`, by tensor name."""
         return {name: values[part] for name, part in self.parts.items()}
 
     def addressed(self, values: Flat, first: int = 0) -> Any:
-        """The values as a step or a pull addresses them: as the flat space of the complete model from `first` on."""
+        """Wrap this process's flat array so that it can be sliced with offsets into the complete model.
+
+        Pushes and pulls use such offsets. Offset 0 of the wrapper corresponds to element `first` of the model.
+        """
         return _Addressed(self, values, first)
 
 
 class _Addressed:
-    """Accepts only the slices of this process's blocks."""
+    """Maps slices of the complete model to a share. Each slice must be exactly one of this process's blocks."""
 
     def __init__(self, share: Share, values: Flat, first: int) -> None:
         self._share, self._values, self._first = share, values, first

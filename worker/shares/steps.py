@@ -1,6 +1,7 @@
-"""The steps of a rank that a group shares, in synchronous and asynchronous training.
+"""Runs synchronous and asynchronous steps for a group of processes that act as one rank.
 
-A step is done when every share has had it, so no process begins the next one earlier (S6 two-versions).
+Each process pushes and pulls only its share of the model's blocks. A step finishes only when the servers have applied
+it to every share. No process begins the next step before then (S6 two-versions).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from paramserver.worker.types.param_groups import Hyperparameters, plan_of
 
 @dataclass(slots=True)
 class ShareTarget:
-    """A `Target` for the weights of one share."""
+    """The destination (a `Target`) into which a pull or a step writes the weights of one share."""
 
     flat: Any
     version: int = 0
@@ -39,49 +40,55 @@ class ShareTarget:
 
 
 class SharedSteps(SharedRank):
+    """Pushes the gradients and pulls the weights of one process's share."""
+
     def __init__(self, connections: Connections, model: Model | None, norms: Norms) -> None:
         super().__init__(connections, model)
         self._checks = Checks(self, norms)
         self.gradient = self.share.new()
-        """The caller writes the gradients and the buffers here before `push`."""
+        """This process's share of the gradients and buffers. The caller fills it before `push`."""
         self.weights = self.share.new()
-        """Pulls and steps write here."""
+        """This process's share of the weights. Pulls and steps write into it."""
         self._received = ShareTarget(self.share.addressed(self.weights))
         self._checksums: dict[int, int] = {}
-        """Of the blocks in `weights` that were kept in the last step."""
+        """The checksums of the blocks in `weights` that the last step left unchanged."""
         self._pulled_apart: set[int] = set()
         self._filled: set[str] = set()
-        """The tensors that are not zero in `gradient`."""
+        """The tensors that may have nonzero values in `gradient`."""
         self._unsent: tuple[Any, ...] | None = None
         self._mixed = False
-        """Whether the shares in `weights` are of different versions."""
+        """Whether the processes have different versions of the weights."""
         self._lend()
 
     def _what(self, call: str) -> str:
         return f"{call} of {self.share.layout.spec.name!r}"
 
     def select(self, codec: Codec | None, others: Collection[int]) -> None:
-        """Steps receive their weights in `codec`, or None for the model's, and pull the `others` blocks afterwards."""
+        """Choose the codec in which steps receive their weights. None selects the model's codec.
+
+        The blocks in `others` do not use that codec, and are pulled separately after each step.
+        """
         self._pulled_apart = set(others)
         if self._engine is not None:
             self._on_loop(self._engine.select(codec or self.weights_codec))
 
     def pull(self, timeout: float | None, version: int | None = None) -> None:
-        """Fill `weights` with that version, or with the one for the next step."""
+        """Fill `weights` with the given version, or by default with the weights for the next step."""
 
         async def work(_: Budget) -> int:
             await self.engine.pull(self._received, version=version)
             return self.engine.step
 
         self._checksums, self._control = {}, None
-        # In elastic training, the other ranks may have continued without this one while some shares were pulled.
+        # In elastic training, the other ranks may advance the model while the shares are being pulled. Repeat the pull
+        # until all shares are at the same step.
         while len(set(steps := self._run(work, timeout, self._what("pull")))) > 1:
             self._set_step(max(steps))
         self._set_step(steps[0])
         self._mixed = False
 
     def pull_exactly(self, version: int, timeout: float | None) -> Flat:
-        """A new array with this share of a version in float32, whatever the rank's codec is."""
+        """Return this process's share of a version as a new float32 array, regardless of the rank's codec."""
         values = self.share.new()
 
         async def work(_: Budget) -> None:
@@ -106,17 +113,17 @@ class SharedSteps(SharedRank):
         codecs: Mapping[int, Codec],
         resting: Collection[int],
     ) -> None:
-        """Check the step and begin it. `wait` must follow.
+        """Validate and prepare the step. The caller must then call `wait`, which sends it.
 
         Args:
             names: The tensors that have a gradient.
             buffers: The buffers that have new values.
-            skip: Skip the step on all ranks.
-            codecs: By block, codecs that replace the rank's.
-            resting: The blocks that are expected to keep their weights, which are then not received.
+            skip: Whether to skip the step on all ranks.
+            codecs: The gradient codec of each block that does not use the rank's codec.
+            resting: The blocks that are expected to stay unchanged. They are downloaded only if they do change.
 
         Raises:
-            InvalidArgument, NonFinite, NormTooLarge: Nothing was sent.
+            InvalidArgument, NonFinite, NormTooLarge: The step was rejected, and nothing was sent.
         """
         share, layout, step = self.share, self.share.layout, self.step
 
@@ -151,7 +158,7 @@ class SharedSteps(SharedRank):
         """Wait until the step is applied and `weights` holds its result. After an error, call this again.
 
         Returns:
-            The resting blocks that have kept their weights.
+            The blocks from the `resting` argument of `push` whose weights have not changed.
         """
 
         async def work(budget: Budget) -> list[Any]:
