@@ -1,1 +1,22 @@
-"""The parts of `paramserver.torch.DistributedOptimizer`."""
+"""Implements `paramserver.torch`, the adapter for PyTorch.
+
+`DistributedOptimizer` trains a module through the servers. Its modules are, in reading order:
+
+- `optimizer`: The public class, which delegates to one participant.
+- `participant`: The base class of the participants. It starts state tracking and resumes a run.
+- `single_process`: The participant for a rank that is one process.
+- `worker_update`, `own_optimizers`: The participant that runs the script's optimizer on the workers.
+- `groups`: The participant for a rank that is a DDP or FSDP2 process group.
+- `settings`, `ungrouped`, `hyperparameters`: Translate the script's optimizer for the servers.
+- `gradients`: Collects the gradients during `backward()`.
+- `weights`: Copies the servers' weights into the module.
+- `state`: Stores and restores the objects that the script passes to `track()`.
+
+The other features are:
+
+- `diloco`, `diloco_replica`: DiLoCo training.
+- `embeddings`, `tables`: Embedding modules whose rows are stored on the servers.
+- `collectives`: A `torch.distributed` backend that communicates through the servers.
+
+The helper modules are `connection`, `module_tensors`, `process_group`, `run_facts` and `sync_batchnorm`.
+"""

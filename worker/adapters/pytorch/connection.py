@@ -1,5 +1,8 @@
-"""Opens a model for an optimizer. Optimizers that take their servers from the environment share one client, because
-only one client at a time can use the session file of `paramserver launch`."""
+"""Connects an optimizer to the servers, and waits until its rank is free.
+
+Optimizers that read the server addresses from the environment share one client. They must share it because only one
+client at a time can use the session file that `paramserver launch` provides.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ log = logging.getLogger("paramserver")
 
 _RETRY_S = 0.25
 _EXPIRY_S = 10.0
-"""How long the servers may take to free a rank after its lease has ended."""
+"""The time that the servers may need to free a rank after its lease has expired."""
 
 _lock = threading.Lock()
 _shared: dict[tuple[int, str, str], Client] = {}
@@ -29,8 +32,13 @@ _users: Counter[Client] = Counter()
 
 
 class OptimizerClient:
+    """One optimizer's reference to a client, which other optimizers may share."""
+
     def __init__(self, servers: str | Sequence[str] | Client | None, timeout: float | None, default: float) -> None:
-        """`timeout`: the caller's, for every call. `default`: for the calls of a new client if that is None."""
+        """Use the client that is passed as `servers`, reuse the shared client, or connect a new one.
+
+        `timeout` is the caller's timeout for every call. If it is None, a new client uses `default` for its calls.
+        """
         self._owned = not isinstance(servers, Client)
         if isinstance(servers, Client):
             self.client = servers
@@ -48,7 +56,7 @@ class OptimizerClient:
         self.client = client
 
     def close(self) -> None:
-        """Close the client if no other optimizer uses it, unless the caller passed it."""
+        """Close the client if this is its last user. A client that the caller passed in stays open."""
         if not self._owned:
             return
         with _lock:
@@ -61,7 +69,11 @@ class OptimizerClient:
 
 
 def once_free(open_model: Callable[[], Model]) -> Model:
-    """Open a model, waiting for the lease of a dead worker that held the rank. Raises RankTaken if it is renewed."""
+    """Call `open_model`, and retry until the lease of the rank's previous holder has expired.
+
+    Raises:
+        RankTaken: The previous holder is still alive and renews its lease, or the rank was not freed in time.
+    """
     left_ms = deadline = math.inf
     while True:
         try:

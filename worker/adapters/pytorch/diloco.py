@@ -1,6 +1,7 @@
-"""DiLoCo for PyTorch: many local steps between two exchanges, for low-bandwidth links and elastic training.
+"""Implements DiLoCo for PyTorch, in which workers make many local steps between two exchanges of their weights.
 
-This module connects a module and its optimizer to the framework-independent `local_steps.Run`.
+DiLoCo suits low-bandwidth links and elastic training. This module connects a PyTorch module and its optimizer to
+`DiLoCoRun` in the `local_steps` package, which implements the algorithm for all frameworks.
 """
 
 from __future__ import annotations
@@ -39,11 +40,12 @@ log = logging.getLogger("paramserver.diloco")
 
 
 class DiLoCo:
-    """Exchanges the parameters and buffers of a module in rounds while any PyTorch optimizer trains it.
+    """Exchanges the parameters and buffers of a module in rounds, while any PyTorch optimizer trains the module.
 
-    After `sync_every` steps of the inner optimizer, each worker contributes what these steps changed (its
-    pseudo-gradient). The servers apply the outer optimizer to the mean, and the worker continues from the result.
-    Workers may join, fail and leave at any time. A DDP or FSDP2 process group is one worker. This is a context manager.
+    After `sync_every` steps of the inner optimizer, each worker sends the change in its weights (its pseudo-gradient).
+    The servers apply the outer optimizer to the mean of these changes, and each worker continues from the result.
+    Workers may join, fail and leave at any time. A DDP or FSDP2 process group counts as one worker. You can use this
+    class as a context manager.
 
     Example:
         ```python
@@ -77,36 +79,39 @@ class DiLoCo:
         process_group: ProcessGroup | None = None,
         **options: Any,
     ) -> None:
-        """Open or create the run, join it, and set `net` to its newest weights: at first those of the first worker.
+        """Open or create the run, join it, and set `net` to the run's newest weights.
+
+        A new run starts from the weights of its first worker.
 
         Args:
             net: The module. It may be compiled, wrapped in DistributedDataParallel, or sharded with `fully_shard`.
-            inner: Any optimizer of PyTorch, also as Accelerate or Lightning wraps it. Its state is not exchanged.
+            inner: Any PyTorch optimizer, which Accelerate or Lightning may have wrapped. Its state is not exchanged.
             name: The name of the run.
-            servers: As for `paramserver.connect`, or a `paramserver.Client`, which stays open when this is closed.
+            servers: The addresses, as for `paramserver.connect`, or a `paramserver.Client`, which `close` leaves open.
                 None reads the environment that `paramserver launch` sets.
             sync_every: The number of local steps between two exchanges of a parameter.
-            outer: The optimizer that the servers apply to the mean pseudo-gradient. None is
-                `momentum(0.7, 0.9, nesterov=True)`. `sgd(1.0)` averages the workers' weights, which is local SGD.
-            codec: How pseudo-gradients are sent: "bf16", "fp32", "fp16", "int8" or "topk".
-            fragments: The number of parts that are exchanged in turn, spread over `sync_every` steps. A run keeps it.
-            delay: The number of local steps that continue while a fragment is exchanged.
-            alpha: The share of the local weights that is kept after an exchange, from 0 to 1.
+            outer: The optimizer that the servers apply to the mean pseudo-gradient. The default is `momentum(0.7, 0.9,
+                nesterov=True)`. `sgd(1.0)` averages the workers' weights, which is local SGD.
+            codec: The encoding of pseudo-gradients: "bf16", "fp32", "fp16", "int8" or "topk".
+            fragments: The number of parts into which the model is split. The parts are exchanged in turn, spread over
+                `sync_every` steps. You cannot change this number for an existing run.
+            delay: The number of local steps that the worker makes while a fragment is being exchanged.
+            alpha: The fraction of the local weights that is kept after an exchange, from 0 to 1.
             min_workers: The number of workers that a round waits for. A process group counts once.
-            grace: The seconds for which a round then waits for the remaining workers.
-            weight: This worker's weight in the mean. None is its number of local steps.
-            late: What happens to local steps that miss their round: "drop" discards them, and "carry" adds them to
-                the next round. A warning is logged in both cases.
-            timeout: Seconds for opening the run. None uses the client's timeout.
-            process_group: The processes that form this worker, all of which must make this call. None uses the group
-                of a DDP or FSDP2 module, and otherwise only this process.
-            **options: Those of `Client.model`: weights_codec, log_codec, clip_norm, reject_norm, non_finite and
+            grace: The seconds that a round waits for the remaining workers once `min_workers` are ready.
+            weight: This worker's weight in the mean. The default is its number of local steps.
+            late: What happens to local steps that miss their round: "drop" discards them, and "carry" adds them to the
+                next round. A warning is logged in both cases.
+            timeout: The seconds allowed for opening the run. The default is the client's timeout.
+            process_group: The processes that form this worker, all of which must make this call. The default is the
+                group of a DDP or FSDP2 module. For any other module, the default is this process alone.
+            **options: These options of `Client.model`: weights_codec, log_codec, clip_norm, reject_norm, non_finite and
                 block_bytes.
 
         Raises:
             InvalidArgument: An option or a tensor is not supported, or the processes of the group disagree.
             FailedPrecondition: The frozen parameters differ from the run's, or a process of the group is missing.
-            SpecMismatch: The run exists with other tensors or options.
+            SpecMismatch: The run exists with different tensors or options.
             ResourceExhausted: The run already has the maximum number of workers.
             Unavailable: No server responds.
         """
@@ -175,8 +180,10 @@ class DiLoCo:
 
     @property
     def models(self) -> tuple[Model, ...]:
-        """The `paramserver.Model` of each fragment; empty except in the first process of a group. Its `why()` reports
-        what an exchange waits for."""
+        """The `paramserver.Model` of each fragment. In a process group, only the first process has models.
+
+        Call `why()` on a model to find out what its exchange is waiting for.
+        """
         return tuple(self._run.models)
 
     @property
@@ -187,18 +194,22 @@ class DiLoCo:
 
     @property
     def global_step(self) -> int:
-        """The position of the run in local steps: `round * sync_every` plus the steps since.
+        """The position of the run in local steps: `round * sync_every` plus the steps since the last round.
 
-        A restarted or new worker begins at the run's position, so a learning-rate schedule that is a function of this
-        value continues. After a late or slow exchange it jumps to the position of the other workers.
+        A restarted or new worker begins at the run's position. If you compute the learning rate from this value, the
+        schedule therefore continues correctly. After a late or slow exchange, the value jumps to the position of the
+        other workers.
         """
         self._run.position_is_known = True
         return self._run.global_step
 
     def steps(self, *, rounds: int) -> Iterator[int]:
-        """Count this worker's local steps from 0 until the run has completed `rounds` rounds.
+        """Yield the numbers of this worker's local steps, from 0, until the run has completed `rounds` rounds.
 
-        If it has completed them before, a restart logs a warning, and a new trial raises FailedPrecondition.
+        If the run has already completed that many rounds, a restarted script only logs a warning.
+
+        Raises:
+            FailedPrecondition: The run is already complete, and the script is a new trial that reuses its name.
         """
         return self._run.steps(rounds)
 
@@ -219,7 +230,9 @@ class DiLoCo:
         for parameter, state in list(self._inner.state.items()):
             if id(parameter) not in self._has_state:
                 del self._inner.state[parameter]
-            else:  # some optimizers create their state only in their constructor
+            else:
+                # Zero the state instead of deleting it, because some optimizers create their state only in their
+                # constructor.
                 for value in filter(torch.is_tensor, state.values()):
                     local_part(value).zero_()
 
@@ -240,7 +253,7 @@ class DiLoCo:
     def close(self) -> None:
         """Leave the run, remove the hooks, and close the client unless it was passed to the constructor.
 
-        Local steps since the last exchange stay in the parameters, but reach no other worker.
+        The parameters keep the effect of the local steps since the last exchange, but no other worker receives it.
 
         Raises:
             FailedPrecondition: The call is made in a callback of the client.
@@ -262,7 +275,7 @@ class DiLoCo:
 
 
 def _unwrapped(inner: Any) -> torch.optim.Optimizer:
-    """The optimizer that makes the steps. The wrappers of Accelerate and Lightning keep it as `optimizer`."""
+    """Return the optimizer inside any Accelerate or Lightning wrappers, which store it as `optimizer`."""
     while isinstance(getattr(inner, "optimizer", None), torch.optim.Optimizer):
         inner = inner.optimizer
     if not isinstance(inner, torch.optim.Optimizer):

@@ -1,4 +1,8 @@
-"""A PyTorch module as the `Replica` of a DiLoCo worker, and the checks that nothing it trains stays local."""
+"""Gives DiLoCo access to the tensors of a PyTorch module, and checks that every trained parameter is exchanged.
+
+`TorchReplica` implements the `Replica` interface of the `local_steps` package, which reads and writes a worker's local
+copy of the model. `Watch` performs the checks.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +32,10 @@ OUTSIDE_HINT = "pass a module that contains all parameters, such as a torch.nn.M
 
 
 class TorchReplica:
+    """Reads and writes the tensors of a module as NumPy arrays."""
+
     def __init__(self, tensors: ModuleTensors, group: TorchGroup) -> None:
-        """Raises InvalidArgument for a tensor whose type cannot be exchanged."""
+        """Describe each tensor of the module. Raises InvalidArgument if a tensor's type cannot be exchanged."""
         self._tensors, self._group = tensors, group
         self.entries: dict[str, TensorEntry] = {}
         for name in tensors:
@@ -68,12 +74,14 @@ class TorchReplica:
         whole = self._group.gather(self._tensors[name])
         if whole is None:
             return b""
-        # Rounded, so that workers may keep the same frozen weights in float32 or in bfloat16.
+        # Round to bfloat16 first, so that float32 and bfloat16 copies of the same frozen weights get the same digest.
         values = whole.to_dense().bfloat16() if whole.is_floating_point() else whole.to_dense()
         return digest([bytes_of(values).numpy().data])
 
 
 class _Parts:
+    """Reads and writes only the part of each tensor that this process of a group exchanges with the servers."""
+
     def __init__(self, tensors: ModuleTensors, exchange: ShareExchange) -> None:
         self._tensors, self._exchange = tensors, exchange
 
@@ -102,7 +110,7 @@ def _round(values: Array, dtype: torch.dtype) -> None:
 
 
 class Watch:
-    """Rejects what would make a worker's model differ from the run's unnoticed."""
+    """Detects changes that would silently make this worker's model differ from the model of the run."""
 
     def __init__(self, tensors: ModuleTensors, inner: torch.optim.Optimizer, exchanged: Collection[str]) -> None:
         self._tensors, self._inner = tensors, inner
@@ -110,7 +118,10 @@ class Watch:
         self._shared_ids = set(map(id, self._shared.values()))
         self._names = {id(one): name for name, one in tensors.parameters.items()}
         self._before: dict[str, Fingerprint] = {}
-        """Of all parameters from the moment at which weights might be loaded, until the next local step."""
+        """The fingerprints of all parameters, taken at construction or just before `load_state_dict` runs.
+
+        The next local step compares the parameters with these fingerprints, and then clears them.
+        """
         self._loaded = False
         self._remember()
         modules = tensors.module.modules()
@@ -125,11 +136,16 @@ class Watch:
             self._before = fingerprints({name: local_part(one) for name, one in self._tensors.parameters.items()})
 
     def accept(self) -> None:
-        """The parameters were set to the run's weights, so only the frozen ones can still differ."""
+        """Forget the fingerprints of the exchanged parameters, which were just set to the run's weights."""
         self._before = {name: known for name, known in self._before.items() if name not in self._shared}
 
     def before_step(self) -> None:
-        """Raises FailedPrecondition."""
+        """Check the parameters before a local step.
+
+        Raises:
+            FailedPrecondition: Weights were loaded after DiLoCo was created, or the step would train a parameter that
+                is not exchanged.
+        """
         parameters = self._tensors.parameters
         changed = differing(self._before, {name: local_part(parameters[name]) for name in self._before})
         if changed and self._loaded:
@@ -138,7 +154,7 @@ class Watch:
                 "result of local steps",
                 "load weights before you create DiLoCo, under a new name; diloco.reset() undoes the change",
             )
-        if changed:  # clamping and Embedding(max_norm=) do this on purpose
+        if changed:  # Only warn, because clamping and Embedding(max_norm=) change parameters on purpose.
             log.warning(
                 "parameter %r was changed before the first local step, and the change is contributed as if it had "
                 "been learned; set initial weights before you create DiLoCo",
@@ -151,7 +167,10 @@ class Watch:
                     raise self._not_exchanged(self._names.get(id(parameter)))
 
     def before_exchange(self) -> None:
-        """Raises FailedPrecondition. Another optimizer than the inner one may train a parameter, too."""
+        """Raise FailedPrecondition if the module's structure has changed, or a trainable parameter is not exchanged.
+
+        `before_step` checks only the parameters of the inner optimizer, but the script may have other optimizers too.
+        """
         self._tensors.check_unchanged()
         for name, parameter in self._tensors.parameters.items():
             if name not in self._shared and parameter.requires_grad:

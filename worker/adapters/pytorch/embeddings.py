@@ -1,8 +1,10 @@
-"""`Embedding` and `EmbeddingBag`, whose rows are a table on the servers.
+"""Defines `Embedding` and `EmbeddingBag` modules whose rows are stored in a table on the servers.
 
-A forward pass looks up the distinct keys and applies PyTorch's own function to them. The backward pass adds their
-gradients to the `grad` of the module's only parameter, a placeholder with one row per key that has a gradient.
-PyTorch's `zero_grad`, groups, `requires_grad_` and `GradScaler` therefore treat a table like any other parameter.
+A forward pass fetches the row of each distinct key, and then applies PyTorch's own embedding function to those rows.
+
+Each module has a single parameter, which is only a placeholder. The backward pass accumulates the gradients of the rows
+in the placeholder's `grad`, with one row per key that has a gradient. Because of the placeholder, `zero_grad`,
+parameter groups, `requires_grad_` and `GradScaler` treat a table like any other parameter.
 """
 
 from __future__ import annotations
@@ -47,14 +49,14 @@ _UNWRAPPED = ("", "_orig_mod", "_checkpoint_wrapped_module")
 
 Counts: TypeAlias = npt.NDArray[np.int64]
 Read: TypeAlias = Callable[[Distinct], Flat]
-"""Returns a new array with one row per distinct key."""
+"""A function that looks up distinct keys, and returns a new array with one row per key."""
 
 _modules: weakref.WeakSet[TableModule] = weakref.WeakSet()
 _accumulating = threading.Lock()
 
 
 class TableModule(torch.nn.Module):
-    """What `Embedding` and `EmbeddingBag` share."""
+    """The common base class of `Embedding` and `EmbeddingBag`."""
 
     touched: torch.nn.Parameter
     num_embeddings: Any
@@ -71,7 +73,8 @@ class TableModule(torch.nn.Module):
         place: Mapping[str, Any],
         options: Mapping[str, Any],
     ) -> None:
-        torch.nn.Module.__init__(self)  # the next base class would allocate all rows
+        # Skip the constructor of PyTorch's embedding class, which would allocate all rows.
+        torch.nn.Module.__init__(self)
         if max_norm is not None:
             raise InvalidArgument(
                 "max_norm is not supported, because a lookup cannot change a table", "normalize the output instead"
@@ -100,18 +103,21 @@ class TableModule(torch.nn.Module):
     def _reset(self) -> None:
         self._read: Read | None = None
         self._unstored_padding: Flat | None = None
-        """What the padding key reads as if it has no row, or None if its row is always zeros."""
+        """The row that a lookup returns for the padding key if the table does not store that key.
+
+        The module replaces this row with zeros. None means that the padding row is always replaced with zeros.
+        """
         self._notify: Callable[[], None] | None = None
-        """Tells the optimizer that trains the table about a new gradient."""
+        """The callback that reports a new gradient to the optimizer that trains the table."""
         self._hashes: Hashes = np.empty(0, HASH)
-        """The key of each row of `touched.grad`."""
+        """The hashed key of each row of `touched.grad`."""
         self._counts: Counts = np.empty(0, np.int64)
         self._grad_version = 0
         self._placeholder_version = self.touched._version
         _modules.add(self)
 
     def _spec(self, optimizer: RowOptimizer) -> TableSpec:
-        """Return the description of the table with this optimizer. Raises InvalidArgument."""
+        """Return the spec of the table, using this optimizer. Raises InvalidArgument for an invalid option."""
         return table(self.embedding_dim, optimizer, **self._options)
 
     @property
@@ -119,7 +125,11 @@ class TableModule(torch.nn.Module):
         return bool(self._options.get("expire_after_steps"))
 
     def _connect(self, read: Read, spec: TableSpec) -> None:
-        """The table decides what the padding row is, so training and serving agree however the module was built."""
+        """Connect the module to a table.
+
+        The padding row is derived from the table's spec instead of this module's options. Training and serving
+        therefore use the same padding row, even if they construct the module with different options.
+        """
         self._read, self._unstored_padding = read, None
         if self.padding_idx is not None and not spec.expire_after_steps:
             self._unstored_padding = initial_rows(spec, hashed(np.array([self.padding_idx])))[0]
@@ -128,7 +138,11 @@ class TableModule(torch.nn.Module):
 
     @torch._disable_dynamo
     def _look_up(self, keys: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, int | None]:
-        """The position of each key among the distinct rows, these rows, and the position of the padding row."""
+        """Fetch the rows of the distinct keys.
+
+        Returns:
+            The row index of each key, the rows, and the index of the padding row (None if no key is the padding key).
+        """
         if self._read is None:
             raise FailedPrecondition(
                 f"{type(self).__name__} is not connected to a table",
@@ -168,14 +182,19 @@ class TableModule(torch.nn.Module):
                 indexes = to_device(torch.from_numpy(places), total.device)
                 gradient = total.index_add_(0, indexes, torch.cat([earlier, gradient]))
             self.touched.grad = None
-            self.touched.data = gradient.new_zeros(()).expand(gradient.shape)  # `grad` must have the same shape
+            # Resize the placeholder without allocating memory, because PyTorch requires `grad` to have the parameter's
+            # shape.
+            self.touched.data = gradient.new_zeros(()).expand(gradient.shape)
             self.touched.grad = gradient.contiguous()
             self._hashes, self._counts, self._grad_version = hashes, counts, self.touched.grad._version
         if self._notify is not None:
             self._notify()
 
     def _gradient(self) -> torch.Tensor | None:
-        """After `zero_grad(set_to_none=False)` no row has a gradient, as with a sparse gradient of PyTorch."""
+        """Return the accumulated gradient of the rows, or None.
+
+        After `zero_grad(set_to_none=False)` the result has no rows, which matches PyTorch's sparse gradients.
+        """
         gradient = self.touched.grad
         if gradient is not None and gradient._version != self._grad_version and not gradient.any():
             self._hashes, self._counts = self._hashes[:0], self._counts[:0]
@@ -183,9 +202,10 @@ class TableModule(torch.nn.Module):
         return gradient
 
     def _batch(self, gradient: torch.Tensor) -> RowGradients:
-        """`gradient` is the result of `_gradient`, in host memory."""
+        """Pair the gradient's rows with their keys. `gradient` is the result of `_gradient`, copied to host memory."""
         hashes, counts, rows = self._hashes, self._counts, gradient.float().contiguous().numpy()
-        if self.padding_idx is not None and self._expires:  # a zero gradient keeps its row from expiring
+        # Add a zero gradient for the padding key, so that its row does not expire.
+        if self.padding_idx is not None and self._expires:
             padding = hashed(np.array([self.padding_idx]))
             at = hashes.searchsorted(padding)
             hashes, counts, rows = (
@@ -197,7 +217,7 @@ class TableModule(torch.nn.Module):
             hashes, rows, np.minimum(counts, ADMIT_AFTER_MAX).astype(np.uint8) if self._counted else None
         )
 
-    # --- what PyTorch expects of a module
+    # --- overrides of torch.nn.Module
 
     def __getattr__(self, name: str) -> Any:
         if name == "weight":
@@ -205,7 +225,11 @@ class TableModule(torch.nn.Module):
         return super().__getattr__(name)
 
     def apply(self, fn: Callable[[torch.nn.Module], None]) -> Self:
-        """Call `fn` with this module. Raises InvalidArgument if it initializes `weight`, which would have no effect."""
+        """Call `fn` with this module.
+
+        Raises:
+            InvalidArgument: `fn` initializes `weight`, which would have no effect on the table.
+        """
         trained = self.touched.requires_grad
         mock = torch.nn.Parameter(torch.full((2, self.embedding_dim), _MOCK_VALUE), trained)
         self.__dict__["weight"] = mock
@@ -229,7 +253,7 @@ class TableModule(torch.nn.Module):
             )
 
     def register_parameter(self, name: str, param: torch.nn.Parameter | None) -> None:
-        """Raises InvalidArgument for `weight`, because a table cannot be tied to a tensor."""
+        """Register a parameter. Raises InvalidArgument for `weight`, because a table cannot be tied to a tensor."""
         if name == "weight":
             raise InvalidArgument(_NO_WEIGHT)
         super().register_parameter(name, param)
@@ -256,18 +280,18 @@ class TableModule(torch.nn.Module):
         self._reset()
 
     def extra_repr(self) -> str:
-        """Return the arguments for `repr`. It raises nothing."""
+        """Return the arguments that `repr` shows. Raises nothing."""
         shown = {"padding_idx": self.padding_idx, **self._options, "optimizer": self.optimizer}
         options = "".join(f", {name}={value}" for name, value in shown.items() if value is not None)
         return f"{self.num_embeddings}, {self.embedding_dim}{options}"
 
     @classmethod
     def from_pretrained(cls, embeddings: torch.Tensor, freeze: bool = True, **options: Any) -> Self:
-        """Create a module whose table starts with these rows, unless the model already exists on the servers.
+        """Create a module whose table starts with these rows. If the model already exists, the table keeps its rows.
 
         Args:
-            embeddings: A matrix. The row numbers are the keys.
-            freeze: Do not train the table.
+            embeddings: A matrix whose row numbers are the keys.
+            freeze: Whether to exclude the table from training.
             **options: The other arguments of the constructor.
 
         Raises:
@@ -280,7 +304,7 @@ class TableModule(torch.nn.Module):
 
 
 class _Rows(torch.autograd.Function):
-    """Makes the rows depend on the placeholder, and passes their gradient to a function."""
+    """Connects the fetched rows to the placeholder in the autograd graph, and passes their gradient to a callback."""
 
     @staticmethod
     def forward(context: Any, _: torch.Tensor, rows: torch.Tensor, add: Callable[[torch.Tensor], None]) -> torch.Tensor:
@@ -291,7 +315,7 @@ class _Rows(torch.autograd.Function):
     def backward(context: Any, *gradients: torch.Tensor) -> tuple[None, None, None]:
         try:
             torch._C._will_engine_execute_node(context.next_functions[0][0])
-        except RuntimeError:  # which it raises for a parameter only within torch.autograd.grad
+        except RuntimeError:  # For a parameter, PyTorch raises this error only inside torch.autograd.grad.
             raise InvalidArgument(
                 "torch.autograd.grad cannot return the gradient of an embedding table",
                 "use backward(), or differentiate with respect to the module's output",
@@ -301,10 +325,10 @@ class _Rows(torch.autograd.Function):
 
 
 class Embedding(TableModule, torch.nn.Embedding):
-    """A replacement for `torch.nn.Embedding` whose rows are an embedding table on the servers.
+    """A replacement for `torch.nn.Embedding` whose rows are stored in an embedding table on the servers.
 
-    `DistributedOptimizer` finds it in the module and names the table after its path, such as `"users"`. It has no
-    `weight`, and its rows are not in the `state_dict`.
+    `DistributedOptimizer` finds this module in your network, and names the table after the module's path, such as
+    `"users"`. The module has no `weight`, and its `state_dict` does not contain the rows.
     """
 
     def __init__(
@@ -322,13 +346,14 @@ class Embedding(TableModule, torch.nn.Embedding):
         dtype: torch.dtype | None = None,
         **table: Any,
     ) -> None:
-        """Describe the table. The other arguments are those of `torch.nn.Embedding`.
+        """Configure the table. Arguments that are not listed here have the same meaning as in `torch.nn.Embedding`.
 
         Args:
-            num_embeddings: None accepts every int64 as a key. With a number, other keys than 0 to that number minus 1
-                raise `IndexError`, and it is the default of `max_rows`.
+            num_embeddings: The number of keys, which is also the default of `max_rows`. A key outside
+                `range(num_embeddings)` raises `IndexError`. None accepts every int64 as a key.
             embedding_dim: The number of values in a row.
-            padding_idx: A key whose row is never updated. It is zeros unless it is pretrained, and takes one row.
+            padding_idx: A key whose row is never updated. The row holds zeros unless it is pretrained, and it counts
+                toward `max_rows`.
             max_norm: Not supported.
             sparse: Ignored. An optimizer always updates only the rows that have a gradient.
             **table: `max_rows`, `optimizer`, `admit_after`, `expire_after_steps`, `init_scale`, `seed` and `buckets`,
@@ -355,7 +380,7 @@ class Embedding(TableModule, torch.nn.Embedding):
 
 
 class EmbeddingBag(TableModule, torch.nn.EmbeddingBag):
-    """A replacement for `torch.nn.EmbeddingBag` whose rows are an embedding table on the servers."""
+    """A replacement for `torch.nn.EmbeddingBag` whose rows are stored in an embedding table on the servers."""
 
     def __init__(
         self,
@@ -373,7 +398,7 @@ class EmbeddingBag(TableModule, torch.nn.EmbeddingBag):
         dtype: torch.dtype | None = None,
         **table: Any,
     ) -> None:
-        """Describe the table, with the arguments of `torch.nn.EmbeddingBag` and of `Embedding`.
+        """Configure the table. The arguments are the same as for `torch.nn.EmbeddingBag` and `Embedding`.
 
         Raises:
             InvalidArgument: An argument is invalid, or `max_norm` or `scale_grad_by_freq` is set.
@@ -393,7 +418,7 @@ class EmbeddingBag(TableModule, torch.nn.EmbeddingBag):
         offsets: torch.Tensor | None = None,
         per_sample_weights: torch.Tensor | None = None,
     ) -> torch.Tensor:
-        """Return one pooled row per bag, as `torch.nn.EmbeddingBag` does. It raises the errors of `Embedding`."""
+        """Return one pooled row per bag, as `torch.nn.EmbeddingBag` does. Raises the same errors as `Embedding`."""
         positions, rows, padding = self._look_up(input)
         return torch.nn.functional.embedding_bag(
             positions,
@@ -407,7 +432,7 @@ class EmbeddingBag(TableModule, torch.nn.EmbeddingBag):
 
 
 def tables_in(source: torch.nn.Module | Iterable[Any]) -> dict[str, TableModule]:
-    """The tables of a module, or of its named parameters, by name."""
+    """Return the table modules in `source` by table name. `source` is a module or its named parameters."""
     owners = {id(module.touched): module for module in list(_modules)}
     found = {}
     for pair in source.named_parameters() if isinstance(source, torch.nn.Module) else source:
@@ -418,7 +443,7 @@ def tables_in(source: torch.nn.Module | Iterable[Any]) -> dict[str, TableModule]
 
 
 def check_no_tables(module: torch.nn.Module, feature: str) -> None:
-    """Raises InvalidArgument if the module has tables."""
+    """Raise InvalidArgument if the module contains tables. `feature` names the feature that does not support them."""
     if names := tables_in(module):
         raise InvalidArgument(
             f"the module has embedding tables ({listed(map(repr, names), ', ')}), which {feature} does not support",
@@ -430,11 +455,11 @@ def attach_tables(module: torch.nn.Module, tables: Mapping[str, Any]) -> None:
     """Connect the `Embedding` and `EmbeddingBag` modules in `module` to existing tables, for inference.
 
     Args:
-        module: A module with the structure of the one that is trained. Load its dense weights afterwards.
+        module: A module with the same structure as the trained module. Load its dense weights afterwards.
         tables: `weights.tables` of a version that a `Subscriber` returned, or `model.tables`.
 
     Raises:
-        InvalidArgument: The module has no tables, or a table is missing or has another width.
+        InvalidArgument: The module has no tables, or a table is missing or has a different width.
         FailedPrecondition: A `DistributedOptimizer` is training the module.
     """
     if not (found := tables_in(module)):
@@ -451,7 +476,7 @@ def attach_tables(module: torch.nn.Module, tables: Mapping[str, Any]) -> None:
 
 
 def check_free(name: str, module: TableModule) -> None:
-    """Raises FailedPrecondition if an optimizer trains the table."""
+    """Raise FailedPrecondition if an open optimizer is already training the table."""
     if module._notify is not None:
         raise FailedPrecondition(
             f"table {name!r} belongs to a DistributedOptimizer that is still open",

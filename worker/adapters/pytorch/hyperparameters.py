@@ -1,4 +1,4 @@
-"""Translates between the optimizers of `torch.optim` and those that the servers run."""
+"""Translates between `torch.optim` optimizers and the optimizers that the servers implement."""
 
 from __future__ import annotations
 
@@ -23,14 +23,16 @@ GROUPS_CACHED = 256
 
 @dataclass(frozen=True, slots=True)
 class _Translation:
+    """Describes how one `torch.optim` class maps to an optimizer on the servers."""
+
     kind: str
-    """Of the servers' optimizer."""
+    """The name of the matching optimizer on the servers."""
     unsupported: Mapping[str, Any] = field(default_factory=dict)
-    """The options that the servers lack, each with the only value that it may have."""
+    """The options that the servers do not implement, each with the only value that is accepted."""
 
 
 _TRANSLATIONS: dict[type[torch.optim.Optimizer], _Translation] = {
-    # SGD always gets a velocity, because a scheduler may set a momentum later.
+    # SGD always maps to the momentum optimizer, because a scheduler may set a nonzero momentum later.
     torch.optim.SGD: _Translation("momentum", {"dampening": 0}),
     torch.optim.Adam: _Translation("adam", {"amsgrad": False}),
     torch.optim.AdamW: _Translation("adamw", {"amsgrad": False}),
@@ -42,10 +44,10 @@ _TORCH_NAMES = {"learning_rate": "lr", "epsilon": "eps"}
 
 
 class Hyperparameters:
-    """Reads the parameter groups of one PyTorch optimizer."""
+    """Converts the parameter groups of one PyTorch optimizer to `OptimizerSpec` values."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        """Raises InvalidArgument for an optimizer that the servers cannot run."""
+        """Choose the matching server optimizer. Raises InvalidArgument if the servers cannot run `optimizer`."""
         self._name = type(optimizer).__name__
         translation = _TRANSLATIONS.get(type(optimizer))
         check_not_wrapped(optimizer)
@@ -68,11 +70,11 @@ class Hyperparameters:
             kind, self._unsupported["decoupled_weight_decay"] = "adamw" if decoupled else "adam", decoupled
         of = OPTIMIZERS[kind].of
         self._fields = fields = tuple(OPTIMIZERS[kind].examples()[0].numbers())
-        # A step reads each group several times.
+        # Cache the specs, because each step reads every group several times.
         self._spec = functools.lru_cache(GROUPS_CACHED)(lambda *values: of(dict(zip(fields, values, strict=True))))
 
     def read(self, groups: Iterable[Mapping[str, Any]]) -> list[OptimizerSpec]:
-        """The current values of each group. Raises InvalidArgument for an unsupported option."""
+        """Return the current hyperparameters of each group. Raises InvalidArgument for an unsupported option."""
         return [self._read(group) for group in groups]
 
     def _read(self, group: Mapping[str, Any]) -> OptimizerSpec:
@@ -84,7 +86,7 @@ class Hyperparameters:
 
 
 def lacked_by_servers(optimizer: torch.optim.Optimizer) -> str | None:
-    """The optimizer or option that the servers lack, or None if they can run it."""
+    """Return the name of the optimizer or option that the servers do not support, or None if they can run it."""
     name, translation = type(optimizer).__name__, _TRANSLATIONS.get(type(optimizer))
     if translation is None:
         return name
@@ -97,7 +99,10 @@ def lacked_by_servers(optimizer: torch.optim.Optimizer) -> str | None:
 
 
 def check_not_wrapped(optimizer: object) -> None:
-    """Raises InvalidArgument for the wrapper of a framework, which must be the outermost optimizer."""
+    """Raise InvalidArgument if Accelerate or Lightning has already wrapped the optimizer.
+
+    Their wrapper must go around the `DistributedOptimizer`, not inside it.
+    """
     inner = getattr(optimizer, "optimizer", None)
     modules = {kind.__module__.partition(".")[0] for kind in type(optimizer).__mro__}
     if isinstance(inner, torch.optim.Optimizer) and modules & {"accelerate", "lightning", "pytorch_lightning"}:
@@ -108,7 +113,7 @@ def check_not_wrapped(optimizer: object) -> None:
 
 
 def check_no_state(states: Iterable[Mapping[str, Any]]) -> None:
-    """Raises InvalidArgument for the state of an optimizer that has made steps, which the servers would ignore."""
+    """Raise InvalidArgument if the optimizer has state from earlier steps, because the servers would ignore it."""
     if any(state and float(state.get("step", 1)) for state in states):
         raise InvalidArgument(
             "the optimizer's state (momentum, moments) cannot be transferred to the servers",
@@ -118,7 +123,7 @@ def check_no_state(states: Iterable[Mapping[str, Any]]) -> None:
 
 
 def to_torch(spec: OptimizerSpec, groups: Iterable[Any]) -> torch.optim.Optimizer:
-    """The PyTorch optimizer with the hyperparameters of one of paramserver's."""
+    """Create the PyTorch optimizer that has the same algorithm and hyperparameters as `spec`."""
     kind = "momentum" if spec.kind == "sgd" else spec.kind
     make = next(make for make, translation in _TRANSLATIONS.items() if translation.kind == kind)
     options: dict[str, Any] = {

@@ -1,4 +1,7 @@
-"""The parameters and buffers of a module that may be wrapped or sharded, under the names of the plain module."""
+"""Lists the parameters and buffers of a module that may be wrapped (DDP, `torch.compile`) or sharded (FSDP2).
+
+Each tensor gets the name that it would have in the unwrapped module.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +15,25 @@ from paramserver.worker.adapters.pytorch.process_group import check_supported, r
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 _WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
-"""The attributes under which `torch.compile` and activation checkpointing keep a module."""
+"""The attributes in which `torch.compile` and activation checkpointing store the module that they wrap."""
 
 
 class ModuleTensors:
+    """The parameters and persistent buffers of a module, by name."""
+
     def __init__(self, module: torch.nn.Module, feature: str) -> None:
-        """Collect the tensors of the state dict. `feature` names the caller in errors. Raises InvalidArgument."""
+        """Collect the tensors of the module's state dict. `feature` names the calling feature in error messages.
+
+        Raises:
+            InvalidArgument: The module or one of its tensors is not supported.
+        """
         if not isinstance(module, torch.nn.Module):
             raise InvalidArgument(f"net {type(module).__name__}", "expected a torch.nn.Module")
         check_no_tables(module, feature)
         self.module = module
         self._places: dict[str, tuple[torch.nn.Module, str]] = {}
         self.aliases: dict[str, list[str]] = {}
-        """The further names of each tensor, by its first name."""
+        """The additional names of each tied tensor, keyed by its first name."""
         self.parameters: dict[str, torch.nn.Parameter] = {}
         self.buffers: dict[str, torch.Size] = {}
         first: dict[int, str] = {}
@@ -46,14 +55,14 @@ class ModuleTensors:
                 self.buffers[name] = tensor.shape
 
     def __getitem__(self, name: str) -> torch.Tensor:
-        """A buffer is looked up again, because a module may replace it with another tensor."""
+        """Return the tensor. A buffer is looked up on every call, because its module may have replaced it."""
         return self.parameters[name] if name in self.parameters else getattr(*self._places[name])
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._places)
 
     def check_unchanged(self) -> None:
-        """Raises FailedPrecondition if a parameter was added or replaced, or a buffer has another shape."""
+        """Raise FailedPrecondition if a parameter was added, replaced or removed, or a buffer has changed shape."""
         reshard(self.module)
         known = {id(one) for one in self.parameters.values()}
         present = {id(one): name for name, one in self.module.named_parameters() if one.numel()}

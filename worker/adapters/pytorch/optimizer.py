@@ -1,9 +1,13 @@
-"""For PyTorch: `DistributedOptimizer` replaces DistributedDataParallel and the step of a `torch.optim` optimizer.
+"""Defines `DistributedOptimizer`, which replaces DistributedDataParallel and the step of a `torch.optim` optimizer.
 
     optimizer = paramserver.torch.DistributedOptimizer(torch.optim.AdamW(net.parameters()), net, name="mine")
 
-This module is the interface that PyTorch, schedulers and a GradScaler see. `pytorch/single_process.py` and
-`pytorch/multi_process.py` do the work.
+This module contains only the interface that scripts, schedulers and a GradScaler use. It delegates the work to one of
+three participant classes:
+
+- `SingleProcess` (`single_process.py`) is the default.
+- `MultiProcess` (`groups/multi_process.py`) is used if the rank is a DDP or FSDP2 process group.
+- `WorkerUpdate` (`worker_update.py`) is used if the optimizer runs on the workers instead of the servers.
 """
 
 from __future__ import annotations
@@ -40,14 +44,16 @@ collectives.register()
 class DistributedOptimizer(torch.optim.Optimizer):
     """A fault-tolerant replacement for DistributedDataParallel (DDP) and the optimizer that is used with it.
 
-    The servers average the gradients of all ranks, clip the mean as `clip_grad_norm_` does under DDP if `max_grad_norm`
-    is set, and run the optimizer. An optimizer that they lack runs on the workers. `track` makes a restarted worker
-    resume the whole script. It also trains the module's `Embedding` and `EmbeddingBag` tables. This is a context
+    The servers average the gradients of all ranks and run the optimizer. If you set `max_grad_norm`, they first clip
+    the mean, as `clip_grad_norm_` does under DDP. An optimizer that the servers do not implement runs on the workers
+    instead. The module's `Embedding` and `EmbeddingBag` tables are trained in the same step.
+
+    Call `track` so that a restarted worker resumes exactly where it stopped. You can use this class as a context
     manager.
     """
 
     _step_supports_amp_scaling = True
-    """A GradScaler then calls `step` even after an overflow, so that this rank can skip the step for all ranks."""
+    """This flag makes a GradScaler call `step` even after an overflow, so that all ranks can skip the step."""
 
     def __init__(
         self,
@@ -68,49 +74,55 @@ class DistributedOptimizer(torch.optim.Optimizer):
         update_on: Literal["servers", "workers"] | None = None,
         **options: Any,
     ) -> None:
-        """Open or create the model, take a rank, and set the module to the model's weights: at first those of rank 0.
+        """Open or create the model, claim a rank, and set the module to the model's weights.
+
+        A new model starts from the weights of rank 0.
 
         Args:
-            optimizer: any `torch.optim.Optimizer`, a list of them with different parameters, or one of
-                paramserver's, such as `paramserver.adam(1e-3)`.
-            named_parameters: the module. With `net.named_parameters()` in its place, buffers
-                are not stored. Parameters may be float32, bfloat16 or float16, on any device.
-            name: the model's name on the servers.
-            servers: as for `paramserver.connect`, or a `paramserver.Client`, which stays open when this is closed.
+            optimizer: Any `torch.optim.Optimizer`, a list of optimizers with separate parameters, or a paramserver
+                optimizer such as `paramserver.adam(1e-3)`.
+            named_parameters: The module. If you pass `net.named_parameters()` instead, buffers are not stored.
+                Parameters may be float32, bfloat16 or float16, on any device.
+            name: The model's name on the servers.
+            servers: The addresses, as for `paramserver.connect`, or a `paramserver.Client`, which `close` leaves open.
                 None reads the environment that `paramserver launch` sets.
-            rank: the rank of this process; "any" takes a free one in elastic training and ASP. None reads the
+            rank: The rank of this process. In elastic training and ASP, "any" claims a free rank. None reads the
                 environment.
-            ranks: the number of ranks. None reads the environment, and is 1 without one.
-            overlap: send gradients during `backward()` when that is safe, and reject changes to them before `step()`.
-                False allows changes, which apply to this rank's gradient before the mean is taken, unlike under DDP.
-                With `mode=paramserver.asp()` or `ssp()` it has no effect, and changes are allowed.
-            unused: what a parameter without a gradient does. "skip" leaves it unchanged as PyTorch does, and is the
-                default for a model with parameter groups. "error" is the default otherwise. "zeros" uses zeros.
-            timeout: seconds, for every call. None uses that of a client that is passed; otherwise it is 600 for a
-                model with parameter groups, and 30 for another.
-            max_grad_norm: clip the mean gradient to this global norm. `grad_norm` then reports the norm.
-            process_group: the processes that together are one rank, all of which make the same calls. `rank` and
-                `ranks` then count groups. None uses the group of a DDP or FSDP2 module, and otherwise one process.
-            store_frozen: whether a new model stores the parameters that are frozen now. They are then transferred once,
-                and again only when they change. With False they stay on the workers, which must all have the same
-                values and never change them, and checkpoints and subscribers get only the other tensors.
-            local_update: receive the mean gradient during `backward()`, and repeat the servers' update on this worker
-                instead of downloading the weights afterwards. It is faster where the network is the limit, gives
-                bit-identical weights, and keeps the optimizer state in this worker's host memory. As under DDP,
-                `backward()` waits for the other ranks, and `.grad` then holds the mean, unless `overlap` is False.
-            update_on: where the optimizer runs. None chooses the servers for SGD, Adam, AdamW, Adagrad and RMSprop, and
-                the workers for any other. On the workers, `backward()` waits for the other ranks as under DDP, and the
-                script may change `.grad` and the weights. Each step then also uploads the weights and optimizer state.
-            **options: those of `Client.model`: mode, codec, weights_codec, log_codec, reduction, non_finite,
-                block_bytes, initial_rows, reject_norm, and clip_norm, which clips each rank's own gradient.
+            ranks: The number of ranks. None reads the environment, and means 1 if the variable is not set.
+            overlap: Whether to send gradients during `backward()` when that is safe, and to reject changes to them
+                before `step()`. False allows changes. Unlike under DDP, they apply to this rank's gradient before the
+                mean is taken. With `mode=paramserver.asp()` or `ssp()`, changes are always allowed.
+            unused: How to treat a parameter without a gradient. "skip" leaves it unchanged, as PyTorch does. "zeros"
+                uses a zero gradient, and "error" raises an error. The default is "skip" for a model with parameter
+                groups, and "error" for a model without them.
+            timeout: The timeout of every call, in seconds. If you pass a client, the default is the client's timeout.
+                Otherwise it is 600 for a model with parameter groups, and 30 for a model without them.
+            max_grad_norm: The global norm to which the mean gradient is clipped. `grad_norm` then reports the norm.
+            process_group: The processes that together form one rank. They must all make the same calls, and `rank` and
+                `ranks` then count groups. The default is the group of a DDP or FSDP2 module. For any other module, the
+                default is this process alone.
+            store_frozen: Whether a new model stores the parameters that are currently frozen. If True, they are
+                transferred once, and again only when they change. If False, they stay on the workers, where they must
+                be identical and never change. Checkpoints and subscribers then get only the other tensors.
+            local_update: Whether to receive the mean gradient during `backward()` and repeat the servers' update on
+                this worker, instead of downloading the weights afterwards. This is faster if the network is the
+                bottleneck, and gives bit-identical weights. It keeps the optimizer state in this worker's host memory.
+                Unless `overlap` is False, `backward()` waits for the other ranks and leaves the mean in `.grad`, as
+                under DDP.
+            update_on: Where the optimizer runs. By default SGD, Adam, AdamW, Adagrad and RMSprop run on the servers,
+                and any other optimizer runs on the workers. On the workers, `backward()` waits for the other ranks as
+                under DDP, and the script may change `.grad` and the weights. Each step then also uploads the weights
+                and the optimizer state.
+            **options: These options of `Client.model`: mode, codec, weights_codec, log_codec, reduction, non_finite,
+                block_bytes, initial_rows, reject_norm and clip_norm. `clip_norm` clips each rank's own gradient.
 
         Raises:
-            InvalidArgument: the optimizer, an option or a tensor is not supported. The error names it.
-            SpecMismatch: the model exists with other tensors, groups or ranks.
-            FailedPrecondition: a frozen parameter that the model does not store has other values on this worker.
-            RankTaken: another running worker holds the rank.
-            Unavailable: no server responds.
-            DeadlineExceeded: the model did not get its initial weights in time.
+            InvalidArgument: The optimizer, an option or a tensor is not supported. The error names it.
+            SpecMismatch: The model exists with different tensors, groups or ranks.
+            FailedPrecondition: A frozen parameter that the model does not store has different values on this worker.
+            RankTaken: Another running worker holds the rank.
+            Unavailable: No server responds.
+            DeadlineExceeded: The model did not get its initial weights in time.
         """
         options |= {"name": name, "servers": servers, "rank": rank, "ranks": ranks, "overlap": overlap}
         options |= {"unused": unused, "timeout": timeout, "max_grad_norm": max_grad_norm, "store_frozen": store_frozen}
@@ -119,7 +131,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         given: Any = optimizer
         if (reason := reason_for_workers(given, update_on)) is not None:
             participant = WorkerUpdate(self, given, named_parameters, reason, process_group=process_group, **options)
-        # The released versions treat each process as a rank if a subclass is given a DDP module.
+        # If a subclass is given a DDP module, each process stays a separate rank, as in earlier releases.
         elif process_group is not None or (type(self) is DistributedOptimizer and is_distributed(named_parameters)):
             if collectives.is_active():
                 raise collectives.unsupported("a process group as one rank (DDP, FSDP2 or process_group=)")
@@ -130,7 +142,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         super().__init__(settings.parameters(), settings.defaults())
         self._stock = settings.optimizer if settings.grouped else None
         if self._stock is not None:
-            self.param_groups = self._stock.param_groups  # shared, so a scheduler may be attached to either optimizer
+            # Share the list, so that a scheduler can be attached to either optimizer.
+            self.param_groups = self._stock.param_groups
         if isinstance(self._stock, OwnOptimizers):
             self.state = self._stock.state
         self._participant = participant
@@ -147,35 +160,40 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @functools.cached_property
     def model(self) -> Model:
-        """The model on the servers. `model.step` is the next step to compute, also after a restart."""
+        """The model on the servers. `model.step` is the next step to compute, even after a restart."""
         return self._participant.model
 
     @property
     def grad_norm(self) -> float | None:
-        """The norm of the last step's mean gradient before clipping, which `clip_grad_norm_` returns under DDP. It is
-        NaN if the step was skipped, and None without `max_grad_norm` or before the first step."""
+        """The norm of the last step's mean gradient before clipping, which `clip_grad_norm_` would return under DDP.
+
+        It is NaN if the step was skipped. It is None before the first step, or if `max_grad_norm` is not set.
+        """
         return self.model.grad_norm
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None, *, timeout: float | None = None) -> Any:
-        """Submit the gradients, wait until the step of all ranks is applied, and update the parameters in place.
+        """Submit the gradients, wait until the servers have applied the step, and update the parameters in place.
 
         Args:
-            closure: computes the loss and the gradients, as in PyTorch.
-            timeout: seconds; None uses the optimizer's. After DeadlineExceeded, `step()` again continues the step.
+            closure: A function that computes the loss and the gradients, as in PyTorch.
+            timeout: The timeout in seconds. The default is the optimizer's timeout.
 
         Returns:
-            What `closure` returned.
+            The result of `closure`.
 
         Raises:
-            FailedPrecondition: a gradient or a parameter was changed, or the ranks disagree. Nothing was applied.
-            InvalidArgument: a hyperparameter or a gradient is not valid, or the tracked state cannot be stored.
-            NonFinite: a gradient has NaN or infinity, and neither a GradScaler nor `non_finite=` skips the step.
-            NormTooLarge: the gradient exceeds `reject_norm`.
-            DeadlineExceeded: the step is not complete yet. The error says what it waits for.
+            FailedPrecondition: A gradient or a parameter was changed, or the ranks disagree. Nothing was applied.
+            InvalidArgument: A hyperparameter or a gradient is invalid, or the tracked state cannot be stored.
+            NonFinite: A gradient has NaN or infinity, and neither a GradScaler nor `non_finite=` skips the step.
+            NormTooLarge: The gradient's norm exceeds `reject_norm`.
+            DeadlineExceeded: The step is not complete yet. The error reports what it is waiting for. Call `step()`
+                again to continue waiting.
         """
         participant, loss, scaling = self._participant, None, None
-        if not participant.started:  # in every process of a group, although only some may have read `model`
+        # `check_run` is a collective call in a process group. Every process must therefore make it, even if only some
+        # of them have read `model`.
+        if not participant.started:
             participant.check_run(lambda run: run.check_unaware() if self._ignores_position() else None)
         try:
             if closure is not None and not participant.waiting:
@@ -187,24 +205,27 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if participant.step(scaling, self._timeout if timeout is None else timeout):
                 self._after_step()
         except BaseException:
-            for attribute in ("grad_scale", "found_inf"):  # a GradScaler removes these only after a step that returns
+            # A GradScaler removes these attributes only if `step` returns normally.
+            for attribute in ("grad_scale", "found_inf"):
                 self.__dict__.pop(attribute, None)
             raise
         return loss
 
     def _ignores_position(self) -> bool:
-        """Whether the script begins to train without `track`, and without having looked at `model`."""
+        """Return whether the script ignores the run's progress: it has not called `track` or read `model`."""
         if self._participant.tracker is not None or "model" in vars(self):
             return False
-        return self._stock is None or "initial_lr" not in self.param_groups[0]  # resuming a schedule is rejected anyway
+        # A script with a scheduler is excluded, because a separate check rejects it if it resumes without `track`.
+        return self._stock is None or "initial_lr" not in self.param_groups[0]
 
     def _after_step(self) -> None:
         if self._stock is not None:
-            self._stock._opt_called = True  # or a scheduler that is attached to it warns that it made no step
+            # Without this flag, a scheduler on the original optimizer warns that `step()` was never called.
+            self._stock._opt_called = True
         if (tracker := self._participant.tracker) is not None:
             for scaler in tracker.scalers() if self.model.skipped and hasattr(self, "found_inf") else ():
                 for found in scaler._found_inf_per_device(self).values():
-                    found.fill_(1.0)  # as under DDP, an overflow on any rank lowers the scale on all
+                    found.fill_(1.0)  # As under DDP, an overflow on any rank lowers the scale on all ranks.
             tracker.after_step()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -216,8 +237,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients without sending them, like `no_sync()` of DDP. It is optional, but lets the last
-        backward pass of a step overlap with the transfer. Raises nothing."""
+        """Accumulate gradients without sending them, like DDP's `no_sync()`. Raises nothing.
+
+        Using it is optional, but it lets the last backward pass of a step overlap with the transfer.
+        """
         with self._participant.no_sync():
             yield
 
@@ -226,26 +249,31 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def track(self, **objects: Any) -> None:
         """Store this rank's state with every step, and restore it now if the run is being resumed.
 
-        Call this once, after creating the objects and before the loop. The state consists of the objects, the
-        hyperparameters, the global random number generators and the buffers; it is limited to 1 MiB per step, except
-        for objects that are equal on all ranks, such as an average of the weights. After a restart `model.step` may
-        move back by one: that step is computed again, but it is not applied twice.
+        Call this once, after you create the objects and before the loop. The state consists of the objects, the
+        hyperparameters, the global random number generators and the buffers. It is limited to 1 MiB per step. Objects
+        that are equal on all ranks, such as an average of the weights, may be larger.
+
+        After a restart, `model.step` may move back by one. That step is computed again, but it is not applied twice.
+
         The call also covers the other open optimizers of this thread, which may add objects with their own `track`.
 
         Args:
-            **objects: anything with `state_dict` and `load_state_dict`, such as a scheduler, a GradScaler or a
-                `StatefulDataLoader`, or a random number generator. None is ignored. All ranks must use the same names.
+            **objects: Random number generators, or objects with `state_dict` and `load_state_dict`, such as a
+                scheduler, a GradScaler or a `StatefulDataLoader`. None is ignored. All ranks must use the same names.
 
         Raises:
-            InvalidArgument: an object has no state, or its state is too large or not plain data.
-            FailedPrecondition: the call is late or repeated, the names differ from the stored ones, or a server is
-                too old.
+            InvalidArgument: An object has no state, or its state is too large or not plain data.
+            FailedPrecondition: The call is late or repeated, the names differ from the stored names, or a server is too
+                old.
         """
         self._participant.track(objects)
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Yield the epochs up to `count`, starting with the one in which a resumed run stopped. Use it in place of
-        `range(count)`. Raises FailedPrecondition unless a data loader is tracked."""
+        """Yield the epoch numbers like `range(count)`, but start a resumed run at the epoch in which it stopped.
+
+        Raises:
+            FailedPrecondition: No data loader was passed to `track`.
+        """
         if (tracker := self._participant.tracker) is None:
             raise FailedPrecondition("epochs() cannot resume without track()", "call track(loader=...) first")
         if tracker.epoch >= count:
@@ -253,42 +281,49 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return tracker.epochs(count)
 
     def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:
-        """Yield (index, batch) like `enumerate(loader)`, but continue the index in a resumed epoch. Raises
-        FailedPrecondition unless the loader is tracked."""
+        """Yield (index, batch) like `enumerate(loader)`, but continue the index in a resumed epoch.
+
+        Raises:
+            FailedPrecondition: The loader was not passed to `track`.
+        """
         if (tracker := self._participant.tracker) is None:
             raise FailedPrecondition("enumerate() cannot resume without track()", "call track(loader=...) first")
         return tracker.enumerate(loader)
 
     def begin_step(self) -> None:
-        """Mark the point at which a restart resumes, before the step's first batch is fetched. `model.steps` and a
-        tracked `StatefulDataLoader` do this automatically; other loops may call it. Raises what `track` raises."""
+        """Mark the point at which a restarted worker resumes. Call this before you fetch the step's first batch.
+
+        `model.steps` and a tracked `StatefulDataLoader` do this automatically. Raises the same errors as `track`.
+        """
         self._participant.begin_step()
         collectives.report(self.model, "step")
 
     def flush(self) -> None:
-        """Wait until the servers have the weights after the last step. Every rank must call this.
+        """Wait until the servers have the weights that the last step produced. Every rank must call this.
 
-        An optimizer that runs on the workers otherwise stores them when the next step begins, or in `close`.
+        Without this call, an optimizer that runs on the workers uploads them when the next step begins, or in `close`.
 
         Raises:
-            FailedPrecondition: the ranks have different weights or state. The error names the tensor.
-            DeadlineExceeded: another rank did not make the call.
+            FailedPrecondition: The ranks have different weights or state. The error names the tensor.
+            DeadlineExceeded: Another rank did not make the call.
         """
         self._participant.flush()
 
     def state_dict(self) -> dict[str, Any]:
-        """The hyperparameters, the step, and the state of an optimizer that runs on the workers. Other moments stay on
-        the servers; `model.save` includes them. Raises nothing."""
+        """Return the hyperparameters and the step, plus the optimizer state if the optimizer runs on the workers.
+
+        If the optimizer runs on the servers, its state stays there, and `model.save` includes it. Raises nothing.
+        """
         if isinstance(self._stock, OwnOptimizers):
             return self._stock.state_dict() | {"step": self.model.step}
         return super().state_dict() | ({} if self._stock is None else {"step": self.model.step})
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore the hyperparameters, and the state of an optimizer that runs on the workers.
+        """Restore the hyperparameters, plus the optimizer state if the optimizer runs on the workers.
 
         Raises:
-            FailedPrecondition: the state dict is of another step than the servers' model.
-            InvalidArgument: it contains moments, and the optimizer runs on the servers.
+            FailedPrecondition: The state dict was saved at a step other than the model's current step.
+            InvalidArgument: The state dict contains optimizer state, but the optimizer runs on the servers.
         """
         if isinstance(self._stock, OwnOptimizers):
             self._participant.accept_checkpoint(state_dict.get("step", 0))
@@ -304,19 +339,29 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.param_groups = groups
 
     def broadcast_parameters(self) -> None:
-        """Set the module to the model's current weights, which undoes any other change to them. The constructor does
-        this too. Raises FailedPrecondition while a step is in flight, and DeadlineExceeded."""
+        """Set the module to the model's current weights, as the constructor does. This undoes any local change.
+
+        Raises:
+            FailedPrecondition: A step is in flight.
+            DeadlineExceeded: The weights did not arrive in time.
+        """
         self._participant.broadcast_parameters()
 
     def broadcast_buffers(self, module: torch.nn.Module) -> None:
-        """Copy rank 0's persistent buffers to all ranks. Every rank must call this. The values are those that rank 0's
-        module had at its first call in the model's life; the model NAME.buffers keeps them. Afterwards each rank
-        changes its own buffers. Raises InvalidArgument for a buffer that float32 cannot represent exactly,
-        SpecMismatch, DeadlineExceeded."""
+        """Copy rank 0's persistent buffers to all ranks. Every rank must call this.
+
+        The first call for a model stores rank 0's values in the model NAME.buffers. Later calls, even after a restart,
+        copy those same values. The buffers are not synchronized between calls.
+
+        Raises:
+            InvalidArgument: float32 cannot represent a buffer exactly.
+            SpecMismatch: The stored buffers have different names or shapes.
+            DeadlineExceeded: The values did not arrive in time.
+        """
         self._participant.broadcast_buffers(module)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Raises FailedPrecondition: the parameter groups are fixed when the model is created."""
+        """Raise FailedPrecondition, because the parameter groups are fixed when the model is created."""
         if hasattr(self, "_participant"):
             raise FailedPrecondition(
                 "a second parameter group cannot be added" if self._stock is None else "no group can be added later",
@@ -325,15 +370,18 @@ class DistributedOptimizer(torch.optim.Optimizer):
         super().add_param_group(param_group)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Called by pickle and copy. Raises TypeError, because a rank cannot be held twice."""
+        """Raise TypeError to prevent pickling and copying, because two objects cannot hold the same rank."""
         raise TypeError(
             "a DistributedOptimizer holds a rank and a connection, and can't be copied or pickled: "
             "keep its state_dict(), or the whole model with optimizer.model.save(path)"
         )
 
     def close(self) -> None:
-        """Remove the hooks, free the rank, and close the client unless it was passed to the constructor. Raises
-        FailedPrecondition in a callback of the client."""
+        """Remove the hooks, release the rank, and close the client unless it was passed to the constructor.
+
+        Raises:
+            FailedPrecondition: The call is made in a callback of the client.
+        """
         self._participant.leave()
         if self._guard is not None:
             self._guard.remove()

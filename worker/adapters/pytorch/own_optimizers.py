@@ -1,4 +1,8 @@
-"""The script's own optimizers, when they run on the workers: which ones need that, their step, and their state."""
+"""Wraps the script's own optimizers when they run on the workers instead of the servers.
+
+This module decides which optimizers must run on the workers, runs their step, and converts their state to and from the
+form that the servers store. `worker_update.py` decides when the state is stored.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,11 @@ _BASE_ATTRIBUTES = {*vars(torch.optim.SGD([torch.zeros(1)])), "_opt_called", "_w
 
 
 def reason_for_workers(optimizer: Any, update_on: object) -> str | None:
-    """Why the optimizer runs on the workers, or None if the servers run it. Raises InvalidArgument."""
+    """Return the reason why the optimizer must run on the workers, or None if the servers will run it.
+
+    Raises:
+        InvalidArgument: `update_on` is invalid.
+    """
     if update_on not in (None, "servers", "workers"):
         raise InvalidArgument(f"update_on {update_on!r}", "expected 'servers', 'workers' or None")
     if update_on is not None:
@@ -38,10 +46,10 @@ def reason_for_workers(optimizer: Any, update_on: object) -> str | None:
 
 
 class OwnOptimizers:
-    """One optimizer or several with different parameters, which look like one."""
+    """Presents one or more optimizers with separate parameters as a single optimizer."""
 
     def __init__(self, given: Any) -> None:
-        """Raises InvalidArgument."""
+        """Wrap an optimizer or a list of optimizers. Raises InvalidArgument if they cannot run on the workers."""
         self.members: list[torch.optim.Optimizer] = list(given) if isinstance(given, list | tuple) else [given]
         if not self.members or not all(isinstance(one, torch.optim.Optimizer) for one in self.members):
             raise InvalidArgument(
@@ -57,7 +65,10 @@ class OwnOptimizers:
         self.name = " and ".join(type(one).__name__ for one in self.members)
         self._stepping = False
         self._opaque = [{key for key in group if _is_opaque(key, group[key])} for group in self.param_groups]
-        """By group: the keys with values such as a function or a dtype, which the script sets again at a restart."""
+        """For each group, the keys whose values cannot be stored, such as a function or a dtype.
+
+        A restarted script sets these values again when it constructs the optimizer.
+        """
         self._initial = plain_data.copy([dict(group) for group in self.storable_groups()])
         self._attributes = [{name: _contents(value) for name, value in _own_vars(one)} for one in self.members]
 
@@ -68,7 +79,7 @@ class OwnOptimizers:
 
     @property
     def defaults(self) -> dict[str, Any]:
-        """Only keys that all groups have, because PyTorch adds the others to them."""
+        """The defaults whose keys exist in every group. PyTorch would add any other key to the groups that lack it."""
         groups = self.param_groups
         return {key: value for key, value in self.members[0].defaults.items() if all(key in one for one in groups)}
 
@@ -83,14 +94,14 @@ class OwnOptimizers:
         self._stepping = True
         try:
             for one in self.members:
-                one._opt_called = True  # or a scheduler warns after a skipped step
+                one._opt_called = True  # Without this flag, a scheduler warns after a skipped step.
                 if not skip:
                     one.step()
         finally:
             self._stepping = False
 
     def register_step_pre_hook(self, hook: Callable[..., None]) -> _Hooks:
-        """The hook runs only if the script itself steps one of the optimizers."""
+        """Register a hook that runs only when the script calls `step()` directly on a wrapped optimizer."""
 
         def outside(*arguments: Any) -> None:
             if not self._stepping:
@@ -98,7 +109,7 @@ class OwnOptimizers:
 
         return _Hooks(one.register_step_pre_hook(outside) for one in self.members)
 
-    # --- the state dict of PyTorch, for the script's own checkpoints
+    # --- PyTorch's state dict, for the script's own checkpoints
 
     def state_dict(self) -> dict[str, Any]:
         states = [one.state_dict() for one in self.members]
@@ -112,7 +123,11 @@ class OwnOptimizers:
     # --- the state that the servers store
 
     def capture(self, names: Mapping[int, str]) -> dict[str, Any]:
-        """`names`: of the parameters, by their `id`. Raises InvalidArgument."""
+        """Return the state that the servers store. `names` maps the `id` of each parameter to its name.
+
+        Raises:
+            InvalidArgument: An optimizer has state that cannot be stored.
+        """
         states = []
         for one, initial in zip(self.members, self._attributes, strict=True):
             state, own = dict(one.state_dict()), _names_in(one, names)
@@ -129,7 +144,11 @@ class OwnOptimizers:
         return {"the optimizer": self.name, "param_groups": groups, "optimizers": states, "changed": changed}
 
     def restore(self, stored: Mapping[str, Any], names: Mapping[int, str], model: str) -> None:
-        """Raises FailedPrecondition for the state of another optimizer, or one that does not load it exactly."""
+        """Load the state that `capture` returned, and verify the result.
+
+        Raises:
+            FailedPrecondition: The state belongs to a different optimizer, or the optimizer did not load it exactly.
+        """
         if stored["the optimizer"] != self.name:
             raise FailedPrecondition(
                 f"model {model!r} was trained with {stored['the optimizer']}, but the script uses {self.name}",
@@ -145,7 +164,7 @@ class OwnOptimizers:
             current = one.state_dict()
             _load(one, state | {key: current[key] for key in ("param_groups",) if key in current})
         self.restore_groups(stored)
-        # Digests depend on the type of the device.
+        # Compare on the CPU, because a tensor's digest depends on its device type.
         loaded = Snapshot({"optimizers": placed(self.capture(names)["optimizers"], None, "cpu")})
         if (found := difference(expected.header, loaded.header)) is not None:
             raise FailedPrecondition(
@@ -154,7 +173,7 @@ class OwnOptimizers:
             )
 
     def restore_groups(self, stored: Mapping[str, Any]) -> None:
-        """Restore the values that have changed during training. The script decides the others."""
+        """Restore the hyperparameters that changed during training. The others keep the values that the script set."""
         for group, values, changed in zip(self.param_groups, stored["param_groups"], stored["changed"], strict=True):
             group.update({key: placed(values[key], group.get(key), "cpu") for key in changed})
 
@@ -166,7 +185,7 @@ class _Hooks(list[Any]):
 
 
 class _StorableGroup(MutableMapping[str, Any]):
-    """A parameter group without its opaque values."""
+    """A view of a parameter group that hides the parameters and any values that cannot be stored."""
 
     def __init__(self, optimizers: OwnOptimizers, index: int, hidden: set[str]) -> None:
         self._optimizers, self._index, self._hidden = optimizers, index, hidden | set(_PARAMETERS)
@@ -212,19 +231,22 @@ def _is_opaque(key: str, value: Any) -> bool:
 
 
 def _names_in(optimizer: torch.optim.Optimizer, names: Mapping[int, str]) -> dict[Any, str]:
-    """The name of each parameter, by its key in a state dict."""
+    """Return a map from each parameter's index in the optimizer's state dict to its name."""
     return dict(enumerate(names[id(one)] for group in optimizer.param_groups for one in group["params"]))
 
 
 def _own_vars(optimizer: torch.optim.Optimizer) -> list[tuple[str, Any]]:
-    """The attributes that may hold state, which the inherited `state_dict` does not return."""
+    """Return the attributes that may hold state which `state_dict` omits.
+
+    If the optimizer overrides `state_dict`, that method is trusted to be complete, and the result is empty.
+    """
     if type(optimizer).state_dict is not torch.optim.Optimizer.state_dict:
         return []
     return [(name, value) for name, value in sorted(vars(optimizer).items()) if name not in _BASE_ATTRIBUTES]
 
 
 def _parts(value: Any) -> list[Any]:
-    """All keys and items of nested containers."""
+    """Return a flat list of all keys and items in nested containers."""
     if isinstance(value, Mapping):
         value = list(value.items())
     if isinstance(value, list | tuple | set | frozenset | deque):
@@ -233,14 +255,21 @@ def _parts(value: Any) -> list[Any]:
 
 
 def _contents(value: Any) -> bytes | None:
-    """Shows whether an attribute has changed, apart from the values of tensors. None if it is not plain data."""
+    """Return bytes that change when an attribute changes, or None if the attribute is not plain data.
+
+    Tensors are represented by their identity, so changes to their values are ignored.
+    """
     with contextlib.suppress(InvalidArgument):
         return _encoded([id(one) if torch.is_tensor(one) else one for one in _parts(value)])
     return None
 
 
 def _attributes(optimizer: torch.optim.Optimizer, initial: Mapping[str, bytes | None]) -> dict[str, Any]:
-    """The attributes that hold tensors, or plain data that has changed. Raises InvalidArgument."""
+    """Return the attributes that hold tensors, or plain data that has changed since construction.
+
+    Raises:
+        InvalidArgument: An attribute holds state that cannot be restored.
+    """
     found: dict[str, Any] = {}
     for name, value in _own_vars(optimizer):
         items = _parts(value)
@@ -254,12 +283,13 @@ def _attributes(optimizer: torch.optim.Optimizer, initial: Mapping[str, bytes | 
             continue
         if isinstance(value, Mapping):
             ids = {id(one) for group in optimizer.param_groups for one in group["params"]}
-            if any(torch.is_tensor(key) or key in ids for key in value):  # a new process has other keys
+            if any(torch.is_tensor(key) or key in ids for key in value):  # These keys would differ after a restart.
                 raise InvalidArgument(
                     f"{type(optimizer).__name__}.{name} holds state that is missing from state_dict()",
                     "keep it in self.state",
                 )
-        if tensors or not any(map(torch.is_tensor, items)):  # copies must not replace references to parameters
+        # Skip an attribute whose only tensors are parameters. Restoring it would replace the references with copies.
+        if tensors or not any(map(torch.is_tensor, items)):
             found[name] = value
     return found
 
@@ -267,7 +297,8 @@ def _attributes(optimizer: torch.optim.Optimizer, initial: Mapping[str, bytes | 
 def _set_attribute(optimizer: torch.optim.Optimizer, name: str, stored: Any) -> None:
     current = getattr(optimizer, name, None)
     value = placed(stored, current, optimizer.param_groups[0]["params"][0].device)
-    if isinstance(current, defaultdict | Counter) and isinstance(value, dict):  # stored as a plain dictionary
+    # Keep the original type, because the value was stored as a plain dictionary.
+    if isinstance(current, defaultdict | Counter) and isinstance(value, dict):
         current.clear()
         current.update(value)
     else:
@@ -275,7 +306,7 @@ def _set_attribute(optimizer: torch.optim.Optimizer, name: str, stored: Any) -> 
 
 
 def _load(optimizer: torch.optim.Optimizer, state: Mapping[str, Any]) -> None:
-    """Load a state dict, but keep the types of its tensors, which PyTorch converts to those of the parameters."""
+    """Load a state dict and keep the dtypes of its tensors. PyTorch would cast them to the parameters' dtypes."""
     groups, parameters = optimizer.param_groups, [one for group in optimizer.param_groups for one in group["params"]]
     optimizer.load_state_dict(dict(state))
     if type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict:
@@ -289,13 +320,16 @@ def _load(optimizer: torch.optim.Optimizer, state: Mapping[str, Any]) -> None:
 
 
 def _as_given(given: Any, loaded: Any) -> Any:
-    """`given`, with each tensor on the device that it was loaded to. PyTorch also turns strings into other values."""
+    """Return `given`, with each tensor moved to the device of the matching tensor in `loaded`.
+
+    `loaded` itself is not usable, because PyTorch's `load_state_dict` changes dtypes and mangles strings.
+    """
     devices = {path: one.device for path, one in leaves(loaded).items() if torch.is_tensor(one)}
     return mapped(given, lambda one, path: one.to(devices.get(path, one.device)) if torch.is_tensor(one) else one)
 
 
 class OwnSettings(OptimizerSettings):
-    """The model of optimizers that run on the workers. The servers only replace its values."""
+    """The model settings for optimizers that run on the workers. The servers only store the uploaded weights."""
 
     def _translate(self, optimizer: Any) -> None:
         return None

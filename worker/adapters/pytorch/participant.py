@@ -1,6 +1,10 @@
-"""The part of a `DistributedOptimizer` that takes part in the run, as a single process or as a process group.
+"""Defines `Participant`, the base class of the objects that do the work of a `DistributedOptimizer`.
 
-This base class holds what the two have in common: how a run is tracked and resumed.
+There is one subclass for a rank that is a single process, and one for a rank that is a process group. This class holds
+their common logic for `track()`, which stores the script's state with every step and restores it after a restart.
+
+If a loop has several optimizers, the first one to call `track()` stores the state of all of them. The others are called
+its followers (`state/followers.py`).
 """
 
 from __future__ import annotations
@@ -25,10 +29,12 @@ from paramserver.worker.api.run_identity import DATA, RunIdentity
 from paramserver.worker.errors import FailedPrecondition
 
 _threads = threading.local()
-"""`open` holds weak references to the participants that a thread has created, in that order."""
+"""Its `open` attribute lists weak references to the participants that the thread has created, oldest first."""
 
 
 class Participant(abc.ABC):
+    """Takes part in a training run on behalf of one `DistributedOptimizer`."""
+
     model: Model
     settings: OptimizerSettings
     gradients: GradientCollector | FinalGradients
@@ -40,7 +46,10 @@ class Participant(abc.ABC):
         self._checked = self._elastic = self._left = False
 
     def join(self, *, elastic: bool) -> None:
-        """Called once the model is open. Follows the tracked optimizer of the same loop, if there already is one."""
+        """Register this participant with its thread, once the model is open.
+
+        If another optimizer of the thread is tracked and its loop has not begun, this one becomes its follower.
+        """
         self._elastic = elastic
         for other in self._neighbors():
             if isinstance(other.tracker, Tracker) and not other.tracker.begun:
@@ -55,7 +64,7 @@ class Participant(abc.ABC):
         return not self._left and not (isinstance(self.model, Model) and steps_of(self.model).closed)
 
     def _neighbors(self) -> list[Participant]:
-        """The other open optimizers of this thread and rank."""
+        """Return the other open participants that belong to this thread and have the same rank."""
         found = (one() for one in getattr(_threads, "open", ()))
         return [one for one in found if one and one is not self and one._is_open and one.model.rank == self.model.rank]
 
@@ -123,15 +132,15 @@ class Participant(abc.ABC):
     @property
     @abc.abstractmethod
     def waiting(self) -> bool:
-        """Whether a step was submitted and is not done."""
+        """Whether a step has been submitted and has not finished."""
 
     @abc.abstractmethod
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
-        """Make the step, or continue it. Returns False if an overflow leaves it out on this rank alone."""
+        """Run the step, or continue a step that timed out. Return False if only this rank skips it for an overflow."""
 
     @abc.abstractmethod
     def check_run(self, check: Callable[[RunIdentity], None]) -> None:
-        """Call `check` in the process that holds the rank, and raise its error in all."""
+        """Call `check` in the process that holds the rank. If it fails, raise its error in all processes."""
 
     @abc.abstractmethod
     def no_sync(self) -> contextlib.AbstractContextManager[None]: ...
@@ -141,10 +150,10 @@ class Participant(abc.ABC):
 
     @abc.abstractmethod
     def rewind(self) -> None:
-        """Go back one step, which all blocks have had, so that the code after its `step()` runs again."""
+        """Go back by one fully applied step, so that the script also repeats the code after that `step()` call."""
 
     def rewind_to(self, step: int) -> None:
-        """Go back to the step that a record holds for a follower. Raises FailedPrecondition if that is not possible."""
+        """Take a follower back to its recorded step. Raises FailedPrecondition if it cannot go back that far."""
         if step != self.model.step - 1:
             raise FailedPrecondition(
                 f"the optimizers are out of step: model {self.model.name!r} has made {self.model.step - step} steps in "
@@ -155,11 +164,15 @@ class Participant(abc.ABC):
 
     @abc.abstractmethod
     def take_loaded_weights(self) -> None:
-        """Take up weights that were loaded after the constructor, while no forward pass has used them yet."""
+        """Handle weights that the script loaded after it created the optimizer. Call this before any forward pass."""
 
     @abc.abstractmethod
     def accept_checkpoint(self, step: int) -> None:
-        """The script restores its own state of that step. Raises FailedPrecondition if the model is at another."""
+        """Note that the script is restoring its own checkpoint of `step`.
+
+        Raises:
+            FailedPrecondition: The model is at a different step.
+        """
 
     @abc.abstractmethod
     def broadcast_parameters(self) -> None: ...
@@ -172,6 +185,6 @@ class Participant(abc.ABC):
 
 
 def _check_tracked(run: RunIdentity, objects: dict[str, Any]) -> None:
-    run.require_hyperparameters()  # the stored ones are about to replace them
+    run.require_hyperparameters()  # Compare them now, because the stored values are about to replace them.
     if loaders := [one for _, one in sorted(objects.items()) if issubclass(type(one), torch.utils.data.DataLoader)]:
         run.expect({DATA: data_digest(*loaders)})

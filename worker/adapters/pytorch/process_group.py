@@ -1,4 +1,8 @@
-"""A process group of `torch.distributed` as one worker: finds it, and makes its collective calls."""
+"""Finds the `torch.distributed` process group of a module, and makes the collective calls within that group.
+
+A DDP or FSDP2 process group acts as one worker. `TorchGroup` implements the `WorkerGroup` interface for it. This module
+also has the helpers that read and write FSDP2's sharded tensors (DTensors).
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 ProcessGroup: TypeAlias = "dist.ProcessGroup"
 
 MEETING_S = 120.0
-"""How long a process waits for the others to create the same object, unless the caller passes a timeout."""
+"""The default time that a process waits for the others to create the same optimizer or `DiLoCo` object."""
 
 _GAVE_UP = b"-"
 _meetings: Counter[str] = Counter()
@@ -33,7 +37,7 @@ def is_sharded(tensor: Any) -> bool:
 
 
 def is_distributed(module: Any) -> bool:
-    """Whether it is a module that DDP or FSDP distributes."""
+    """Return whether `module` is a `torch.nn.Module` that uses DDP or FSDP."""
     if not isinstance(module, torch.nn.Module):
         return False
     classes = {kind.__name__ for one in module.modules() for kind in type(one).__mro__}
@@ -42,12 +46,12 @@ def is_distributed(module: Any) -> bool:
 
 
 def local_part(tensor: torch.Tensor) -> torch.Tensor:
-    """The values that this process holds, sharing their memory."""
+    """Return the local shard of a DTensor without copying it. Any other tensor is returned unchanged."""
     return tensor._local_tensor if is_sharded(tensor) else tensor
 
 
 def check_supported(name: str, tensor: torch.Tensor) -> None:
-    """Raises InvalidArgument for a tensor that is neither plain nor a DTensor that can be gathered and scattered."""
+    """Raise InvalidArgument unless the tensor is a plain tensor, or a DTensor that can be gathered and scattered."""
     if not is_sharded(tensor):
         check_plain(name, tensor)
         return
@@ -61,15 +65,21 @@ def check_supported(name: str, tensor: torch.Tensor) -> None:
 
 
 def reshard(module: torch.nn.Module) -> None:
-    """After a forward pass without a backward pass, FSDP2 shows complete parameters in place of the shards."""
+    """Make FSDP2 expose its sharded parameters again.
+
+    After a forward pass without a backward pass, an FSDP2 module exposes the unsharded parameters instead.
+    """
     for one in module.modules():
         if any(kind.__name__ == "FSDPModule" for kind in type(one).__mro__):
             one.reshard()
 
 
 def wrappers_around(parameters: Iterable[torch.Tensor]) -> list[DistributedDataParallel]:
-    """The DDP modules that train these parameters. A script may pass the module inside the wrapper, which has no
-    reference to it, so this searches the objects of the process."""
+    """Return the DDP wrappers that train these parameters.
+
+    A script may pass the inner module, which has no reference to its wrapper. This function therefore searches all
+    objects that the garbage collector tracks.
+    """
     if not (dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1):
         return []
     wanted = set(map(id, parameters))
@@ -80,7 +90,11 @@ def wrappers_around(parameters: Iterable[torch.Tensor]) -> list[DistributedDataP
 def group_of(
     tensors: Mapping[str, torch.Tensor], wrappers: Iterable[DistributedDataParallel], given: ProcessGroup | None
 ) -> TorchGroup:
-    """The group that was given, or else that of the DDP wrappers and DTensors. Raises InvalidArgument."""
+    """Return the `given` group, or else the group that the DDP wrappers and DTensors use.
+
+    Raises:
+        InvalidArgument: The group does not contain all processes that share the module, or no such group is known.
+    """
     meshes = {tensor.device_mesh for tensor in tensors.values() if is_sharded(tensor)}
     used = [one.process_group for one in wrappers] + [mesh.get_group() for mesh in meshes if mesh.ndim == 1]
     needed = {rank for group in used for rank in dist.get_process_group_ranks(group)}
@@ -104,24 +118,32 @@ def group_of(
 
 
 class TorchGroup(WorkerGroup):
+    """A `WorkerGroup` that communicates through `torch.distributed`."""
+
     def __init__(self, group: ProcessGroup | None, tensors: Collection[torch.Tensor] = ()) -> None:
-        """`group` None is a single process. `tensors` show which device this process uses."""
+        """Wrap `group`, where None means this process alone. `tensors` determine the device for collective calls."""
         self._group = group
         self.ranks = [0] if group is None else dist.get_process_group_ranks(group)
-        """The ranks of its processes in the default group."""
+        """The global `torch.distributed` rank of each process in the group."""
         self.size, self.index = len(self.ranks), 0 if group is None else group.rank()
         self._device = _device_for(group, tensors)
-        """None if it is unknown. Messages then pass through the group's store, and no tensors can be sent."""
+        """The device for collective calls, or None if it is unknown.
+
+        Without a device, messages go through the group's key-value store, and tensors cannot be sent.
+        """
         self._place, self._messages = "", 0
 
     def gather(self, tensor: torch.Tensor) -> torch.Tensor | None:
-        """The complete tensor in host memory in the first process; None in the others. It may share memory."""
+        """Return the complete tensor on the CPU in the first process, and None in the others.
+
+        The result may share memory with `tensor`.
+        """
         whole = assembled(tensor.detach()) if is_sharded(tensor) else tensor.detach()
         return whole.cpu() if self.leads else None
 
     @torch.no_grad()
     def scatter(self, tensor: torch.Tensor, values: torch.Tensor | None) -> None:
-        """Set the tensor, in place, to the complete values that the first process passes."""
+        """Set the tensor in place in every process. Only the first process passes `values`, for the complete tensor."""
         if self.size > 1:
             whole = torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
             if values is not None:
@@ -131,7 +153,10 @@ class TorchGroup(WorkerGroup):
         set_local_part(tensor, values)
 
     def all_to_all(self, values: torch.Tensor, sent: list[int], received: list[int]) -> torch.Tensor:
-        """Send so many consecutive values to each process, and return those that the processes have sent here."""
+        """Send consecutive slices of `values` to the processes, and return the received values.
+
+        `sent[i]` and `received[i]` are the numbers of elements that go to and come from process `i`.
+        """
         found = torch.empty(sum(received), dtype=values.dtype, device=self._device)
         with _explained():
             dist.all_to_all_single(found, values.to(self._device), received, sent, self._group)
@@ -178,11 +203,16 @@ class TorchGroup(WorkerGroup):
         self._messages += 1
         store.set(f"{self._place}/{self.index}/{self._messages}", data)
         found = [store.get(f"{self._place}/{index}/{self._messages}") for index in range(self.size)]
-        store.delete_key(f"{self._place}/{self.index}/{self._messages - 1}")  # every process has read it by now
+        # Every process has read the previous message.
+        store.delete_key(f"{self._place}/{self.index}/{self._messages - 1}")
         return found
 
     def _meet(self, what: str, data: bytes, timeout: float | None) -> list[bytes]:
-        """Uses the group's store: a collective call would be matched with one of a process that is training already."""
+        """Exchange `data` with all processes through the group's key-value store.
+
+        A collective call would be unsafe here. If one process skipped this call and started to train, PyTorch would
+        match this call with one of its training calls.
+        """
         store = dist.distributed_c10d._get_process_group_store(self._group)
         place = f"paramserver/{os.environ.get('TORCHELASTIC_RESTART_COUNT', 0)}/{self.ranks}/{what}"
         _meetings[place] += 1
@@ -190,11 +220,11 @@ class TorchGroup(WorkerGroup):
         keys = [f"{self._place}/{index}" for index in range(self.size)]
         store.set(keys[self.index], data)
         seconds = MEETING_S if timeout is None else timeout
-        with contextlib.suppress(RuntimeError):  # the time is over
+        with contextlib.suppress(RuntimeError):  # A timeout is handled below.
             store.wait(keys, timedelta(seconds=seconds))
         found = [store.get(key) if store.check([key]) else _GAVE_UP for key in keys]
         if missing := [index for index, one in enumerate(found) if one == _GAVE_UP]:
-            store.set(keys[self.index], _GAVE_UP)  # so that a process that comes later fails too
+            store.set(keys[self.index], _GAVE_UP)  # This makes a process that arrives later fail too.
             raise FailedPrecondition(
                 f"the processes {missing} of the process group did not create {what} within {seconds:g} s of this one",
                 "a DDP or FSDP2 group is one worker: create it in every process, not only in rank 0",
@@ -204,7 +234,7 @@ class TorchGroup(WorkerGroup):
 
 @contextlib.contextmanager
 def _explained() -> Iterator[None]:
-    """Keeps the type of PyTorch's error, which launchers and scripts catch."""
+    """Add an explanation to a failed collective call. The exception keeps its type, which scripts may catch."""
     try:
         yield
     except RuntimeError as error:
@@ -215,8 +245,11 @@ def _explained() -> Iterator[None]:
 
 
 def _device_for(group: ProcessGroup | None, tensors: Collection[torch.Tensor]) -> torch.device | None:
-    """The device for collective calls. NCCL needs another GPU in each process, and a script that never calls
-    `set_device` has the same current one in all."""
+    """Return the device for collective calls, or None if it is unknown.
+
+    NCCL needs a different GPU in each process. The device of the tensors is preferred to the current device, because a
+    script that never calls `set_device` has the same current device in every process.
+    """
     kinds = {"cpu"} if group is None else {device.type for device in group._device_types}
     if group is None or "cpu" in kinds:
         return torch.device("cpu")
@@ -227,25 +260,26 @@ def _device_for(group: ProcessGroup | None, tensors: Collection[torch.Tensor]) -
 
 
 def assembled(tensor: torch.Tensor) -> torch.Tensor:
-    """The complete values of a DTensor. With CPU offloading its shards must first move to the device of its mesh."""
+    """Return the complete values of a DTensor. Shards that are offloaded to the CPU first move to the mesh's device."""
     kind = tensor.device_mesh.device_type
     return (tensor if local_part(tensor).device.type == kind else tensor.to(kind)).full_tensor()
 
 
 def set_local_part(tensor: torch.Tensor, values: torch.Tensor) -> None:
-    """Copy this process's part of the complete values into the tensor."""
+    """Copy this process's shard of the complete `values` into the tensor."""
     if is_sharded(tensor):
         mesh = tensor.device_mesh
         for placement, parts, part in zip(tensor.placements, mesh.shape, mesh.get_coordinate(), strict=True):
             if placement.is_shard():
                 values = _chunk(values, placement.dim, parts, part)
-    # `data`: a backward pass that is still to come may have saved a buffer.
+    # Write a buffer through `.data`, which leaves its version counter unchanged. Otherwise, a pending backward pass
+    # that has saved the buffer would raise an error.
     target = local_part(tensor)
     (target if isinstance(tensor, torch.nn.Parameter) else target.data).copy_(values)
 
 
 def _chunk(values: torch.Tensor, dim: int, parts: int, part: int) -> torch.Tensor:
-    """As `torch.chunk`, but the parts beyond the last chunk are empty."""
+    """Return chunk number `part`, as `torch.chunk` would split it. Parts beyond the last chunk are empty."""
     length = values.shape[dim]
     size = -(-length // parts)
     start = min(part * size, length)

@@ -1,4 +1,8 @@
-"""The facts that identify a run of PyTorch: its hyperparameters, and digests of its weights and data."""
+"""Computes the facts that identify a PyTorch run: its hyperparameters, and digests of its weights and data.
+
+`RunIdentity` compares these facts with the stored ones. This distinguishes a restart from a different experiment that
+reuses the model's name.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,12 @@ _HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas", "eps", "alpha", "
 
 
 def hyperparameters(groups: Sequence[Mapping[str, Any]]) -> dict[str, object]:
-    """The settings of an optimizer's parameter groups, with the learning rate that a scheduler starts from."""
+    """Return the hyperparameters of each parameter group. If a scheduler is attached, use the initial learning rate."""
     facts: dict[str, object] = {}
     for index, group in enumerate(groups):
         values = {**group, "lr": group.get("initial_lr", group.get("lr"))}
         for key in _HYPERPARAMETERS:
-            with contextlib.suppress(KeyError, TypeError, ValueError):  # other optimizers have other settings
+            with contextlib.suppress(KeyError, TypeError, ValueError):  # Not every optimizer has every key.
                 value = values[key]
                 numbers = tuple(map(float, value)) if isinstance(value, tuple | list) else float(value)
                 facts[f"{key} of parameter group {index}"] = numbers
@@ -35,7 +39,7 @@ def hyperparameters(groups: Sequence[Mapping[str, Any]]) -> dict[str, object]:
 
 
 def plain_settings(settings: Mapping[str, Any]) -> dict[str, object]:
-    """Those settings that print in the same way in every process."""
+    """Return the settings whose values have the same text form in every process."""
 
     def is_plain(value: Any) -> bool:
         if isinstance(value, list | tuple):
@@ -46,16 +50,16 @@ def plain_settings(settings: Mapping[str, Any]) -> dict[str, object]:
 
 
 def weights_digest(parameters: Iterable[torch.Tensor]) -> bytes:
-    """A digest of a sample of the trained parameters."""
+    """Return a digest of a sample of the trained parameters."""
     trained = [one for one in parameters if one.requires_grad]
     return digest([_sample(trained[index]) for index in _spread(len(trained), _TENSORS)])
 
 
 def data_digest(*sources: Any) -> bytes:
-    """A digest of a sample of what data sets or data loaders contain.
+    """Return a digest of a sample of the contents of these data sets or data loaders.
 
-    It reads lengths and attributes, but calls no `__getitem__` of the user's, which may be random, slow, or open files
-    that the loader's processes must not share.
+    This function reads lengths and attributes, but never calls the user's `__getitem__`. That method may be random or
+    slow, or it may open files that the loader's worker processes must not share.
     """
     return digest([part for _, part in zip(range(_PARTS_MAX), _parts(sources, _DEPTH), strict=False)])
 
@@ -77,7 +81,8 @@ def _children(value: Any) -> list[Any]:
         return _children(list(value.values()))
     if isinstance(value, torch.utils.data.DataLoader):
         sampler = getattr(value.batch_sampler, "sampler", value.sampler)
-        sampler = getattr(getattr(sampler, "dataset", None), "_sampler", sampler)  # Lightning wraps other samplers
+        # Unwrap the sampler if Lightning has wrapped it.
+        sampler = getattr(getattr(sampler, "dataset", None), "_sampler", sampler)
         return [value.dataset, getattr(sampler, "indices", None)]
     if _is_instance(value, "datasets", "Dataset"):
         rows = value.with_format(None)
@@ -85,7 +90,7 @@ def _children(value: Any) -> list[Any]:
     if _is_instance(value, "pandas", "DataFrame") or _is_instance(value, "pandas", "Series"):
         return [len(value), value.iloc[_spread(len(value), _ITEMS)].to_numpy().tolist()]
     if isinstance(value, torch.utils.data.Dataset) or (hasattr(value, "__getitem__") and hasattr(value, "__len__")):
-        # Numbers and private attributes are often counters and caches, which change while the data set is used.
+        # Skip numbers and private attributes. They are often counters or caches, which change during training.
         attributes = getattr(value, "__dict__", {})
         kept = [one for key, one in attributes.items() if not _is_volatile(key, one)]
         return [len(value) if hasattr(value, "__len__") and not _is_stream(value) else None, *kept]
@@ -105,7 +110,7 @@ def _is_instance(value: Any, module: str, name: str) -> bool:
 
 
 def _spread(length: int, count: int) -> list[int]:
-    """At most `count` indices, evenly spaced from the first to the last."""
+    """Return at most `count` evenly spaced indices from 0 to `length - 1`."""
     return np.linspace(0, length - 1, min(length, count)).astype(np.int64).tolist()
 
 

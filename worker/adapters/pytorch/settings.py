@@ -1,5 +1,8 @@
-"""What the servers' optimizer needs from an optimizer of `torch.optim`: its model has parameter groups, and every step
-carries their hyperparameters. `ungrouped.py` is the counterpart for a model without parameter groups."""
+"""Opens the model for a `torch.optim` optimizer, and reads the optimizer's hyperparameters for each step.
+
+Such a model has parameter groups, and every step sends their current hyperparameters to the servers. `ungrouped.py`
+handles a model without parameter groups.
+"""
 
 from __future__ import annotations
 
@@ -17,21 +20,26 @@ from paramserver.worker.api.model import Model
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
 
 RESTART_TIMEOUT_S = 600.0
-"""The default timeout with an optimizer of `torch.optim`. A step must outlast the restart of another worker."""
+"""The default timeout for a `torch.optim` optimizer. It is long because a step may wait for a worker to restart."""
 
 
 class OptimizerSettings:
+    """Adapts the script's optimizer to a model with parameter groups."""
+
     UNUSED: tuple[str, ...] = ("error", "zeros", "skip")
     DEFAULT_UNUSED = "skip"
     TIMEOUT_S = RESTART_TIMEOUT_S
 
     def __init__(self, owner: torch.optim.Optimizer, optimizer: Any, unused: str | None) -> None:
-        """Raises InvalidArgument.
+        """Validate the optimizer and the `unused` option.
 
         Args:
             owner: The optimizer whose `param_groups` the script and its scheduler change.
             optimizer: The optimizer that the script passed.
-            unused: As in `DistributedOptimizer`.
+            unused: How to treat a parameter without a gradient, as in `DistributedOptimizer`.
+
+        Raises:
+            InvalidArgument: The optimizer is not supported, or `unused` is invalid.
         """
         self._owner = owner
         self.optimizer = optimizer
@@ -53,7 +61,10 @@ class OptimizerSettings:
         return groups
 
     def open_model(self, client: Client, open_with: Callable[..., Model], weights: ModuleWeights) -> Model:
-        """`open_with` takes the spec of the existing model, if it is known, and further options of `Client.model`."""
+        """Open or create the model by calling `open_with`.
+
+        `open_with` takes the spec of the existing model, if that is known, and keyword options for `Client.model`.
+        """
         assert self.hyperparameters is not None
         groups = self.hyperparameters.read(self.optimizer.param_groups)
         try:
@@ -64,33 +75,34 @@ class OptimizerSettings:
                 raise other_place(mismatch, "the workers", "update_on='workers'") from None
             if found is None or len(found.param_groups) != len(groups) or found.optimizer.kind != groups[0].kind:
                 raise
-        # Every step carries its hyperparameters, so those that the model was created with do not matter.
+        # The model may have been created with different hyperparameters. That is harmless, because every step sends its
+        # own, so retry with the stored values.
         return once_free(lambda: open_with(found, optimizer=found.optimizer, param_groups=found.param_groups))
 
     def parameters(self) -> list[Any]:
-        """The first argument for `torch.optim.Optimizer`."""
+        """Return the `params` argument for the constructor of `torch.optim.Optimizer`."""
         return list(self.optimizer.param_groups)
 
     def defaults(self) -> dict[str, Any]:
-        """The second argument for `torch.optim.Optimizer`."""
+        """Return the `defaults` argument for the constructor of `torch.optim.Optimizer`."""
         return self.optimizer.defaults
 
     def current(self) -> Any:
-        """A value that changes with the hyperparameters."""
+        """Return the current hyperparameters, in a form that callers can compare to detect a change."""
         assert self.hyperparameters is not None
         return self.hyperparameters.read(self.param_groups)
 
     def for_step(self, *, replaying: bool) -> list[OptimizerSpec] | None:
-        """The hyperparameters that the step carries."""
+        """Return the hyperparameters to send with the step."""
         groups: list[OptimizerSpec] = self.current()
         return groups
 
     def check(self) -> None:
-        """Called before a step is submitted. Raises FailedPrecondition for a change that the model cannot follow."""
+        """Raise FailedPrecondition for a change that the model cannot support. This runs before each step is sent."""
 
 
 def other_place(mismatch: SpecMismatch, place: str, remedy: str) -> SpecMismatch:
-    """The error for a model whose optimizer runs elsewhere than this script's."""
+    """Return the error for a model whose optimizer runs on the servers while the script's does not, or vice versa."""
     assert mismatch.found is not None
     return SpecMismatch(
         f"the optimizer of model {mismatch.found.name!r} runs on {place}, and this script's does not",

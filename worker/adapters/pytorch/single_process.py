@@ -1,7 +1,10 @@
-"""A rank that is one process. It opens the model and orders the work of a step.
+"""Runs `DistributedOptimizer` for a rank that is a single process.
 
-Nothing of a step is applied before `step` has checked that the gradients and parameters are as PyTorch's own optimizer
-would find them.
+`SingleProcess` opens the model and coordinates each step. It checks the step, has `GradientCollector` send the
+gradients, and has `WeightTransfer` copy the new weights into the module.
+
+The servers apply nothing until `step` has checked the gradients and the parameters. The checks reject any change that
+would make the result differ from the result of PyTorch's own optimizer.
 """
 
 from __future__ import annotations
@@ -45,6 +48,8 @@ log = logging.getLogger("paramserver")
 
 
 class SingleProcess(Participant):
+    """The implementation of `DistributedOptimizer` for a rank that has only one process."""
+
     SETTINGS = OptimizerSettings
     gradients: GradientCollector
 
@@ -61,7 +66,10 @@ class SingleProcess(Participant):
         store_frozen: bool = True,
         **options: Any,
     ) -> None:
-        """`owner` is the optimizer that the script calls. `DistributedOptimizer` documents the other arguments."""
+        """Open the model and set the module to its weights.
+
+        `owner` is the `DistributedOptimizer` that the script calls. That class documents the other arguments.
+        """
         super().__init__()
         source: Any = named_parameters if isinstance(named_parameters, torch.nn.Module) else _listed(named_parameters)
         self._asynchronous = isinstance(options.get("mode"), Asynchronous)
@@ -79,7 +87,7 @@ class SingleProcess(Participant):
         """Whether the script has restored its own state without `track`."""
         self._warned = False
         self._applied = 0
-        """Steps below this one were applied before a restart, and are repeated without the servers."""
+        """The steps below this number were applied before a restart. This rank repeats them without pushing."""
         with contextlib.ExitStack() as undo:
             self._tables = ModuleTables(source, optimizer, settings.hyperparameters)
             placeholders = list(self._tables.parameters.values())
@@ -140,7 +148,8 @@ class SingleProcess(Participant):
         self.gradients.close()
         if self.tracker is not None:
             self.tracker.close()
-            with contextlib.suppress(ParameterServerError):  # without this record a restart repeats the last step
+            # An error is harmless, because without this record a restart merely repeats the last step.
+            with contextlib.suppress(ParameterServerError):
                 self.tracker.wait()
         self._closing.close()
 
@@ -160,7 +169,9 @@ class SingleProcess(Participant):
                 return False
             gradients.waiting = True
             future.result()
-            self.transfer.copy_step()  # before the step is done: after an error or Ctrl-C, step() does it again
+            # Copy the weights before marking the step as done. After an error or Ctrl-C, the next step() call then
+            # repeats the copy.
+            self.transfer.copy_step()
         except BaseException:
             if not gradients.waiting:
                 gradients.discard()
@@ -173,7 +184,10 @@ class SingleProcess(Participant):
         return True
 
     def _submit(self, scaling: Scaling | None, timeout: float | None) -> Future[Tensors] | None:
-        """Check the step and send it. None: a GradScaler leaves it out on this rank, which computes it again."""
+        """Check the step and send it.
+
+        Return None if a GradScaler overflow skips the step on this rank only. The rank then computes the step again.
+        """
         self._steps.check()
         gradients, overflow = self.gradients, scaling is not None and scaling.overflow
         if gradients.scale_lost:
@@ -197,10 +211,12 @@ class SingleProcess(Participant):
         if not self.started and wrappers_around(self._weights.parameters.values()):
             if self._tables.specs:
                 raise InvalidArgument("DistributedDataParallel does not support embedding tables", "remove the wrapper")
-            self.gradients.stop_watching()  # each DDP process is a rank, and DDP replaces the gradients with their mean
+            # Each DDP process is a separate rank here. DDP overwrites the gradients with their mean, which is an
+            # allowed change.
+            self.gradients.stop_watching()
 
     def _prepare_to_send(self) -> None:
-        """What `_submit` settles in the first step, for a first step that is sent during its backward pass."""
+        """Run the first step's checks ahead of `_submit`, because that step is about to be sent during `backward()`."""
         if not self.started:
             self._check_wrappers()
             self._check_weights(may_restore=False)
@@ -232,7 +248,8 @@ class SingleProcess(Participant):
         except Gone:
             if not self.gradients.replaying:
                 raise
-            # The result of a repeated step is discarded, and `rewind` has warned about its loss.
+            # The rows for the repeated step are gone, so use newer rows. This is safe because the step's result is
+            # discarded, and `rewind_to` has already warned that the reported loss will differ.
             rows = self.model.tables[table].lookup(keys, min_version=self.model.step, timeout=self._timeout)
         return rows
 
@@ -248,13 +265,14 @@ class SingleProcess(Participant):
 
     def rewind(self) -> None:
         self.rewind_to(self.model.step - 1)
-        self._applied = 0  # this rank has submitted no later step, so the servers still have the result
+        self._applied = 0  # This rank has not submitted a later step, so the servers still have this step's result.
 
     def rewind_to(self, step: int) -> None:
         model = self.model
         kept = step == model.step - 1
         try:
-            if kept and not self._asynchronous:  # asynchronous blocks share no earlier version, so the newest serves
+            # In asynchronous training the blocks have no common earlier version, so keep the newest weights.
+            if kept and not self._asynchronous:
                 model.pull(version=step, out=self.transfer.out, timeout=self._timeout)
         except Gone:
             kept = False
@@ -267,14 +285,14 @@ class SingleProcess(Participant):
         self.gradients.replaying = True
 
     def _pass_over(self) -> bool:
-        """Repeat a step whose result the servers may no longer have."""
+        """Finish a repeated step without pushing it, because the servers may no longer have its result."""
         if self.tracker is not None:
             self.tracker.before_step()
         self.gradients.discard()
         self._steps.seek(self.model.step + 1)
         if self.model.step == self._applied:
             self.gradients.replaying = False
-            self.broadcast_parameters()  # the repeated forward passes have changed the buffers
+            self.broadcast_parameters()  # Undo the changes that the repeated forward passes made to the buffers.
         return True
 
     def accept_checkpoint(self, step: int) -> None:
@@ -287,7 +305,7 @@ class SingleProcess(Participant):
         self.restored = True
 
     def _check_resumed(self) -> None:
-        """Reject or report a first step after a restart that would not continue the run."""
+        """Raise an error or log a warning if the script resumes a run without having restored its own state."""
         model = self.model
         if self.tracker is not None or not self._opened_at or self.restored:
             return
@@ -304,12 +322,20 @@ class SingleProcess(Participant):
         self._check_weights(may_restore=True)
 
     def _check_weights(self, *, may_restore: bool) -> list[str]:
-        """Returns the buffers that have changed. Raises FailedPrecondition for a change that the step would undo."""
+        """Handle tensors that the script changed outside `step()`, and return the names of the changed buffers.
+
+        Before the model's first step, changed parameters become its initial weights. If `may_restore` is True and a
+        restarted script has loaded those initial weights again, the module is reset to the servers' weights.
+
+        Raises:
+            FailedPrecondition: A parameter was changed in any other way, and the step would overwrite the change.
+        """
         model, weights = self.model, self._weights
         parameters, buffers = weights.changed()
         if not parameters:
             return buffers
-        # Replacing the model would drop the rows of tables, and in asynchronous training the steps of other ranks.
+        # A model with tables is never replaced, because that would discard their rows. An asynchronous model is never
+        # replaced either, because that would discard the steps of other ranks.
         if not (self.started or self._opened_at or self._tables.specs or self._asynchronous):
             if self.tracker is not None:
                 self.tracker.wait()
@@ -361,6 +387,6 @@ def _listed(named_parameters: Any) -> Any:
 
 
 def _is_pairs(source: Any) -> bool:
-    """Whether it is neither a module nor parameter groups."""
+    """Return whether `source` holds (name, parameter) pairs, as opposed to a module or a list of parameter groups."""
     groups = isinstance(source, list) and bool(source) and isinstance(source[0], dict)
     return not groups and not isinstance(source, torch.nn.Module)

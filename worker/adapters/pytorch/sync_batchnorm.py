@@ -1,4 +1,7 @@
-"""Rejects `torch.nn.SyncBatchNorm` where it would silently use the statistics of only a part of the global batch."""
+"""Rejects `torch.nn.SyncBatchNorm` if it would silently compute its statistics from only part of the global batch.
+
+SyncBatchNorm synchronizes through `torch.distributed`, whose process group may not include all processes of the run.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +16,20 @@ from paramserver.worker.errors import FailedPrecondition
 
 
 class SyncBatchNorms:
+    """Checks the SyncBatchNorm layers of a module before each step."""
+
     def __init__(self, source: Any, groups: list[dict[str, Any]], processes: int) -> None:
-        """`source` is the module; otherwise the modules of the parameter groups are searched for in the process."""
+        """Prepare the check. If `source` is not a module, the check searches for modules that own the parameters."""
         self._module = source if isinstance(source, torch.nn.Module) else None
         self._groups, self._processes = groups, processes
         self._layers: list[torch.nn.Module] | None = None
-        """They are collected in the first step, because a script may convert its layers after it has an optimizer."""
+        """The layers that would not be synchronized.
+
+        They are collected in the first step, because a script may convert its layers after it creates the optimizer.
+        """
 
     def check(self) -> None:
-        """Raises FailedPrecondition if a layer is in training mode and does not reach all processes of the run."""
+        """Raise FailedPrecondition if a layer is in training mode and does not synchronize across the whole run."""
         if self._layers is None:
             self._layers = self._unsynchronized()
         if any(one.training for one in self._layers):
@@ -37,7 +45,8 @@ class SyncBatchNorms:
             return []
         modules = _modules_of(self._groups) if self._module is None else [self._module]
         layers = (one for module in modules for one in module.modules() if isinstance(one, torch.nn.SyncBatchNorm))
-        return [one for one in layers if one.process_group is None or not has_group]  # a given group is intended
+        # A layer with an explicit process group is allowed, because the script chose that group on purpose.
+        return [one for one in layers if one.process_group is None or not has_group]
 
 
 def _modules_of(groups: list[dict[str, Any]]) -> list[torch.nn.Module]:

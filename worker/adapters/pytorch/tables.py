@@ -1,4 +1,7 @@
-"""The embedding tables that a `DistributedOptimizer` trains: their specs, learning rates and gradients."""
+"""Provides the specs, learning rates and gradients of the embedding tables that a `DistributedOptimizer` trains.
+
+`embeddings.py` defines the modules whose rows these tables store.
+"""
 
 from __future__ import annotations
 
@@ -29,16 +32,23 @@ _OWN_OPTIMIZER = "give the table its own, such as Embedding(..., optimizer=param
 
 
 class ModuleTables:
-    """It is empty for a module without tables."""
+    """The embedding tables of one module. The collection may be empty."""
 
     def __init__(self, source: Any, optimizer: Any, hyperparameters: Hyperparameters | None) -> None:
-        """`hyperparameters` is None for an optimizer of paramserver. Raises InvalidArgument, FailedPrecondition."""
+        """Find the tables in `source`, and choose an optimizer for each one.
+
+        `hyperparameters` is None if `optimizer` is a paramserver optimizer instead of a `torch.optim` optimizer.
+
+        Raises:
+            InvalidArgument: A table has no supported optimizer.
+            FailedPrecondition: Another open optimizer is training a table.
+        """
         self._modules = tables_in(source) if isinstance(source, torch.nn.Module | list) else {}
         self.parameters = {name: module.touched for name, module in self._modules.items()}
         self.specs: dict[str, TableSpec] = {}
         self._hyperparameters = hyperparameters
         self._groups: dict[str, int] = {}
-        """The parameter group whose rate each table follows."""
+        """For each table, the index of the parameter group whose learning rate it follows."""
         self._first_rates: dict[str, float] = {}
         for name, module in self._modules.items():
             check_free(name, module)
@@ -61,13 +71,19 @@ class ModuleTables:
         return module.optimizer or self._of_group(name, group)
 
     def _of_group(self, name: str, group: Mapping[str, Any]) -> RowOptimizer:
-        """The group's optimizer at its first rate."""
+        """Return the row optimizer that matches the parameter group, with the group's initial learning rate."""
         assert self._hyperparameters is not None
         return _for_rows(name, self._hyperparameters.read([{**group, "lr": self._first_rates[name]}])[0])
 
     def creation(self, given: Mapping[str, Any] | None, *, sends: bool, found: ModelSpec | None) -> dict[str, Any]:
-        """The arguments for `Client.model`. `given`: the caller's initial rows. `sends`: whether this rank may send
-        initial values. `found`: the existing model, whose learning rates do not matter as each step carries its own."""
+        """Return the table-related arguments for `Client.model`.
+
+        Args:
+            given: The initial rows that the caller passed.
+            sends: Whether this rank may send initial values.
+            found: The spec of the existing model, if known. Its learning rates are copied so that the specs match. They
+                do not affect training, because each step sends its own rates.
+        """
         if not self.specs:
             return {"initial_rows": given}
         specs = dict(self.specs)
@@ -89,7 +105,10 @@ class ModuleTables:
     def attach(
         self, read: Callable[[str, Distinct], Flat], notify: Callable[[str, torch.Tensor], None]
     ) -> contextlib.ExitStack:
-        """Connect the modules until the result is closed. `notify` is called when a table's gradient has changed."""
+        """Connect the modules to their tables, and return a context manager that disconnects them.
+
+        `read` looks up rows. `notify` is called whenever a table's gradient changes.
+        """
         attached = contextlib.ExitStack()
         for name, module in self._modules.items():
             placeholder, trained = module.touched, module.touched.requires_grad
@@ -102,12 +121,13 @@ class ModuleTables:
         return attached
 
     def rates(self, groups: Sequence[Mapping[str, Any]]) -> dict[str, float] | None:
-        """The learning rates of this step. Raises FailedPrecondition if another hyperparameter has changed."""
+        """Return each table's learning rate for this step. Raises FailedPrecondition if another setting has changed."""
         rates = {}
         for name, at in self._groups.items():
             own, first, now = self.specs[name].optimizer, self._first_rates[name], float(groups[at]["lr"])
             if self._modules[name].optimizer is not None:
-                # OneCycleLR replaces the group's rate with a fraction of `max_lr`, before or after it was read here.
+                # Scale the table's own rate in proportion to the group's rate. OneCycleLR overwrites the group's
+                # initial rate, possibly after the constructor read it, so use `max_lr` as the reference if it exists.
                 nominal = float(groups[at].get("max_lr", first))
                 now = own.learning_rate * (now / nominal if nominal else 1.0)
             elif (changed := self._of_group(name, groups[at])) != own:
@@ -119,7 +139,12 @@ class ModuleTables:
         return rates or None
 
     def rows(self, unused: str) -> dict[str, RowGradients]:
-        """The gradients of the tables that the step updates. Raises InvalidArgument, FailedPrecondition."""
+        """Return the row gradients of the tables that the step updates.
+
+        Raises:
+            InvalidArgument: A table has a gradient but no optimizer, or lacks a required gradient.
+            FailedPrecondition: A table's placeholder parameter was replaced.
+        """
         found = {}
         gradients = to_host(
             {name: one for name in self._modules if (one := self._modules[name]._gradient()) is not None}
@@ -143,7 +168,7 @@ class ModuleTables:
 
 
 def _with_zero_row(spec: TableSpec, given: Any, key: int) -> Any:
-    """Initial rows that end with the padding row, so that lookups and exports have the zeros that training uses."""
+    """Append a zero row for the padding key to the initial rows, so that lookups and exports match training."""
     zeros = np.array([key]), np.zeros((1, spec.dim), np.float32)
     if given is None:
         return zeros
@@ -152,7 +177,7 @@ def _with_zero_row(spec: TableSpec, given: Any, key: int) -> Any:
 
 
 def _for_rows(name: str, optimizer: OptimizerSpec) -> RowOptimizer:
-    """The same optimizer for the touched rows. Raises InvalidArgument if tables have none."""
+    """Return the equivalent optimizer for table rows. Raises InvalidArgument if there is no equivalent."""
     numbers: dict[str, Any] = dict(optimizer.numbers())
     if optimizer.kind in ROW_OPTIMIZERS:
         return cast(RowOptimizer, optimizer)

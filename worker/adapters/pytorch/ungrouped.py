@@ -1,7 +1,9 @@
-"""The mode without parameter groups: an optimizer of paramserver, such as `paramserver.sgd`, with named parameters.
+"""Handles a model without parameter groups.
 
-Its steps carry no hyperparameters. Only the learning rate can change, through the metadata group (S11 rate-by-step),
-and the parameters that are frozen when the optimizer is created stay frozen.
+`DistributedOptimizer` creates such a model if it gets named parameters and a paramserver optimizer, such as
+`paramserver.sgd`. The steps of this model do not carry hyperparameters. Only the learning rate can change, and each
+change is a separate request to the metadata group (S11 rate-by-step). Parameters that are frozen when the optimizer is
+created must stay frozen.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ from paramserver.worker.transport.retry import TIMEOUT_S
 
 
 class Ungrouped(OptimizerSettings):
+    """Presents a paramserver optimizer to the script as a PyTorch optimizer with one parameter group."""
+
     UNUSED = ("error", "zeros")
     DEFAULT_UNUSED = "error"
     TIMEOUT_S = TIMEOUT_S
@@ -46,11 +50,12 @@ class Ungrouped(OptimizerSettings):
         return self._parameters
 
     def defaults(self) -> dict[str, Any]:
-        """The values of the optimizer's only parameter group. The rate in them is the one that the servers have."""
+        """Return the hyperparameters of the only parameter group, with the servers' current learning rate."""
         self._told = _rate_at(steps_of(self._model).description, self._model.step)
         defaults = {"lr": self._told, **self._fixed}
         if self._model.step:
-            # A scheduler that continues (last_epoch=) begins from this. So does a new one, which otherwise uses lr.
+            # A resumed scheduler (`last_epoch=`) needs the initial rate. A new scheduler uses it too, and would
+            # otherwise start from the current `lr`.
             defaults["initial_lr"] = self._model.spec.optimizer.learning_rate
         return defaults
 
@@ -71,8 +76,11 @@ class Ungrouped(OptimizerSettings):
             )
 
     def _tell(self, group: Mapping[str, Any]) -> None:
-        """Send the learning rate if it has changed. The lowest rank does this before it pushes the step, so no block is
-        past the step, and all of it uses the new rate."""
+        """Send the learning rate to the servers if it has changed.
+
+        Only the lowest rank sends it, and does so before it pushes the step. No block can have applied the step at that
+        point, so all blocks use the new rate.
+        """
         self._check_fixed(group)
         model, rate = self._model, float(group["lr"])
         if np.float32(rate) == np.float32(self._told) or (model.rank != 0 and not self._replaces_rank_0(rate)):
@@ -80,12 +88,16 @@ class Ungrouped(OptimizerSettings):
         try:
             model.set_learning_rate(rate, from_step=model.step, timeout=self._timeout)
         except FailedPrecondition:
-            # Before a restart this rank had pushed a part of the step, which already uses the rate of then.
+            # This rank pushed part of the step before a restart, so the step keeps its earlier rate. Let the servers
+            # choose the first step for the new rate.
             model.set_learning_rate(rate, timeout=self._timeout)
         self._told = rate
 
     def _replaces_rank_0(self, rate: float) -> bool:
-        """In elastic training: whether the servers lack this rate and no lower rank is there to send it."""
+        """Return whether this rank must send the rate in elastic training, because no lower rank is present.
+
+        The result is False if the servers already have this rate.
+        """
         model = self._model
         if model.spec.mode is not Mode.ELASTIC:
             return False
@@ -97,7 +109,7 @@ class Ungrouped(OptimizerSettings):
 
     def _check_fixed(self, group: Mapping[str, Any]) -> None:
         for name, value in self._fixed.items():
-            found = group.get(name, value)  # a state dict of an earlier version has the learning rate alone
+            found = group.get(name, value)  # A state dict from an earlier release has only the learning rate.
             if not np.array_equal(np.asarray(found, np.float32), np.asarray(value, np.float32)):
                 raise FailedPrecondition(
                     f"{name} {found} in param_groups: expected {value}, which the model was created with and keeps",

@@ -1,8 +1,17 @@
-"""A rank that runs the script's own optimizer (ADR 52, S21 shared-state).
+"""Runs `DistributedOptimizer` when the script's own optimizer updates the weights on each worker.
 
-The servers hold the mean gradients (`all_reduce.py`), and the weights and optimizer state with which the step began
-(`shared_state.py`). The ranks upload those while they compute the step, and commit its mean only afterwards. A restart
-therefore finds a complete state and every mean since, and repeats at most one step.
+The servers do not run the optimizer in this mode. They store the mean gradients (`gradients/all_reduce.py`), and the
+weights and optimizer state at the beginning of the step (`state/shared_state.py`). Each rank uploads only its *share*
+of the weights and the state, because they are equal on all ranks.
+
+The ranks upload this state while they compute the step. They commit the step's mean gradient only after the upload is
+complete (S21 shared-state). A restarted rank therefore finds a complete state and every later mean, and repeats at most
+one step.
+
+For example, a rank is killed after step 7 has updated its weights, but before it has uploaded the state for step 8. The
+restarted rank loads the state for step 7, reads the stored mean of step 7, and repeats the same update.
+
+See docs/adr/0052-any-optimizer-runs-on-the-workers.md.
 """
 
 from __future__ import annotations
@@ -70,12 +79,17 @@ def _check_options(source: Any, options: Mapping[str, Any], reason: str) -> None
 
 
 class WorkerUpdate(SingleProcess):
+    """The implementation of `DistributedOptimizer` for an optimizer that runs on the workers."""
+
     SETTINGS = OwnSettings
     gradients: AllReduce  # type: ignore[assignment]
     tracker: _WorkerTracker | None
 
     def __init__(self, owner: torch.optim.Optimizer, optimizer: Any, source: Any, reason: str, **options: Any) -> None:
-        """`reason`: why the optimizer runs here. `DistributedOptimizer` documents the other arguments."""
+        """Open the model, and restore the weights and the optimizer state if the run is being resumed.
+
+        `reason` explains why the optimizer runs on the workers. `DistributedOptimizer` documents the other arguments.
+        """
         self.optimizers = OwnOptimizers(optimizer)
         source = source if isinstance(source, torch.nn.Module) or not hasattr(source, "__iter__") else list(source)
         _check_options(source, options, reason)
@@ -92,7 +106,9 @@ class WorkerUpdate(SingleProcess):
         calls = {"computing": self._computing, "committing": self._committing}
         how: dict[str, Any] = {"overlap": overlap, "zeros": self.settings.unused == "zeros", "skips": skips, **calls}
         if skips:
-            del mean["non_finite"]  # the ranks skip together, so the gradient may be sent in pieces
+            # `AllReduce` skips the step on all ranks itself. Without this option, gradients can be sent during the
+            # backward pass.
+            del mean["non_finite"]
         self.gradients = AllReduce(self.client, self.model, self._weights, mean, **how)
         self._closing.callback(self.gradients.disconnect)
         self._names = {id(one): name for name, one in (self._weights.parameters | self._weights.local).items()}
@@ -100,15 +116,15 @@ class WorkerUpdate(SingleProcess):
         self._progress = WorkerSteps(self.model.step, self._settle)
         self._values = np.empty(self._steps.layout.elements, np.float32)
         self._digests: dict[str, bytes] = {}
-        """Of the parameters in the newest version that was uploaded."""
+        """The digest of each parameter in the newest uploaded version."""
         self._upload: tuple[list[int], dict[str, bytes], str, dict[str, Any]] | None = None
-        """The captured blocks, the digests of the parameters, that of the whole state, and the changed buffers."""
+        """The pending upload, as (changed blocks, parameter digests, digest of the whole state, changed buffers)."""
         self._stored: dict[str, Any] | None = None
-        """The state from which this process has resumed, until it has begun that step."""
+        """The state from which this process resumed. It is kept until the process has begun that step."""
         self._captured = self._position = 0
-        """The step whose state was captured last, and the number of exchanges before it."""
+        """`_captured` is the last captured step. `_position` is the number of gradient exchanges before that step."""
         self._marked = -1
-        """The last step whose beginning the script has marked."""
+        """The last step whose beginning the script has marked with `begin_step`."""
         self._marks = self._committed = self._warned_behind = False
         try:
             self._resume()
@@ -141,7 +157,7 @@ class WorkerUpdate(SingleProcess):
         self._steps.on_worker = progress
         self._advance(step)
         if not step:
-            Snapshot(self.optimizers.capture(self._names))  # rejects what cannot be stored
+            Snapshot(self.optimizers.capture(self._names))  # This raises now if the state cannot be stored.
             return
         stored = self.shared.read(step)
         self.optimizers.restore(stored, self._names, model.name)
@@ -164,7 +180,7 @@ class WorkerUpdate(SingleProcess):
         )
 
     def stored_objects(self, step: int) -> Mapping[str, Any]:
-        """The large objects for the record of that step, which is the stored step or the one before."""
+        """Return the large tracked objects of `step`, which is either the resumed step or the step before it."""
         assert self._stored is not None
         if step < self._captured:
             with contextlib.suppress(Gone):
@@ -172,7 +188,10 @@ class WorkerUpdate(SingleProcess):
         return dict(self._stored[OBJECTS])
 
     def rewind(self) -> None:
-        """The last run has stored its final state without a record. The step before is repeated without an update."""
+        """Repeat the previous step without updating the weights, to bring the tracked objects up to date.
+
+        This is needed if the last run stored its final weights, but no record of the tracked objects for that step.
+        """
         message = "%r repeats step %d to restore the tracked state; its loss differs because its weights are gone"
         log.warning(message, self.model.name, self.model.step - 1)
         self._advance(self.model.step - 1)
@@ -182,7 +201,7 @@ class WorkerUpdate(SingleProcess):
     def _check_weights(self, *, may_restore: bool) -> list[str]:
         before = self._steps.description.model
         buffers = super()._check_weights(may_restore=may_restore)
-        if self._steps.description.model != before:  # the loaded weights have replaced the model
+        if self._steps.description.model != before:  # The script loaded weights, which replaced the model.
             self.gradients.disconnect()
             self.gradients.position = 0
         return buffers
@@ -204,7 +223,7 @@ class WorkerUpdate(SingleProcess):
             self._store_once()
 
     def _computing(self) -> None:
-        """A gradient was computed."""
+        """Start storing the step's initial state, because the backward pass has computed a gradient."""
         if not self._checked and not self.started:
             self._check_weights(may_restore=False)
             self._checked = True
@@ -281,7 +300,7 @@ class WorkerUpdate(SingleProcess):
         return {name: bytes.fromhex(digest_of(one)) for name, one in self._weights.parameters.items()}
 
     def after_repeated_step(self, *, weights: bool) -> None:
-        """Undo what the code after a repeated step has changed, because the stored state already includes that."""
+        """Undo the changes that the script made after a repeated step, because the stored state already has them."""
         if self.started and self._stored is not None and self.tracker is not None:
             stored, self._stored = self._stored, None
             self.optimizers.restore_groups(stored)
@@ -290,7 +309,10 @@ class WorkerUpdate(SingleProcess):
                 self.transfer.copy_all()
 
     def capture(self, objects: Mapping[str, Any], *, early: bool = False) -> None:
-        """Copy this rank's share of the state with which the current step begins. `early`: it has not begun yet."""
+        """Copy this rank's share of the state at the beginning of the current step, for a later `upload`.
+
+        `early` is True if the script has not begun that step yet.
+        """
         step, gradients, progress = self.model.step, self.gradients, self._progress
         if step <= self._opened_at:
             return
@@ -307,7 +329,7 @@ class WorkerUpdate(SingleProcess):
             self._upload = self._copy_weights(digests), digests, snapshot.digest, buffers
 
     def _copy_weights(self, digests: Mapping[str, bytes]) -> list[int]:
-        """Copy this rank's blocks that have changed, and return them."""
+        """Copy this rank's changed blocks into the upload buffer, and return their numbers."""
         layout, values, blocks = self._steps.layout, torch.from_numpy(self._values), []
         flat: tuple[int, torch.Tensor] | None = None
         for block in self._shares.own_blocks():
@@ -329,7 +351,8 @@ class WorkerUpdate(SingleProcess):
             self._shares.start(self._values, blocks, digest, buffers)
             self._upload, self._digests = None, digests
             self.gradients.changed_buffers.clear()
-        # The weights come first, so that ranks that disagree never create a store.
+        # Wait for the weights before creating a new store for the shared state. Ranks that have diverged then fail
+        # before they create one.
         self.shared.upload(before_moving=self._wait_for_weights)
 
     def _wait_for_weights(self) -> None:
@@ -350,7 +373,11 @@ class WorkerUpdate(SingleProcess):
         self.wait()
 
     def _settle(self, version: int | None) -> None:
-        """The script is about to read the model. Raises FailedPrecondition if it would wait forever."""
+        """Finish pending uploads before the script reads `version` of the model, where None means the newest version.
+
+        Raises:
+            FailedPrecondition: The workers have not uploaded that version yet, so the read would wait forever.
+        """
         self.wait()
         if version == self.model.step > self._shares.version:
             raise FailedPrecondition(
@@ -367,7 +394,7 @@ class WorkerUpdate(SingleProcess):
             )
 
     def _at_exit(self) -> None:
-        if not hasattr(sys, "last_value"):  # which an uncaught exception sets
+        if not hasattr(sys, "last_value"):  # Python sets `sys.last_value` after an uncaught exception.
             self._finish()
 
     def _finish(self) -> None:
@@ -379,14 +406,15 @@ class WorkerUpdate(SingleProcess):
     def close(self) -> None:
         atexit.unregister(self._at_exit)
         try:
-            if sys.exception() is self._handled:  # otherwise the code after the last step may have run only in part
+            # Store nothing after an exception, because the code after the last step may have run only partly.
+            if sys.exception() is self._handled:
                 self._finish()
         finally:
             super().close()
 
 
 class _WorkerTracker(SharingTracker):
-    """Captures the weights and the optimizer's state together with each record."""
+    """A tracker that also captures the weights and the optimizer state whenever it captures the tracked objects."""
 
     def __init__(self, update: WorkerUpdate, *arguments: Any) -> None:
         self._update = update
@@ -401,7 +429,8 @@ class _WorkerTracker(SharingTracker):
     def computing(self) -> None:
         first = not self._computing
         super().computing()
-        if first and self._record is None:  # in `step()` it would be too late to overlap with the backward pass
+        # Capture the state now instead of in `step()`, so that the upload overlaps with the backward pass.
+        if first and self._record is None:
             self._record = self._capture_in_step()
             self._store()
 

@@ -1,4 +1,12 @@
-"""The `torch.distributed` backend "paramserver". See docs/adr/0049-collectives-are-named-by-their-place.md."""
+"""Implements the "paramserver" backend of `torch.distributed`, which lets one rank restart while the others continue.
+
+The servers store the inputs of every collective call, so a restarted rank that repeats a call gets the original result.
+See docs/adr/0049-collectives-are-named-by-their-place.md.
+
+- `backend`: The process group that PyTorch calls.
+- `exchange`: Sends the tensors of a call through the servers.
+- `places`: Gives each call a key that stays the same after a restart.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +21,18 @@ NAME = "paramserver"
 
 
 def register() -> None:
-    """Make the backend known to PyTorch, unless this build has no `torch.distributed`."""
+    """Register the backend with PyTorch, unless this build of PyTorch has no `torch.distributed`."""
     if dist.is_available():
         importlib.import_module(f"{__name__}.backend").register()
 
 
 def is_active() -> bool:
-    """Whether the default process group uses this backend."""
+    """Return whether the default process group uses this backend."""
     return bool(dist.is_available() and dist.is_initialized() and dist.get_backend() == NAME)
 
 
 def report(model: Model, event: str, number: int = 0) -> None:
-    """Report an event of the training loop to the backend, if it is in use. `model_steps.observers` lists them."""
+    """Pass an event of the training loop to the backend, if it is active. `model_steps.observers` lists the events."""
     if is_active():
         steps_of(model).report(event, number)
 

@@ -1,5 +1,8 @@
-"""The process group that `init_process_group("paramserver")` creates. Every operation is an all-gather through the
-servers, followed by the same computation on every rank."""
+"""Defines the process group that `init_process_group("paramserver")` creates.
+
+Every collective operation is built on an all-gather through the servers. Each rank then computes the result locally
+from the same inputs, so all ranks get bit-identical results.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,11 @@ _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
 }
 
 _exchanges: dict[tuple[str, int], CollectiveExchange] = {}
-"""By launch and rank. The calls are counted across `destroy_process_group`, so that none gets an earlier value."""
+"""The exchange of each (launch ID, rank) pair.
+
+An exchange outlives `destroy_process_group`, so that its call counters keep increasing. If the counters were reset, a
+new call would receive the stored result of an earlier call.
+"""
 
 
 def _described(tensors: Sequence[Tensor]) -> str:
@@ -41,7 +48,7 @@ def _described(tensors: Sequence[Tensor]) -> str:
 
 
 def _deliver(outputs: Sequence[Tensor], values: Sequence[Tensor]) -> dist.Work:
-    """Copy the values into the outputs, and return a completed work."""
+    """Copy the values into the outputs, and return a `Work` object that is already complete."""
     if [(one.numel(), one.dtype) for one in outputs] != [(one.numel(), one.dtype) for one in values]:
         raise InvalidArgument(f"the output of a collective call is {_described(outputs)}, not {_described(values)}")
     for output, value in zip(outputs, values, strict=True):
@@ -59,10 +66,13 @@ def _rejects(what: str) -> Callable[..., NoReturn]:
 
 
 class ServerGroup(dist.ProcessGroup):
-    """The method names are those that `torch.distributed` calls. Each call is complete when it returns."""
+    """A process group whose collective calls go through the servers.
+
+    `torch.distributed` dictates the method names. Every call is synchronous.
+    """
 
     def __init__(self, rank: int, size: int, exchange: CollectiveExchange | None) -> None:
-        """`exchange` is None for a group of only some ranks."""
+        """Create the group. `exchange` is None for a subgroup, which does not support collective calls."""
         super().__init__(rank, size)
         self.exchange = exchange
         self._name = self._description = ""
@@ -74,7 +84,8 @@ class ServerGroup(dist.ProcessGroup):
         if self.exchange is not None:
             self.exchange.close()
 
-    # The base class keeps these in backends for devices, which this group does not have.
+    # The base class stores the name and the description in its per-device backends. This group has no such backends, so
+    # it stores both values itself.
     group_name = property(lambda self: self._name)
     group_desc = property(lambda self: self._description)
 
@@ -145,7 +156,8 @@ class ServerGroup(dist.ProcessGroup):
         (result,) = self._reduced("reduce_scatter", [tensor], opts)
         return _deliver([output], [result.reshape(self.size(), -1)[self.rank()]])
 
-    _allgather_base, _reduce_scatter_base = all_gather_single, reduce_scatter_single  # their names in older PyTorch
+    # Older PyTorch versions use these names.
+    _allgather_base, _reduce_scatter_base = all_gather_single, reduce_scatter_single
 
     send = _rejects("send")
     recv = recv_anysource = _rejects("recv")
@@ -158,7 +170,11 @@ class ServerGroup(dist.ProcessGroup):
 
 
 class _NoStore(dist.Store):
-    """The ranks meet on the servers. Another backend would wait forever in a store that the ranks do not share."""
+    """A store that rejects every call.
+
+    This backend needs no store, because its ranks communicate through the servers. If the script created a group with
+    another backend, that group would wait forever on a store that the ranks do not share.
+    """
 
     set = get = add = wait = check = compare_set = delete_key = append = multi_get = multi_set = _rejects(
         "the process group's store, which a group of another backend also needs,"
@@ -170,7 +186,7 @@ _STORE = _NoStore()
 
 def _create(options: Any, _: Any) -> ServerGroup:
     rank, size = options.group_rank, options.group_size
-    if dist.is_initialized():  # new_group()
+    if dist.is_initialized():  # The caller is new_group(), because the default group already exists.
         world = dist.group.WORLD
         whole = isinstance(world, ServerGroup) and (rank, size) == (world.rank(), world.size())
         return ServerGroup(rank, size, world.exchange if whole else None)
@@ -193,8 +209,12 @@ def _observe(event: str, steps: model_steps.ModelSteps, number: int) -> None:
 
 
 def register() -> None:
-    """Register the backend. PyTorch creates its store before the backend, on rank 0 and with all ranks at once. A rank
-    that restarts alone cannot do that, so this also wraps that rendezvous, and skips it for this backend only."""
+    """Register the backend, and make PyTorch skip its rendezvous for this backend.
+
+    Before PyTorch creates a backend, it runs a rendezvous in which all ranks connect to a store on rank 0. A rank that
+    restarts alone cannot repeat that rendezvous. This function therefore wraps the rendezvous function. Other backends
+    are not affected.
+    """
     rendezvous = dist.distributed_c10d.rendezvous
 
     @functools.wraps(rendezvous)

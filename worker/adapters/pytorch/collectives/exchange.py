@@ -1,7 +1,14 @@
-"""Exchanges the tensors of a collective call through the servers, as one or more gathers (S18 gathers-are-final).
+"""Exchanges the tensors of a collective call through the servers.
 
-Each rank sends a description of its call with its tensors. A result is used only if all ranks made the same operation,
-and if the value that is stored for this rank came from the same lines of the script.
+Each call consists of one or more gathers. In a gather, every rank stores one value under the same key and then reads
+the values of all ranks. A complete gather never changes (S18 gathers-are-final). Tensors that are too large for one
+gather are split into pieces.
+
+Each rank sends a description of its call together with its tensors. A rank uses the result only if all ranks called the
+same operation, and if its own stored value came from the same lines of the script.
+
+A launch is one execution of `paramserver launch`. Calls outside the training loop are stored in a small model that
+belongs to the launch.
 """
 
 from __future__ import annotations
@@ -39,14 +46,14 @@ from paramserver.worker.errors import (
 )
 
 BYTES_MAX = 1 << 20
-"""The size of one rank's tensors in one call."""
+"""The maximum total size of one rank's tensors in one call."""
 PREFIX = "torch.distributed."
 _HEADER_BYTES = 1024
 _RANKS_WITH_FULL_PIECES = 64
-"""With more ranks, the servers limit the size of all values of a gather together."""
+"""With more ranks than this, the pieces get smaller, because the servers limit the total size of a gather."""
 _DESCRIPTION_MAX = 300
 _AMBIGUOUS = "ambiguous"
-"""The key of the record that makes the error of an ambiguous call outlast a restart."""
+"""The key of the record that stores the error of an ambiguous call, so that a restarted rank raises it too."""
 _LOOP = "no call, because its training loop began"
 _SAME_CALLS = "make the same calls in the same order on every rank, also after a restart"
 _LIBRARIES = {
@@ -57,9 +64,9 @@ _LIBRARIES = {
 
 
 def check_size(operation: str, tensors: list[torch.Tensor]) -> None:
-    """Raises InvalidArgument."""
+    """Raise InvalidArgument if the tensors are too large for one call."""
     if (size := sum(one.numel() * one.element_size() for one in tensors)) > BYTES_MAX:
-        _call_site()  # a library that is not supported is the more useful error
+        _call_site()  # This raises if the caller is an unsupported library, which is a more useful error.
         raise InvalidArgument(
             f'{operation} of {size} bytes exceeds the limit of {BYTES_MAX} bytes of the "paramserver" backend',
             "reduce the value on each rank first, or use a file; DistributedOptimizer already synchronizes the weights",
@@ -67,8 +74,14 @@ def check_size(operation: str, tensors: list[torch.Tensor]) -> None:
 
 
 def _call_site() -> dict[str, str]:
-    """Digests of the current stack: "site" of its line numbers, and "code" of their text, which survives edits of other
-    lines. Raises FailedPrecondition if the stack contains a library that needs another backend."""
+    """Return two digests that identify the current call stack.
+
+    The "site" digest covers the function names and line numbers. The "code" digest covers the source text of those
+    lines, so it stays the same when other lines of the script are edited.
+
+    Raises:
+        FailedPrecondition: The stack contains a library that needs another backend, such as DDP.
+    """
     lines, texts = [], []
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
@@ -77,14 +90,17 @@ def _call_site() -> dict[str, str]:
             if module.startswith(prefix):
                 raise unsupported(library)
         lines.append((frame.f_code.co_name, frame.f_lineno))
-        if not module.startswith(("torch.", "paramserver.")):  # an upgrade must not change the digest
+        if not module.startswith(("torch.", "paramserver.")):  # Library upgrades must not change the digest.
             texts.append(linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0).strip())
         frame = frame.f_back
     return {"site": _digest(ascii(lines).encode()), "code": _digest(ascii(texts).encode())}
 
 
 class CollectiveExchange:
-    """The collective calls of one rank in one launch. It connects when it is first used, also after `close`."""
+    """Makes the collective calls of one rank in one launch.
+
+    It connects to the servers on first use, and reconnects if it is used after `close`.
+    """
 
     def __init__(self, launch: str, rank: int, ranks: int) -> None:
         self.timeout = RESTART_TIMEOUT_S
@@ -102,27 +118,31 @@ class CollectiveExchange:
             self._closing.close()
 
     def observe(self, event: str, steps: ModelSteps, number: int) -> None:
-        """Follow an event of `model_steps.observers`."""
+        """Handle an event of the training loop. `model_steps.observers` lists the events."""
         spec = steps.description.spec
         if event == "push":
             self._places.observe(event, steps, number)
         elif spec.ranks == self._ranks:
             if self._places.in_set_up:
-                # A restarted rank that makes an additional set-up call finds this value, and does not wait.
+                # Store a placeholder under the key of the next set-up call. If a restarted rank makes an extra set-up
+                # call, it finds the placeholder and fails instead of waiting.
                 with contextlib.suppress(Ambiguous):
                     self._gather(self._places.next(""), 0, self._entry({"site": ""}, _LOOP, b""), "the first step")
             if event == "end" and steps.step == number and not spec.mode.asynchronous:
-                # This ends the wait of ranks in a call of the last step that a restarted rank has skipped.
+                # A restarted rank may have skipped a call of the last step. This gather releases the ranks that are
+                # still waiting in that call.
                 gather_once(steps, None, number, "dist/end", self.timeout)
             self._places.observe(event, steps, number)
 
     def all_gather(self, operation: str, tensors: list[torch.Tensor]) -> list[list[torch.Tensor]]:
-        """The tensors of every rank, on the CPU. `operation` describes the call, and must be equal on all ranks.
+        """Return the tensors of every rank, on the CPU.
+
+        `operation` describes the call, and must be the same on all ranks.
 
         Raises:
-            InvalidArgument: the tensors are too large or not dense.
-            FailedPrecondition: the ranks made different calls, or a restart could confuse this call with another.
-            DeadlineExceeded: a rank did not make the call. The error names it.
+            InvalidArgument: The tensors are too large or not dense.
+            FailedPrecondition: The ranks made different calls, or a restart could confuse this call with another.
+            DeadlineExceeded: A rank did not make the call. The error names that rank.
         """
         check_size(operation, tensors)
         site, operation = _call_site(), operation[:_DESCRIPTION_MAX]
@@ -137,7 +157,9 @@ class CollectiveExchange:
             pieces = [[entry["data"] for entry in entries]]
             for start in range(self._piece, max(entry["size"] for entry in entries), self._piece):
                 if len(pieces) == 1 and entries[self._rank]["digest"] != own["digest"]:
-                    data = b""  # the pieces of two processes must not be mixed
+                    # This rank stored the first piece of a different value before it restarted. Pieces of the two
+                    # values must not be mixed.
+                    data = b""
                 pieces.append(self._gather(place, start, data[start : start + self._piece], operation))
         found = [b"".join(own) for own in zip(*pieces, strict=True)]
         for rank, entry in enumerate(entries):
@@ -149,7 +171,7 @@ class CollectiveExchange:
         return [plain_data.loads(one) for one in found]
 
     def _is_outdated(self, own: dict[str, Any], entries: list[dict[str, Any]]) -> bool:
-        """Whether an earlier launch has stored another call in this place, because the script was edited since."""
+        """Return whether the entries were stored by an earlier launch, for a call that has since been edited."""
         if all(entry["launch"] == self._launch for entry in entries):
             return False
         edited = own["operation"] != "barrier" and entries[self._rank]["code"] != own["code"]
@@ -198,13 +220,14 @@ class CollectiveExchange:
             )
         return list(values)
 
-    # --- the models that keep the calls outside the steps
+    # --- the models that store the calls made outside a step
 
     def _model(self, name: str | None) -> Model:
-        """None is the launch's model."""
+        """Return the model with this name, opening it on first use. None selects the model of the launch."""
         name = name or PREFIX + self._launch
         if name not in self._models:
-            if self._client is None:  # with its own session file, because the script's client locks the launcher's
+            # This client needs its own session file, because the script's client locks the file from the launcher.
+            if self._client is None:
                 session = os.environ.get(SESSION)
                 self._client = self._closing.enter_context(connect(session_file=session and f"{session}.collectives"))
             client, zeros = self._client, {"unused": np.zeros(1, np.float32)}
@@ -226,7 +249,10 @@ class CollectiveExchange:
             raise FailedPrecondition(plain_data.loads(record.value))
 
     def _delete_earlier_launches(self, client: Client, name: str) -> None:
-        """The launches of one command differ only after the last dot. The servers keep a model that is in use."""
+        """Delete the models that earlier launches of the same command left behind.
+
+        The launch IDs of one command differ only after the last dot. The servers do not delete a model that is in use.
+        """
         command, dot, _ = self._launch.rpartition(".")
         with contextlib.suppress(ParameterServerError):
             for other in client.models() if dot else ():

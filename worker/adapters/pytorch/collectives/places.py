@@ -1,13 +1,20 @@
-"""Names each collective call by its place in the script, so that a restarted rank gives it the same name.
+"""Gives each collective call a key that a restarted rank can compute again.
 
-A restarted rank runs the set-up code again, jumps to the beginning of a step, and continues from there. Calls are
-therefore counted within sections whose beginnings every process sees:
+A restarted rank runs the set-up code again, jumps to the beginning of a step, and continues from there. A single call
+counter would therefore differ between ranks. Instead, the script is divided into sections whose beginnings every
+process sees. The *place* of a call is its section and its number within that section.
 
-- The set-up, and the code after each training loop. The launch's model keeps these calls, because every restart
-  repeats them.
-- The code between the beginning of an epoch and its first batch. A restart repeats it in the middle of the epoch, also
-  in a later launch, so the model NAME.epochs keeps these calls.
-- A step, until the next section begins. The trained model keeps these calls for as long as the step can be repeated.
+For example, the second `all_reduce` in step 40 has the place "call 2 in step 40". A rank that restarts at step 40
+computes the same place, although it has not made the calls of steps 0 to 39.
+
+There are three kinds of section, and each stores its calls in a different model on the servers:
+
+- The set-up code, and the code after each training loop. Every restart repeats these calls, so they are stored in a
+  model that lasts as long as the launch (one execution of `paramserver launch`).
+- The code between the beginning of an epoch and its first batch. A restart in the middle of the epoch repeats these
+  calls, even in a later launch. They are stored in the model NAME.epochs.
+- A step, which lasts until the next section begins. The trained model stores these calls for as long as the step can be
+  repeated.
 """
 
 from __future__ import annotations
@@ -25,42 +32,46 @@ MARK_STEPS = (
 
 
 class Ambiguous(Exception):
-    """A restarted rank could mistake this call for another."""
+    """Raised for a call that a restarted rank could mistake for another call."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
+    """A section of the script, or one numbered call within a section. `key` identifies it on the servers."""
+
     key: str
     description: str
     steps: ModelSteps | None = None
-    """The trained model, for a call in a step."""
+    """The trained model if the call is made in a step, and otherwise None."""
     step: int = 0
     model: str | None = None
-    """The name of the model that keeps a call outside the steps. None is the launch's model."""
+    """The name of the model that stores a call made outside a step. None selects the model of the launch."""
 
 
 _SET_UP = Place("", "the set-up")
 
 
 class Places:
+    """Tracks the current section of the script, and numbers the collective calls within each section."""
+
     def __init__(self) -> None:
         self._section = _SET_UP
         self._counts: Counter[Place] = Counter()
         self._outside: set[str] = set()
-        """The call sites that were used outside the steps."""
+        """The call sites that have made a call outside a step."""
         self._unmarked = False
-        """Whether a step was made that had no beginning."""
+        """Whether the script pushed a gradient without first marking the beginning of the step."""
         self._explicit: ModelSteps | None = None
-        """The model whose loop marks the beginnings of its steps, so that fetching a batch does not."""
+        """The model whose loop explicitly marks where steps begin. For that model, fetching a batch is not a mark."""
         self._early = False
-        """Whether a call was made between the first fetch and the first marked beginning."""
+        """Whether the script made a call after it fetched its first batch and before it marked its first step."""
 
     @property
     def in_set_up(self) -> bool:
         return self._section is _SET_UP
 
     def observe(self, event: str, steps: ModelSteps, number: int) -> None:
-        """Follow an event of `model_steps.observers`."""
+        """Handle an event of the training loop. `model_steps.observers` lists the events."""
         section, name = self._section, steps.description.spec.name
         if event == "push":
             self._unmarked |= self._current().steps is None
@@ -88,7 +99,11 @@ class Places:
         return self._section
 
     def next(self, site: str) -> Place:
-        """The place of the call that is made now from this call site. Raises Ambiguous."""
+        """Count a new call from this call site, and return its place.
+
+        Raises:
+            Ambiguous: A restarted rank might compute a different place for this call.
+        """
         section = self._current()
         if self._unmarked or (section.steps is not None and section.steps.step > section.step + 1):
             raise Ambiguous(f"the training loop does not mark where its steps begin; {MARK_STEPS}")

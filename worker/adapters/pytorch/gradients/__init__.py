@@ -1,1 +1,7 @@
-"""Takes gradients from `backward()` and checks that they are final."""
+"""Collects the gradients that `backward()` computes, and checks that the script does not change them afterwards.
+
+- `collector`: Sends a single process's gradients to the servers, during the backward pass if possible.
+- `mean_gradients`: Extends the collector to put the mean of all ranks into `.grad`, for `local_update=True`.
+- `all_reduce`: Averages the gradients through the servers, for an optimizer that runs on the workers.
+- `final_gradients`: Detects changes to the gradients of a DDP or FSDP2 module.
+"""

@@ -1,8 +1,12 @@
 """Replaces each `.grad` with the mean of all ranks at the end of a backward pass, as DistributedDataParallel does.
 
-Each such *exchange* is a step of a companion model, whose values become the mean. Gradients are sent during the
-backward pass and held by the servers until its end (S15 held-sums). The mean is durable before the script sees it, so
-a restarted rank reads the mean that the other ranks have used, instead of computing it again.
+This module is used when the optimizer runs on the workers (`worker_update.py`). Averaging the gradients of one backward
+pass is called an *exchange*. Each exchange is one step of the *companion*, a second model on the servers whose values
+are simply replaced by the mean.
+
+Gradients are sent during the backward pass, but the servers do not apply their sums until the pass has ended (S15
+held-sums). The mean is durable before the script sees it. A restarted rank therefore reads the same mean that the other
+ranks used, instead of computing a new one.
 """
 
 from __future__ import annotations
@@ -28,23 +32,25 @@ from paramserver.worker.api.model_steps import Handover
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, Gone, InvalidArgument, NonFinite
 
 FLAGS = "paramserver.flags"
-"""A tensor with one element per parameter, which is 1 if the rank has its gradient, and a last one for an overflow."""
+"""The name of an extra tensor in the companion, which holds one flag per parameter and a final overflow flag.
+
+A rank sets a parameter's flag to 1 if it has a gradient for that parameter.
+"""
 UNUSED = "unused"
-"""The key of the record in which a rank reports that no step has used the exchanges so far."""
+"""The key of a record that a rank stores if it exits after exchanges that no optimizer step has used."""
 ALL_RANKS = "every rank must make the same backward passes; put those of a single rank under optimizer.no_sync()"
 
 
-# Calls a function at the end of the script's backward pass.
-
-
 class BackwardEnd:
+    """Calls a function at the end of the script's outermost backward pass."""
+
     def __init__(self, ended: Callable[[], None]) -> None:
         self._callback = ended
         self._queued: set[int] = set()
-        """The backward passes whose end is awaited."""
+        """The IDs of the backward passes that already have an end-of-pass callback."""
 
     def watch(self) -> None:
-        """Called from a hook of the backward pass, any number of times."""
+        """Arrange for the callback to run when the current backward pass ends. Hooks may call this repeatedly."""
         backward = torch._C._current_graph_task_id()
         if backward != -1 and backward not in self._queued:
             self._queued.add(backward)
@@ -57,7 +63,8 @@ class BackwardEnd:
             self._callback()
             return
 
-        # Reentrant activation checkpointing runs a backward pass inside a node of the script's pass.
+        # This was a nested backward pass, which reentrant activation checkpointing runs inside a node of the script's
+        # pass. Wait until the outer pass resumes, and then watch for its end.
         def resumed(_: Any) -> None:
             hook.remove()
             self.watch()
@@ -68,6 +75,8 @@ class BackwardEnd:
 
 
 class AllReduce:
+    """Averages the gradients of each backward pass through the companion model."""
+
     def __init__(
         self,
         client: Client,
@@ -81,14 +90,14 @@ class AllReduce:
         computing: Callable[[], None],
         committing: Callable[[], list[str]],
     ) -> None:
-        """Register the hooks. The companion is opened when it is first needed.
+        """Register the gradient hooks. The companion is opened later, when it is first needed.
 
         Args:
-            options: those of `Client.model` for the companion.
-            zeros: whether a missing gradient counts as zeros.
-            skips: whether a non-finite gradient skips the step.
-            computing: called for each gradient.
-            committing: called before an exchange becomes durable. It returns the buffers that have changed.
+            options: The options that `Client.model` receives for the companion.
+            zeros: Whether a missing gradient counts as zeros.
+            skips: Whether a non-finite gradient skips the step.
+            computing: Called for each computed gradient.
+            committing: Called before an exchange becomes durable. It returns the names of the changed buffers.
         """
         self._client, self._owner, self._weights, self._options = client, model, weights, options
         self._timeout: float | None = options["timeout"]
@@ -102,20 +111,20 @@ class AllReduce:
         self._open: Handover | None = None
         self._sending: list[str] = []
         self.position = 0
-        """The number of exchanges so far."""
+        """The number of exchanges that this rank has completed."""
         self.tracker: Tracker | None = None
         self.local = False
-        """Inside `no_sync()`."""
+        """Whether the script is inside `no_sync()`."""
         self.detached = False
-        """Backward passes belong to no step that is still to be made, so they exchange nothing."""
+        """Whether a resumed script has not yet reached its next step. Until then, backward passes exchange nothing."""
         self.waiting = False
-        """An exchange was submitted and is not done."""
+        """Whether an exchange has been submitted and has not finished."""
         self.replaying = False
-        """The step is repeated although its result is stored, so it exchanges nothing."""
+        """Whether the current step is a repeat of a step whose result is stored. Such a step exchanges nothing."""
         self.skipped = False
-        """A rank had an overflow in this step, whose remaining backward passes exchange nothing."""
+        """Whether a rank had an overflow in this step. The step's remaining backward passes then exchange nothing."""
         self.changed_buffers: set[str] = set()
-        """The buffers that the exchanges have changed, until the owner stores them."""
+        """The buffers that exchanges have changed, and that `WorkerUpdate` has not yet stored in the trained model."""
         self._averaged = self._irregular = self._superseded = False
         self._rejected: NonFinite | None = None
         self._register()
@@ -137,7 +146,7 @@ class AllReduce:
     # --- the companion
 
     def connect(self) -> Model:
-        """Open the companion. A new one gets the buffers that the module has now."""
+        """Return the companion, opening it on first use. A new companion starts with the module's current buffers."""
         if self._model is None:
             owner = steps_of(self._owner).description
             tensors = [replace(one, group=0, aliases=()) for one in owner.spec.tensors]
@@ -153,7 +162,7 @@ class AllReduce:
             self._model = once_free(lambda: opening(initial=initial if self._owner.rank == 0 else None, **given))
             self._out = self._model.buffer()
             self.values = {name: torch.from_numpy(array) for name, array in self._out.items()}
-            """The result of the last exchange."""
+            """The result of the last exchange, by tensor name."""
         return self._model
 
     @property
@@ -165,7 +174,10 @@ class AllReduce:
         return self._model is not None and steps_of(self._model).identical
 
     def resume(self, identity: int, position: int) -> None:
-        """Continue after exchange `position` of that companion. A model that was loaded has another one."""
+        """Continue after exchange number `position` of the companion whose model ID is `identity`.
+
+        A model that was loaded from a checkpoint has a new companion, so its exchanges start again from 0.
+        """
         self.position = position if identity == self.identity else 0
         steps = steps_of(self.connect())
         unused = [one.step for one in steps.get_record(steps.step, "", 0, self._timeout)[1] if one.key == UNUSED]
@@ -173,7 +185,10 @@ class AllReduce:
             self.position = max(self.position, unused[0])
 
     def report_unused(self) -> None:
-        """The script ends after backward passes without a step. The next run must not take them for its own."""
+        """Record that the script is exiting after backward passes that no optimizer step has used.
+
+        Without this record, the next run would mistake the stored means for the results of its own backward passes.
+        """
         if self._model is not None and self.position == self._model.step:
             steps = steps_of(self._model)
             steps.result(steps.put_record(UNUSED, b"", self._timeout))
@@ -181,7 +196,7 @@ class AllReduce:
     # --- during the backward pass
 
     def note(self, name: str, _: torch.Tensor) -> None:
-        """Called by the backward pass, on any thread."""
+        """Handle a newly accumulated gradient. Autograd calls this hook, possibly on another thread."""
         with self._lock:
             if self.waiting:
                 raise FailedPrecondition(
@@ -205,7 +220,8 @@ class AllReduce:
     def _begin(self) -> Handover:
         if self._open is None:
             steps = steps_of(self.connect())
-            steps.announce(f"step {self._owner.step}")  # ranks at different steps never share a sum
+            # The servers then reject ranks that are at different optimizer steps, instead of summing their gradients.
+            steps.announce(f"step {self._owner.step}")
             self._open, self._sending = steps.result(steps.begin(None, self._out, hold=True)), []
             self._views = {name: torch.from_numpy(array) for name, array in self._open.buffer.items()}
         return self._open
@@ -227,20 +243,22 @@ class AllReduce:
             except NonFinite as error:
                 if error is not self._rejected:
                     raise
-                # `step()` rejects the gradient or skips the step. The other ranks wait until then.
+                # This rank's gradient is not finite. `step()` will raise the error or skip the step, and the other
+                # ranks wait until then.
 
     def discard(self) -> None:
-        """The gradients so far were zeroed."""
+        """Note that the script has zeroed the gradients, so anything that was already sent is out of date."""
         self._irregular |= self._open is not None
 
     # --- in step()
 
     def complete(self, *, overflow: bool, timeout: float | None) -> None:
-        """Exchange the gradients unless `.grad` already holds the mean. Raises NonFinite, DeadlineExceeded."""
+        """Exchange the gradients, unless `.grad` already holds the mean. Raises NonFinite or DeadlineExceeded."""
         with self._lock:
             if self.skipped or self._averaged:
                 return
-            if self._superseded:  # this script makes fewer backward passes than before the restart
+            # The script has made fewer backward passes than before the restart, so use the newest mean.
+            if self._superseded:
                 self.position = self.connect().step - 1
             self._computing()
             try:
@@ -280,7 +298,11 @@ class AllReduce:
         self.waiting, self._averaged, self._superseded = False, True, False
 
     def _read_stored(self, model: Model, timeout: float | None) -> bool:
-        """Returns False if a later backward pass of the step has replaced this mean, which that pass's includes."""
+        """Read the mean that the other ranks computed for this exchange before this rank restarted.
+
+        Return False if a later backward pass of the same step has overwritten that mean. That is harmless, because
+        gradients accumulate and the later mean includes the earlier one.
+        """
         self._committing()
         try:
             model.pull(version=self.position + 1, out=self._out, timeout=timeout)
@@ -325,7 +347,8 @@ class AllReduce:
             if parameter.grad is None:
                 parameter.grad = torch.empty_like(parameter)
             if overflow:
-                parameter.grad.fill_(torch.nan)  # as under DDP, so that the GradScaler of every rank notices it
+                # Use NaN, as DDP would, so that the GradScaler of every rank detects the overflow.
+                parameter.grad.fill_(torch.nan)
             elif given:
                 upload.add(parameter.grad, self.values[name])
             else:

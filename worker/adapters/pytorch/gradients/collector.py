@@ -1,12 +1,16 @@
-"""Takes the gradients of a step from `backward()` to the step interface (`model_steps.py`).
+"""Collects the gradients of a step from `backward()`, and sends them to the servers through `ModelSteps`.
 
-`note` is the hook of every parameter, and sends a gradient at once when that is safe. `send` submits the step with the
-remaining gradients. Gradients that are sent during the backward pass are held by the servers until then (S15
-held-sums). If the step turns out to differ from what was sent, it is withdrawn, and the gradients are pushed as they
-are then. A step is sent early only if the previous one had a single backward pass and no change after it.
+`note` is the gradient hook of every parameter. When it is safe, the hook sends the gradient *early*, which means during
+the backward pass. `send` runs in `step()`, and submits the step with the remaining gradients.
 
-The gradients of a device are collected in buckets, which are fingerprinted and copied together (`staging.py`). The
-backward pass does not wait for a copy, so `send` raises the error of a gradient that the step rejects.
+The servers do not apply early gradients until the step is submitted (S15 held-sums). If the final gradients differ from
+the early ones, the collector withdraws the step and pushes the final gradients instead. A step is sent early only if
+the previous step had exactly one backward pass, and nothing changed after that pass.
+
+The collector detects changes by taking a fingerprint (a checksum) of each gradient. Gradients on an accelerator are
+grouped into buckets, and each bucket is fingerprinted and copied to the host at once (`weights/staging.py`). The
+backward pass does not wait for these copies. If such a gradient is invalid, the error is therefore raised later, by
+`send`.
 """
 
 from __future__ import annotations
@@ -40,29 +44,33 @@ CHANGED = (
 
 
 class Scaling(NamedTuple):
-    """What a GradScaler reports for a step."""
+    """The state that a GradScaler passes to `step()`."""
 
     scale: torch.Tensor | None
-    """The factor of the gradients; None if the scaler has already unscaled them."""
+    """The factor by which the gradients are scaled, or None if the scaler has already unscaled them."""
     overflow: bool
 
 
 class _Seen(NamedTuple):
+    """A gradient and its version counter at the time when the hook saw it."""
+
     gradient: torch.Tensor
     version: int
 
 
 @dataclass
 class _Bucket:
-    """The gradients that one stream of a device has produced since its last bucket."""
+    """The gradients that one device stream has produced and that have not been flushed yet."""
 
     device: torch.device
     names: dict[str, bool] = field(default_factory=dict)
-    """Whether each gradient is sent early."""
+    """The name of each gradient, and whether that gradient is sent early."""
     size: int = 0
 
 
 class GradientCollector:
+    """Watches the gradients of one rank, and sends them to the servers."""
+
     def __init__(
         self,
         steps: ModelSteps,
@@ -73,8 +81,13 @@ class GradientCollector:
         *,
         watch: bool,
     ) -> None:
-        """`out` receives the weights after each step. `watch`: whether to reject changes and send early. The gradients
-        of `tables` are reported through `note`, and are never sent early."""
+        """Register the gradient hooks.
+
+        Args:
+            tables: The embedding tables. They report their gradients through `note`, but are never sent early.
+            out: Receives the weights after each step.
+            watch: Whether to send gradients early, and to reject changes to them after the backward pass.
+        """
         self._steps = steps
         self._weights = parameters
         self._parameters = {**parameters, **tables.parameters}
@@ -88,30 +101,30 @@ class GradientCollector:
         self._known: dict[str, Fingerprint] = {}
         """The fingerprints of the gradients in `_seen`, except those that are still in a bucket."""
         self._buckets: dict[Any, _Bucket] = {}
-        """By stream."""
+        """The bucket that is being filled for each device stream."""
         self._receiver = staging.HostCopier()
         self._queued: set[int] = set()
-        """The backward passes whose end is awaited."""
+        """The IDs of the backward passes that already have an end-of-pass callback."""
         self._buffer: Tensors | None = None
         self._views: dict[str, torch.Tensor] = {}
         self._streams = False
         self.may_stream = watch and steps.layout.trained_blocks > 1
-        """A single block is complete only with the last gradient, so sending it early would gain nothing."""
+        """Whether steps may be sent early. A model with one block gains nothing, as the block needs every gradient."""
         self.local = False
-        """Inside `no_sync()`."""
+        """Whether the script is inside `no_sync()`."""
         self.waiting = False
-        """The step was submitted and is not done."""
+        """Whether the step has been submitted and has not finished."""
         self.open: Handover | None = None
-        """The step that is being sent early."""
+        """The step that is being sent early, if any."""
         self.irregular = False
-        """The gradients of this step may differ from what the hooks have seen."""
+        """Whether the gradients of this step may differ from the gradients that the hooks saw."""
         self.replaying = False
-        """The step is computed again after a restart, although the servers have applied it."""
+        """Whether a restarted script is recomputing a step that the servers have already applied."""
         self.scale_lost = False
-        """A GradScaler's step failed, so the gradients may or may not be unscaled."""
+        """Whether a step with a GradScaler has failed, so it is unknown whether the gradients are still scaled."""
         self.tracker: Tracker | SecondaryOptimizer | None = None
         self._sent_with: Any = None
-        """The settings with which the step is being sent early."""
+        """The hyperparameters at the time when the early send began."""
         self._register()
 
     def _register(self) -> None:
@@ -129,7 +142,7 @@ class GradientCollector:
     # --- during the backward pass
 
     def note(self, name: str, parameter: torch.Tensor) -> None:
-        """Called by the backward pass, on any thread."""
+        """Handle a newly accumulated gradient. Autograd calls this hook, possibly on another thread."""
         with self._lock:
             self.scale_lost = False
             if self.tracker is not None:
@@ -162,7 +175,10 @@ class GradientCollector:
         self._known |= fingerprints(gradients)
 
     def _put(self, opened: Handover, names: Collection[str]) -> None:
-        """The gradients of a device are put when they arrive, and `_receiver.wait` raises their errors."""
+        """Add these gradients to the open step.
+
+        Gradients on an accelerator are added once they reach the host, and `_receiver.wait` raises their errors.
+        """
         self._fill(opened.buffer, names, opened)
 
     def _collect(self, name: str, gradient: torch.Tensor, *, sends: bool) -> None:
@@ -177,7 +193,7 @@ class GradientCollector:
         self._await_end()
 
     def _flush(self, streams: Iterable[Any]) -> None:
-        """Fingerprint the gradients of these buckets, and begin to copy those that are sent early."""
+        """Fingerprint the buckets of these streams, and start copying the early gradients in them to the host."""
         for stream in list(streams):
             bucket = self._buckets.pop(stream)
             if (current := staging.current_stream(bucket.device)) != stream:
@@ -205,13 +221,13 @@ class GradientCollector:
         return steps.result(steps.begin(None, self._out, *self._hyperparameters(), hold=True))
 
     def _hyperparameters(self) -> tuple[list[OptimizerSpec] | None, dict[str, float] | None]:
-        """Those of the parameter groups, and the rates of the tables."""
+        """Return the hyperparameters of the parameter groups, and the learning rates of the tables."""
         return self._settings.for_step(replaying=self.replaying), self._tables.rates(self._settings.param_groups)
 
     # --- in step()
 
     def send(self, scaling: Scaling | None, buffers: Mapping[str, Any], timeout: float | None) -> Future[Tensors]:
-        """Submit the step with the gradients that were not sent yet. `buffers`: the values of changed buffers."""
+        """Submit the step with the gradients that have not been sent yet. `buffers` holds the changed buffers."""
         self.irregular |= scaling is not None or (self.open is not None and self._sent_with != self._settings.current())
         if self.irregular:
             self.withdraw(timeout)
@@ -230,13 +246,13 @@ class GradientCollector:
         return self._push(names, rows, buffers, timeout, skip=overflow or self.replaying)
 
     def _late(self, opened: Handover, names: set[str]) -> list[str]:
-        """The gradients that were accumulated under `no_sync()` or set by hand."""
+        """Return the gradients that were not sent early, because they were computed in `no_sync()` or set manually."""
         return [name for name in opened.missing if name in names]
 
     def _push(
         self, names: set[str], rows: Mapping[str, Any], buffers: Mapping[str, Any], timeout: float | None, *, skip: bool
     ) -> Future[Tensors]:
-        """Push the whole step at once. A step that is repeated only fetches the result that it had."""
+        """Push the complete step in one call. For a replayed step, the push only fetches the stored result."""
         steps = self._steps
         hyperparameters, rates = self._hyperparameters()
         if skip or not (names or rows):
@@ -258,7 +274,7 @@ class GradientCollector:
         )
 
     def _updated(self) -> set[str]:
-        """The parameters that the step updates. Raises InvalidArgument for one that must have a gradient."""
+        """Return the parameters that the step updates. Raises InvalidArgument if a required gradient is missing."""
         frozen = self._steps.preparer.frozen
         trained = {name: one for name, one in self._weights.items() if name not in frozen}
         missing = [name for name, parameter in trained.items() if parameter.grad is None]
@@ -268,19 +284,22 @@ class GradientCollector:
         return trained.keys() - (missing if self._settings.unused == "skip" else ())
 
     def withdraw(self, timeout: float | None) -> None:
-        """Take back what was sent early. That makes every rank send the step again, so it must stay rare."""
+        """Cancel the gradients that were sent early, and stop sending early.
+
+        A withdrawal forces every rank to resend the step, so it must stay rare.
+        """
         self._receiver.wait(quiet=True)
         if self.open is not None:
             self._steps.withdraw(timeout)
             self.open, self.may_stream, self.irregular = None, False, True
 
     def stop_watching(self) -> None:
-        """Send gradients only in `step()`, as they are then. Nothing may have been sent early yet."""
+        """Stop checking gradients, and send them only in `step()`. Call this before anything has been sent early."""
         self._watch = self.may_stream = False
         self._forget()
 
     def discard(self) -> None:
-        """The gradients so far were zeroed or rejected."""
+        """Forget the current gradients, because the script has zeroed them or the step has rejected them."""
         self.irregular |= self.open is not None and bool(self._seen)
         self._forget()
 
@@ -291,7 +310,7 @@ class GradientCollector:
         self._receiver.wait(quiet=True)
 
     def done(self) -> None:
-        """The step was applied."""
+        """Prepare for the next step, after the servers have applied the current one."""
         self._streams = self.may_stream and not self.irregular
         self.waiting = self.irregular = self.replaying = False
         self.open = None
@@ -300,13 +319,16 @@ class GradientCollector:
         self._register()
 
     def check_unchanged(self, *, unscaled: bool) -> None:
-        """Raises FailedPrecondition if a gradient was changed after the backward pass. Under DistributedDataParallel
-        such a change would apply to the mean, which no rank has here.
+        """Raise FailedPrecondition if a gradient was changed after the backward pass.
+
+        Under DistributedDataParallel, such a change would apply to the mean gradient. Here it would apply to one rank's
+        own gradient, and give a different result.
 
         Args:
-            unscaled: a GradScaler has changed the values, so only changes that PyTorch counts can be detected.
+            unscaled: Whether a GradScaler has unscaled the gradients. The fingerprints are then useless, so only
+                changes that increase PyTorch's version counter are detected.
         """
-        self._flush(self._buckets)  # They remain after a backward pass that has raised an exception.
+        self._flush(self._buckets)  # Buckets are left over if the backward pass raised an exception.
         counted, kept = set(), {}
         for name, seen in self._seen.items():
             gradient = self._parameters[name].grad
@@ -326,14 +348,19 @@ class GradientCollector:
             )
 
     def _fill(self, buffer: Tensors, names: Collection[str], opened: Handover | None = None) -> None:
-        """Copy the gradients of these parameters into the buffer, or zeros for those that have none, and put them to
-        `opened`. For the gradients of a device, that is done when `_receiver.wait` returns."""
+        """Copy the gradients of these parameters into the buffer, and add them to the step `opened` if it is given.
+
+        A parameter without a gradient gets zeros. Gradients on an accelerator are copied in the background, and are
+        complete when `_receiver.wait` returns.
+        """
         if self._buffer is not buffer:
             self._buffer, self._views = buffer, {name: torch.from_numpy(array) for name, array in buffer.items()}
         on_devices = {}
         for name in names:
             gradient = self._parameters[name].grad
-            if gradient is not None and gradient.dtype is not self._parameters[name].dtype:  # `grad_dtype` allows that
+            # `grad_dtype` lets a gradient have a different type from its parameter. The half-precision codecs could
+            # then lose bits, so do not use them.
+            if gradient is not None and gradient.dtype is not self._parameters[name].dtype:
                 self._out.selection.codecs.clear()
             if gradient is None or _dense(name, gradient).is_cpu:
                 self._take(opened, name, gradient)

@@ -1,4 +1,8 @@
-"""Detects changes to the gradients of a DDP or FSDP2 module, which are final only when the backward pass has ended."""
+"""Detects whether the script changes the gradients of a DDP or FSDP2 module between `backward()` and `step()`.
+
+DDP and FSDP2 average the gradients within their process group, so the values are final only when the backward pass has
+ended. This module takes their fingerprints (checksums) at that point, and compares them in `step()`.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,10 @@ from paramserver.worker.errors import FailedPrecondition
 
 
 class FinalGradients:
+    """Remembers the gradients at the end of each backward pass, so that `step()` can detect changes."""
+
     def __init__(self, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool) -> None:
-        """`watch`: whether to reject changes."""
+        """Register the gradient hooks. If `watch` is False, changes to the gradients are allowed."""
         self._parameters, self._watch = parameters, watch
         self.tracker: Tracker | SecondaryOptimizer | None = None
         self._seen: dict[str, tuple[int, Fingerprint]] = {}
@@ -32,7 +38,8 @@ class FinalGradients:
         if self._watch and backward not in (-1, self._backward):
             self._backward = backward
             queue = torch.autograd.Variable._execution_engine.queue_callback
-            queue(lambda: queue(self._remember))  # queued from a callback, it runs after those of DDP and FSDP2
+            # Queue the callback from inside another callback, so that it runs after the callbacks of DDP and FSDP2.
+            queue(lambda: queue(self._remember))
 
     def _remember(self) -> None:
         gradients = self._gradients(self._parameters)
@@ -43,7 +50,10 @@ class FinalGradients:
         return {name: gradient for name in names if (gradient := self._parameters[name].grad) is not None}
 
     def check_unchanged(self, *, unscaled: bool) -> None:
-        """As `Gradients.check_unchanged`."""
+        """Raise FailedPrecondition if a gradient was changed after the backward pass.
+
+        If `unscaled` is True, a GradScaler has changed the values, so only PyTorch's version counters are compared.
+        """
         gradients = self._gradients(self._seen)
         changed = [name for name, one in gradients.items() if one._version != self._seen[name][0]]
         if not (changed or unscaled):

@@ -1,8 +1,11 @@
-"""With `local_update=True`, `backward()` waits for the returned sums and leaves the mean of all ranks in `.grad`.
+"""Makes `backward()` leave the mean gradient of all ranks in `.grad`, for `local_update=True`.
 
-Every step is sent during its backward pass, also the first. This rank's own gradients stay in the step's buffer. They
-are copied back before another backward pass adds to them or the step is sent again, so such a step is bit-identical to
-one without overlap.
+Every step, including the first, sends its gradients during the backward pass. At the end of the pass, the rank waits
+for the servers to return the sums, and writes the mean into `.grad`.
+
+The rank's own gradients stay in the step's send buffer. They are copied back into `.grad` if another backward pass is
+about to add to them, or if the step must be sent again. The result of such a step is therefore bit-identical to the
+result with `overlap=False`.
 """
 
 from __future__ import annotations
@@ -35,8 +38,10 @@ GATHER = (
 
 
 class MeanGradients(GradientCollector):
+    """A gradient collector that also waits for the mean of all ranks at the end of the backward pass."""
+
     def __init__(self, *given: Any, prepare: Callable[[], None], timeout: float | None, **options: Any) -> None:
-        """`prepare` is called before a step is sent. `GradientCollector` documents the other arguments."""
+        """Register the hooks. `prepare` runs before a step is sent. See `GradientCollector` for the other arguments."""
         self._before_hooks: dict[str, Any] = {}
         super().__init__(*given, **options)
         self._prepare, self._timeout = prepare, timeout
@@ -45,7 +50,7 @@ class MeanGradients(GradientCollector):
         self._averaged: list[str] = []
         """The parameters whose `.grad` holds the mean."""
         self._cause = ""
-        """Why this step's `.grad` does not hold the mean, if it is not `IRREGULAR`."""
+        """The reason why `.grad` does not hold the mean in this step. If it is empty, the reason is `IRREGULAR`."""
 
     def _register(self) -> None:
         super()._register()
@@ -80,7 +85,7 @@ class MeanGradients(GradientCollector):
         try:
             super()._put(opened, names)
         except NonFinite:
-            self.irregular = True  # step() rejects the gradient, or skips the step for a GradScaler
+            self.irregular = True  # step() will raise the error, or skip the step if a GradScaler is in use.
         self._await_end()
 
     def _ended(self) -> None:
@@ -91,7 +96,8 @@ class MeanGradients(GradientCollector):
                 self._average()
             return
 
-        # Reentrant activation checkpointing runs a backward pass inside a node of the script's pass.
+        # This was a nested backward pass, which reentrant activation checkpointing runs inside a node of the script's
+        # pass. Wait until the outer pass resumes, and then watch for its end.
         def resumed(_: Any) -> None:
             hook.remove()
             self._await_end()
@@ -108,7 +114,7 @@ class MeanGradients(GradientCollector):
         zeros = self._settings.unused == "zeros"
         try:
             self._receiver.wait()
-            # These were accumulated under no_sync(), or are unused.
+            # Send the gradients that were accumulated under no_sync(), and any zeros for unused parameters.
             super()._put(opened, [name for name in opened.missing if zeros or self._weights[name].grad is not None])
             self._receiver.wait()
         except NonFinite:
@@ -131,7 +137,7 @@ class MeanGradients(GradientCollector):
             upload.add(parameter.grad, torch.from_numpy(mean))
             self._averaged.append(name)
             if parameter.is_cpu:
-                self._remember({name: parameter.grad})  # It is still in the processor's cache.
+                self._remember({name: parameter.grad})  # Fingerprint it now, while it is in the CPU cache.
             else:
                 uploaded[name] = parameter.grad
         upload.finish()
@@ -139,7 +145,10 @@ class MeanGradients(GradientCollector):
 
     @torch.no_grad()
     def _restore(self) -> None:
-        """The step no longer is what was sent. Put back this rank's gradients, except those that the script changed."""
+        """Replace the means in `.grad` with this rank's own gradients, because the step that was sent is out of date.
+
+        A gradient that the script has changed in the meantime keeps its new value.
+        """
         opened, averaged, self._averaged = self.open, self._averaged, []
         self._sealed, self.irregular, self._cause = False, True, ""
         missing = set(() if opened is None else opened.missing)
@@ -166,7 +175,7 @@ class MeanGradients(GradientCollector):
             )
         if self._sealed and self.open is not None:
             late = (name for name in self.open.missing if self._weights[name].grad is not None)
-            self.irregular |= not set(late) <= set(self._averaged)  # set by hand after the backward pass
+            self.irregular |= not set(late) <= set(self._averaged)  # The script set a `.grad` after backward().
         future = super().send(scaling, buffers, timeout)
         if not self._averaged and self._seen and not self._warned:
             self._warned = not self.replaying

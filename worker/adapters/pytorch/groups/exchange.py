@@ -1,8 +1,17 @@
-"""Moves values between the tensors of a distributed module and the shares of its processes.
+"""Moves values between the tensors of a DDP or FSDP2 module and the shares of its processes.
 
-A process *holds* a contiguous range of each tensor: all of a replicated one, and some rows of one that FSDP2 shards.
-Its share consists of other ranges, which follow from the servers' blocks. An all-to-all call converts between the two,
-one window of a few megabytes at a time. A tensor that is sharded along another dimension is assembled first.
+The elements of each tensor are divided among the processes in two independent ways:
+
+- A process *holds* the elements that PyTorch stores in it. With DDP it holds the complete tensor, and with FSDP2 it
+  holds a range of rows.
+- A process *owns* the elements that it exchanges with the servers. These elements are its *share* of the model, and
+  follow the boundaries of the servers' blocks. The owned elements of one tensor are the process's *part* of it.
+
+For example, FSDP2 splits a tensor of 100 elements so that process 0 holds 0-49 and process 1 holds 50-99. If process 0
+owns 0-63, then process 1 sends it the gradients of 50-63, and later receives their new weights.
+
+All-to-all calls move the values, in windows of a few megabytes. A tensor that is sharded along a dimension other than
+the first is assembled in full beforehand.
 """
 
 from __future__ import annotations
@@ -28,25 +37,32 @@ WINDOW_ELEMENTS = 1 << 21
 
 
 class _Segment(NamedTuple):
-    """Elements of one tensor that are in one block, and that the same processes hold."""
+    """A range of one tensor's elements that has a single owner and a single set of holders, within one block."""
 
     name: str
     size: int
     owner: int
     holders: tuple[int, ...]
     in_part: slice
-    """Where this process has them if it is the owner."""
+    """The position of the elements in this process's part of the tensor. It is valid only in the owner."""
     in_held: slice
-    """Where it has them if it is a holder."""
+    """The position of the elements in the flattened local tensor. It is valid only in a holder."""
 
 
 class ShareExchange:
-    """All processes make the same calls, with the same names in the same order."""
+    """Copies between the module's tensors and the shares.
+
+    The methods make collective calls, so all processes must call them with the same names in the same order.
+    """
 
     def __init__(
         self, group: TorchGroup, tensors: ModuleTensors, share: Share, names: Mapping[str, str] | None = None
     ) -> None:
-        """`names` maps the names on the servers to the module's, if they differ. All methods take the module's."""
+        """Work out which process owns and holds each element.
+
+        `names` maps each tensor's name on the servers to its name in the module, if the two differ. All methods take
+        the names in the module.
+        """
         self._group, self._tensors, self._share = group, tensors, share
         names = names or {name: name for name in share.places}
         rows = {name: _rows_held(tensors[name]) for name in names.values()}
@@ -85,8 +101,11 @@ class ShareExchange:
 
     @torch.no_grad()
     def read(self, parts: Mapping[str, npt.NDArray[Any]], *, gradients: bool = False) -> None:
-        """Fill this process's parts, which have one type, with the tensors or their gradients. Where replicas of a
-        tensor differ, the first one counts. The replicas of a gradient must be equal."""
+        """Fill this process's parts from the tensors, or from their gradients. All parts must have the same dtype.
+
+        If a replicated tensor differs between processes, the value in the first holder is used. A replicated gradient
+        must be equal in all of its holders.
+        """
         index, flats = self._group.index, dict[str, torch.Tensor]()
 
         def sender(one: _Segment) -> int:
@@ -114,7 +133,7 @@ class ShareExchange:
 
     @torch.no_grad()
     def write(self, parts: Mapping[str, npt.NDArray[Any]]) -> None:
-        """Set the tensors in all processes, in place, to the float32 parts that each process passes."""
+        """Set the tensors in place in all processes. Each process passes its own parts, as float32."""
         if len(self._share.owners) == 1:
             for name, part in parts.items():
                 tensor = self._tensors[name]
@@ -158,8 +177,11 @@ class ShareExchange:
         *,
         crosses: bool,
     ) -> None:
-        """Send each source to its process, and fill each target from its process. The values are packed on the device
-        that they are on, so that a window is copied between host and device at most once in each direction."""
+        """Send each source to its process, and fill each target from its process.
+
+        `sources` and `targets` are pairs of a process index and a tensor. The values are packed on their own device, so
+        that a window is copied between host and device at most once in each direction.
+        """
         sources, targets = (sorted(pairs, key=lambda pair: pair[0]) for pairs in (sources, targets))
         sent, received = ([values.numel() for _, values in pairs] for pairs in (sources, targets))
         packed = torch.empty(sum(sent), dtype=dtype, device=sources[0][1].device if sources else "cpu")
@@ -179,12 +201,16 @@ class ShareExchange:
 
 
 def _writable(tensor: torch.Tensor) -> torch.Tensor:
-    """A write to a buffer must not be counted, because a backward pass that is still to come may have saved it."""
+    """Return a writable view of the tensor's local values.
+
+    A buffer is written through `.data`, which leaves its version counter unchanged. Otherwise, a pending backward pass
+    that has saved the buffer would raise an error.
+    """
     return local_part(tensor).detach() if isinstance(tensor, torch.nn.Parameter) else local_part(tensor).data
 
 
 def _rows_held(tensor: torch.Tensor) -> tuple[int, int] | None:
-    """The start and the stop of the elements that this process holds. None if they are not contiguous."""
+    """Return the start and stop of the flat range that this process holds, or None if it is not contiguous."""
     if not is_sharded(tensor) or not tensor.dim():
         return 0, tensor.numel()
     mesh, start, stop = tensor.device_mesh, 0, tensor.shape[0]

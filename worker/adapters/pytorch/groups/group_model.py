@@ -1,4 +1,8 @@
-"""What `DistributedOptimizer.model` and `track()` are in a process group, whose first process holds the rank."""
+"""Provides `DistributedOptimizer.model` and `track()` for a DDP or FSDP2 process group that acts as one rank.
+
+Only the first process of the group holds the rank and has the real `Model`. The classes here call the model in that
+process, and broadcast the results to the other processes.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,11 @@ from paramserver.worker.errors import FailedPrecondition
 
 
 class GroupModel:
-    """`name`, `rank`, `step`, `grad_norm` and `skipped` are the same in all processes, and all of them call `steps` and
-    `gather`. The rest of `Model` exists only in the first process."""
+    """A proxy for `Model` that exists in every process of the group.
+
+    `name`, `rank`, `step`, `grad_norm` and `skipped` have the same value in all processes. `steps` and `gather` are
+    collective calls, so all processes must make them. The other members of `Model` work only in the first process.
+    """
 
     def __init__(self, group: WorkerGroup, model: Model | None, between_steps: Callable[[], None]) -> None:
         self._group, self._model, self._between_steps = group, model, between_steps
@@ -32,7 +39,7 @@ class GroupModel:
         return self._model
 
     def run(self, function: Callable[[], Any]) -> None:
-        """Call the function in the first process, and learn the model's state afterwards."""
+        """Call the function in the first process, and then copy the model's progress to all processes."""
 
         def state() -> list[Any]:
             function()
@@ -50,7 +57,7 @@ class GroupModel:
             yield self.step
 
     def gather(self, value: Any, **options: Any) -> Gathered:
-        """As `Model.gather`, with the value of each group's first process."""
+        """Gather one value per group, as `Model.gather` does. Only the value of each group's first process is sent."""
 
         def by_rank() -> list[Any]:
             found = self.real.gather(value, **options)
@@ -69,7 +76,7 @@ class GroupModel:
 
 
 class GroupTracker(Tracker):
-    """Stores the states of all processes as one record of the group's rank."""
+    """A tracker that stores the states of all processes together, in one record for the group's rank."""
 
     def __init__(self, group: WorkerGroup, model: GroupModel, *arguments: Any) -> None:
         self._group, self._shared = group, model
@@ -102,7 +109,9 @@ class GroupTracker(Tracker):
         return [record.step, record is own, stored.get("processes", [record.value])]
 
     def computing(self) -> None:
-        stored, self._stored = self._stored, True  # no collective call may be made during the backward pass
+        # Stop the base class from storing the record now. Storing makes collective calls, which are not allowed during
+        # the backward pass.
+        stored, self._stored = self._stored, True
         try:
             super().computing()
         finally:

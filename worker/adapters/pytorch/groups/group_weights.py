@@ -1,7 +1,10 @@
-"""The parameters and buffers of a distributed module, which a group keeps equal to the servers' values.
+"""Keeps the parameters and buffers of a DDP or FSDP2 module equal to the values on the servers.
 
-This is for a group what `weights.py` and `transfer.py` are for a single process. All processes call the methods in the
-same order.
+Each process exchanges only a part of the model with the servers, called its share. This module copies gradients into
+the shares and weights out of them, and detects tensors that the script changed between steps. For a single process,
+`weights/module_weights.py` and `weights/transfer.py` do the same job.
+
+The methods make collective calls, so all processes must call them in the same order.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from paramserver.worker.shares.steps import SharedSteps
 
 
 def module_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> torch.nn.Module:
-    """A module that has these parameters and buffers under these names, and nothing else."""
+    """Build an otherwise empty module that contains these parameters and buffers under these names."""
     root = torch.nn.Module()
     for name, tensor in tensors:
         *path, attribute = name.split(".")
@@ -41,8 +44,10 @@ def module_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> torch.nn.Module:
 
 
 class GroupWeights:
+    """The tensors of a module that is replicated or sharded across a process group."""
+
     def __init__(self, tensors: ModuleTensors, group: TorchGroup, groups: Sequence[Mapping[str, Any]]) -> None:
-        """`groups`: the optimizer's parameter groups. Raises InvalidArgument."""
+        """Find the parameters of the optimizer's parameter `groups`. Raises InvalidArgument if the module lacks any."""
         self._tensors, self._group = tensors, group
         names = {id(one): name for name, one in tensors.parameters.items()}
         if missing := [one for group in groups for one in group["params"] if id(one) not in names]:
@@ -52,15 +57,15 @@ class GroupWeights:
             )
         self._grouped = [[names[id(one)] for one in group["params"]] for group in groups]
         self.parameters = {name: tensors.parameters[name] for group in self._grouped for name in group}
-        """Those of the optimizer."""
+        """The parameters that belong to the optimizer, by name."""
         self._local: list[str] = []
         """The frozen parameters that the servers do not store."""
         self._changes = ChangeDetector(tensors.__getitem__)
         self._changes.accept(tensors)
         self._found: set[str] = set()
-        """The tensors that some process has changed since `copy_in`."""
+        """The tensors that any process has changed since the last `copy_in`."""
         self.resting: list[int] = []
-        """The blocks that hold only frozen parameters, which the next step does not receive."""
+        """The blocks that contain only frozen parameters. The next step does not download them."""
 
     # --- opening
 
@@ -68,7 +73,10 @@ class GroupWeights:
         return [name for name, one in self._tensors.parameters.items() if not one.requires_grad]
 
     def keep_local(self, names: Sequence[str]) -> dict[str, str]:
-        """Leave these frozen parameters out of the model. Returns their marks in the first process."""
+        """Keep these frozen parameters on the workers instead of storing them in the model.
+
+        In the first process, return the digest that identifies each parameter (`frozen.mark`).
+        """
         if names and self.parameters.keys() <= set(names):
             raise InvalidArgument("store_frozen=False would store no parameter", "unfreeze the trained ones first")
         self._local = list(names)
@@ -76,7 +84,10 @@ class GroupWeights:
         return {name: frozen.mark(name, whole) for name, whole in wholes if whole is not None}
 
     def specs(self) -> list[TensorSpec]:
-        """Those that a single process would create the model with. It is given tensors that take no memory."""
+        """Return the same tensor specs that a single process would create for this module.
+
+        They come from a `ModuleWeights` whose tensors have the full shapes but use no memory.
+        """
         tensors, local = self._tensors, set(self._local)
 
         def hollow(name: str) -> torch.Tensor:
@@ -90,7 +101,7 @@ class GroupWeights:
             return weights.specs()
 
     def values(self, share: Share) -> Flat:
-        """This process's share of all tensors. Raises InvalidArgument for values that float32 cannot hold."""
+        """Return this process's share of all tensors. Raises InvalidArgument if float32 cannot represent a value."""
         self._group.collect(lambda: self._check_types(share.places))
         values = share.new()
         ShareExchange(self._group, self._tensors, share).read(share.split(values))
@@ -102,12 +113,13 @@ class GroupWeights:
                 _as_float32(name, tensor.detach().cpu())
 
     def attach(self, steps: SharedSteps, options: Mapping[str, Any]) -> None:
-        """`options`: those that the model was opened with."""
+        """Connect to the open model and choose the codecs. `options` are the options that opened the model."""
         share = steps.share
         self._exchange = ShareExchange(self._group, self._tensors, share)
         self._gradients, self._weights = share.split(steps.gradient), share.split(steps.weights)
         self._names = [share.names_in(block) for block in range(share.layout.blocks)]
-        self._narrows = "codec" not in options and options.get("clip_norm") is None  # clipping scales in float32
+        # Clipping produces float32 values, which half precision cannot represent.
+        self._narrows = "codec" not in options and options.get("clip_norm") is None
         self._own_blocks = [block for block in share.blocks if block < share.layout.trained_blocks]
         codecs = {block: self._codec_of(block) for block in range(share.layout.trained_blocks)}
         sizes, still = Counter[Codec | None](), set(self.frozen())
@@ -120,7 +132,7 @@ class GroupWeights:
         steps.select(chosen, [block for block, codec in codecs.items() if chosen is not None and codec is not chosen])
 
     def _codec_of(self, block: int) -> Codec | None:
-        """The half-precision type of the block's parameters and gradients, if they all have the same."""
+        """Return the half-precision codec that matches all parameters and gradients in the block, or None."""
         parameters = [self.parameters[name] for name in self._names[block] if name in self.parameters]
         types = {one.dtype for one in parameters} | {one.grad.dtype for one in parameters if one.grad is not None}
         return CODECS.get(types.pop()) if len(types) == 1 else None
@@ -128,18 +140,18 @@ class GroupWeights:
     # --- changes outside a step
 
     def tensor(self, name: str) -> torch.Tensor:
-        """As `ModuleWeights.tensor`, of the values that this process holds."""
+        """Return the values of the tensor that this process holds, which for FSDP2 is the local shard."""
         return local_part(self._tensors[name])
 
     def whole(self, name: str) -> torch.Tensor | None:
-        """The complete tensor in the first process."""
+        """Return the complete tensor in the first process, and None in the others."""
         return self._group.gather(self._tensors[name])
 
     def changed_buffers(self) -> list[str]:
         return self._changes.among(self._tensors.buffers)
 
     def changed(self) -> tuple[list[str], list[str]]:
-        """As `ModuleWeights.changed`, for the changes of any process."""
+        """Return the tensors that any process has changed since `copy_in`, in the format of `ModuleWeights.changed`."""
         tensors = self._tensors
 
         def own() -> list[str]:
@@ -165,8 +177,11 @@ class GroupWeights:
     # --- a step
 
     def copy_out(self, names: Collection[str], buffers: Collection[str], factor: float | None) -> dict[int, Codec]:
-        """Put these gradients, multiplied by `factor`, and these buffers into the shares. A parameter without a
-        gradient gets zeros. Returns the blocks that can be sent in half precision without changing a bit."""
+        """Copy the gradients in `names`, multiplied by `factor`, and the `buffers` into the shares.
+
+        A parameter without a gradient gets zeros. Return the codec of each block that can be sent in half precision
+        without loss.
+        """
         present = {name: self._gradients[name] for name in names if self.parameters[name].grad is not None}
         self._exchange.read(present, gradients=True)
         self._exchange.read({name: self._gradients[name] for name in buffers})
@@ -179,7 +194,7 @@ class GroupWeights:
         return {block: codec for block, codec in codecs.items() if codec is not None}
 
     def copy_in(self, unchanged: Collection[int] = ()) -> None:
-        """Set the module to the weights in the shares. `unchanged`: the resting blocks that have kept their weights."""
+        """Copy the weights from the shares into the module. `unchanged` lists the blocks that need no copy."""
         reshard(self._tensors.module)
         touched = {name for block, names in enumerate(self._names) if block not in unchanged for name in names}
         written = {name: part for name, part in self._weights.items() if name in touched or name in self._found}

@@ -1,7 +1,11 @@
-"""A rank that is a process group: DDP or FSDP2 averages within the group, and the servers across groups.
+"""Runs `DistributedOptimizer` for a rank that consists of a whole process group.
 
-The first process holds the group's rank. Each process exchanges a share of the model with the servers, so none has a
-copy of all of it. All processes make the same calls.
+DDP or FSDP2 averages the gradients within the group, and the servers average them across groups. The first process
+holds the group's rank. Each process exchanges only a part of the model with the servers, called its share, so no
+process needs a copy of the complete model.
+
+All processes must make the same calls in the same order. `group.decide` runs a function in the first process and
+broadcasts its result. `group.collect` runs a function in every process and gathers the results.
 """
 
 from __future__ import annotations
@@ -49,11 +53,12 @@ from paramserver.worker.types.spec import Asynchronous
 log = logging.getLogger("paramserver")
 
 
-# What `loading.py` does for a single process, for a group whose processes each have a share of the weights.
+# The next four functions handle weights that the script loads after it creates the optimizer. They are the
+# process-group versions of the functions in `weights/loading.py`.
 
 
 def _digests(weights: GroupWeights, names: Iterable[str]) -> list[bytes]:
-    """Empty except in the first process."""
+    """Return the digest of each complete tensor in the first process, and an empty list in the others."""
     wholes = ((name, weights.whole(name)) for name in names)
     return [loading.digest_of(name, whole.float().numpy()) for name, whole in wholes if whole is not None]
 
@@ -71,7 +76,10 @@ def were_loaded_before(steps: SharedSteps, weights: GroupWeights, names: list[st
 def replace_model(
     connections: Connections, steps: SharedSteps, weights: GroupWeights, timeout: float | None
 ) -> int | None:
-    """Make the module's weights those of a new generation, and reopen the model. Returns the rank that loaded them."""
+    """Replace the model with a new generation that starts from the module's weights, and reopen it.
+
+    Return the rank that uploaded the weights.
+    """
     record = Record(loading.LOADED, 0, 0, b"".join(_digests(weights, steps.share.places)))
 
     def replace(values: SentByCaller) -> int | None:
@@ -85,7 +93,7 @@ def replace_model(
 
 
 def check_same(steps: SharedSteps, weights: GroupWeights, loader: int | None, timeout: float | None) -> None:
-    """Raises FailedPrecondition if this group has loaded other weights than the model now has."""
+    """Raise FailedPrecondition if the weights that this group loaded differ from the model's new initial weights."""
     own, stored = (steps.share.split(one) for one in (weights.values(steps.share), steps.pull_exactly(0, timeout)))
 
     def check() -> None:
@@ -97,6 +105,8 @@ def check_same(steps: SharedSteps, weights: GroupWeights, loader: int | None, ti
 
 
 class MultiProcess(Participant):
+    """The implementation of `DistributedOptimizer` in one process of the group."""
+
     gradients: FinalGradients
 
     def __init__(
@@ -112,7 +122,10 @@ class MultiProcess(Participant):
         servers: Any,
         **options: Any,
     ) -> None:
-        """`owner` is the optimizer that the script calls. `DistributedOptimizer` documents the other arguments."""
+        """Open the model and set the module to its weights.
+
+        `owner` is the `DistributedOptimizer` that the script calls. That class documents the other arguments.
+        """
         super().__init__()
         if options.get("local_update"):
             cause = "local_update=True is not supported with DDP, FSDP2 or a process group"
@@ -125,7 +138,7 @@ class MultiProcess(Participant):
         self._wrappers = [one for one in module.modules() if isinstance(one, DistributedDataParallel)]
         self._group = group = group_of(tensors.parameters, self._wrappers, process_group)
         self._averages = not self._wrappers and not any(map(is_sharded, tensors.parameters.values()))
-        """Nothing is known to average the gradients within the group."""
+        """Whether this class must average the gradients within the group, because neither DDP nor FSDP2 does."""
         self._timeout = options.get("timeout")
         shapes = {f"tensor {name!r}": (tuple(tensors[name].shape), tensors[name].dtype) for name in tensors}
         settings = {**options, "rank": rank, "ranks": ranks, "overlap": overlap, "optimizer": type(optimizer), **shapes}
@@ -147,7 +160,8 @@ class MultiProcess(Participant):
             self._opened_at = self._shared.step
             current = all(group.collect(lambda: initial == self._weights_digest()))
             group.decide(lambda: self._identify(initial, current))
-            # A single group has the complete mean, so it may change it. So has each group in asynchronous training.
+            # The script may change the gradients if the run has only one group, because `.grad` then holds the global
+            # mean. It may also change them in asynchronous training, where groups are not averaged.
             watch = overlap and self._shared.ranks > 1 and not self._asynchronous
             self.gradients = FinalGradients(self._weights.parameters, watch=watch)
             undo.callback(self.gradients.close)
@@ -162,7 +176,7 @@ class MultiProcess(Participant):
         unused: str | None,
         **options: Any,
     ) -> Model | None:
-        """Returns the model in the first process."""
+        """Connect to the servers and open the model. Return the model in the first process, and None in the others."""
         group, weights, timeout = self._group, self._weights, self._timeout
         clients, models = list[Client](), list[Model]()
         if "tables" in options or options.pop("initial_rows", None):
@@ -202,7 +216,7 @@ class MultiProcess(Participant):
         self._group.decide(lambda: check(self._run))
 
     def _divide(self) -> None:
-        """Give each process its share of the model that the first one has opened."""
+        """Give each process its share of the model that the first process has opened."""
         norms = Norms(self._options.get("clip_norm"), self._options.get("reject_norm"))
         self._steps = SharedSteps(self._connections, self._real, norms)
         self._weights.attach(self._steps, self._options)
@@ -230,7 +244,7 @@ class MultiProcess(Participant):
         return True
 
     def _submit(self, scaling: Scaling | None) -> None:
-        """Check the step in every process, and begin it."""
+        """Validate the step in every process, and then start it."""
         parameters = self._weights.parameters
 
         def own() -> list[Any]:
@@ -259,7 +273,7 @@ class MultiProcess(Participant):
         self._steps.push(names, buffers, hyperparameters, skip=skip, codecs=codecs, resting=self._weights.resting)
 
     def _updated(self, present: set[str]) -> list[str]:
-        """The parameters that the step updates. Raises InvalidArgument for one that must have a gradient."""
+        """Return the parameters that the step updates. Raises InvalidArgument if a required gradient is missing."""
         unused, never = self.settings.unused, self._options.get("frozen", ())
         trained = [name for name in self._steps.share.places if name in self._weights.parameters and name not in never]
         if unused == "error" and (missing := [name for name in trained if name not in present]):
@@ -279,7 +293,7 @@ class MultiProcess(Participant):
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Enter `no_sync()` of the DDP wrapper. Nothing is sent to the servers before `step()` in any case."""
+        """Enter `no_sync()` of the DDP wrappers. A group never sends anything to the servers before `step()`."""
         with contextlib.ExitStack() as stack:
             for wrapper in self._wrappers:
                 stack.enter_context(wrapper.no_sync())
@@ -294,7 +308,8 @@ class MultiProcess(Participant):
     def rewind(self) -> None:
         step = self._steps.step - 1
         try:
-            if not self._asynchronous:  # otherwise the blocks share no earlier version, and the newest weights serve
+            # In asynchronous training the blocks have no common earlier version, so keep the newest weights.
+            if not self._asynchronous:
                 self._steps.pull(self._timeout, step)
         except Gone:
             if self._group.leads:
@@ -320,7 +335,7 @@ class MultiProcess(Participant):
         self._restored = True
 
     def _check_resumed(self) -> None:
-        """Reject or report a first step after a restart that would not continue the run."""
+        """Raise an error or log a warning if the script resumes a run without having restored its own state."""
         if self.tracker is None and self._opened_at and not self._restored:
             resumes = f"model {self._shared.name!r} resumes at step {self._shared.step} without track()"
             hint = "call optimizer.track(scheduler=scheduler, ...) before the loop"
@@ -334,12 +349,19 @@ class MultiProcess(Participant):
         self._check_weights(may_restore=True)
 
     def _check_weights(self, *, may_restore: bool) -> list[str]:
-        """Returns the buffers that have changed. Raises FailedPrecondition for a change that the step would undo."""
+        """Handle tensors that the script changed outside `step()`, and return the names of the changed buffers.
+
+        Before the model's first step, changed parameters become its initial weights. If `may_restore` is True and a
+        restarted script has loaded those initial weights again, the module is reset to the servers' weights.
+
+        Raises:
+            FailedPrecondition: A parameter was changed in any other way, and the step would overwrite the change.
+        """
         weights, timeout = self._weights, self._timeout
         parameters, buffers = weights.changed()
         if not parameters:
             return buffers
-        # In asynchronous training, replacing the model would drop the steps of other ranks.
+        # An asynchronous model is never replaced, because that would discard the steps of other ranks.
         if not (self.started or self._opened_at or self._asynchronous):
             loader = replace_model(self._connections, self._steps, weights, timeout)
             self._steps.close()
@@ -364,7 +386,7 @@ class MultiProcess(Participant):
         self._shared.run(lambda: None)
 
     def broadcast_buffers(self, module: torch.nn.Module) -> None:
-        """Raises FailedPrecondition, because every step already synchronizes the buffers of a group."""
+        """Raise FailedPrecondition, because every step already synchronizes the buffers of a group."""
         raise FailedPrecondition(
             "broadcast_buffers() is not available for a process group",
             "pass the module to the optimizer, which then synchronizes its buffers in every step",
@@ -377,7 +399,7 @@ class MultiProcess(Participant):
 
 
 def _check_equal(groups: Sequence[list[str]], present: Sequence[list[str]]) -> None:
-    """Check the hyperparameters and the names of the gradients that each process has."""
+    """Raise an error unless all processes have the same hyperparameters, and gradients for the same parameters."""
     for index, own in enumerate(groups):
         if own != groups[0]:
             raise FailedPrecondition(
@@ -399,9 +421,12 @@ def _from_pairs(pairs: Any) -> torch.nn.Module:
 
 
 def _rank_of(group: TorchGroup, rank: Any, ranks: int | None) -> tuple[Any, int]:
-    """The group's rank and the number of groups. RANK and WORLD_SIZE count processes, so they do not apply as such."""
+    """Return the group's rank and the number of groups.
+
+    RANK and WORLD_SIZE count processes instead of groups, so they cannot be used directly.
+    """
     own = group.collect(lambda: os.environ.get(RANK[0], ""))
-    if own[0] and len(set(own)) == 1:  # a launcher has started the whole group as one worker
+    if own[0] and len(set(own)) == 1:  # The launcher gave all processes one rank, so that is the group's rank.
         names = (RANK[0], RANKS[0])
         return rank_from_environment(rank, ranks, {name: os.environ.get(name, "") for name in names})
     world, first = dist.get_world_size(), group.ranks[0]

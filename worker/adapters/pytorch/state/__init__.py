@@ -1,1 +1,14 @@
-"""The state that a restarted rank restores: tracked objects, data loaders and random number generators."""
+"""Implements `track()`, which stores the script's state with every step and restores it after a restart.
+
+The stored state of one rank at one step is called a record. The modules are, in reading order:
+
+- `tracking`: Decides when to store a record, and which record to restore.
+- `optimizer_state`: Captures and loads one optimizer's part of a record.
+- `stateful`: Reads and sets the state of tracked objects and data loaders.
+- `random_state`: Reads and sets the global random number generators.
+- `followers`: Resumes a loop that has several optimizers.
+- `large_objects`: Moves objects that are too large for a record into the shared state.
+- `shared_state`: Stores state that is equal on all ranks, with each rank uploading a part of it.
+- `snapshot`: Serializes the shared state.
+- `running_totals`: Warns about untracked accumulators after a restart.
+"""

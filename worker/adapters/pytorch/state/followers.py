@@ -1,8 +1,14 @@
-"""Resumes a loop with several optimizers, such as a GAN's.
+"""Resumes a training loop that has several optimizers, such as a GAN's loop.
 
-The first optimizer that calls `track()` keeps the records. The other optimizers of its thread and rank are its
-followers. Each record also holds their state and step, and is durable before any of them submits a step. A restart
-takes every model back to its recorded step, so the steps that were already applied are repeated without effect.
+The first optimizer to call `track()` is the *lead*. It stores a record of the script's state at the beginning of each
+of its steps. The other optimizers of the same thread and rank are its *followers*. Each record also holds the state and
+the step number of every follower, and it is durable before any optimizer submits a step.
+
+A restart takes every model back to its recorded step. Steps that the servers have already applied are repeated without
+effect.
+
+For example, a record shows the generator and the critic both at step 7. The critic applies step 7, and then the worker
+is killed. After the restart, the critic repeats step 7 without effect, and the generator applies its step 7.
 """
 
 from __future__ import annotations
@@ -41,21 +47,27 @@ class RecordKeeper(Protocol):
 
 
 class SecondaryOptimizer:
-    """Takes the place of a `Tracker` for an optimizer whose state is in another optimizer's records."""
+    """Replaces the `Tracker` of a follower, whose state is stored in the records of the lead optimizer."""
 
     def __init__(
         self, tracker: RecordKeeper, own: RecordKeeper, rewind: Callable[[int], None], groups: list[Any]
     ) -> None:
-        """`own` is a tracker of this optimizer, which stores nothing. `rewind` takes its model back to a step."""
+        """Attach a follower to the lead's `tracker`.
+
+        Args:
+            own: A tracker for the follower, which provides its model and state but never stores a record.
+            rewind: Takes the follower's model back to a given step.
+            groups: The follower's parameter groups.
+        """
         self._tracker, self._rewind, self._groups = tracker, rewind, groups
         self.model: Model = own.model
         self.state: OptimizerState = own.state
         self.beginning = own.beginning
         self._tracks = False
         self._spent: tuple[int, int] | None = None
-        """The identity and version of one gradient after the last `step()` or `zero_grad()`."""
+        """The `id` and the version counter of a sample gradient, as of the last `step()` or `zero_grad()`."""
         self._carried: weakref.ref[torch.Tensor] | None = None
-        """That gradient, if a backward pass had changed it before the current iteration began."""
+        """The sample gradient, if it still held an unused result of a backward pass when this iteration began."""
         self._warned = False
         self.begin, self.epochs, self.enumerate = tracker.begin, tracker.epochs, tracker.enumerate
         self.scalers = tracker.scalers
@@ -65,7 +77,7 @@ class SecondaryOptimizer:
         return self._tracker.epoch
 
     def track(self, objects: Mapping[str, Any]) -> bool:
-        """Add the objects of this optimizer's own `track()`. Returns False if that call is repeated or late."""
+        """Add the objects from the follower's own `track()` call. Return False if that call is repeated or late."""
         if self._tracks or self._tracker.begun:
             return False
         self._tracker.track_for(self, objects)
@@ -75,14 +87,17 @@ class SecondaryOptimizer:
     # --- resuming
 
     def find(self, record: Mapping[str, Any]) -> Mapping[str, Any] | None:
-        """This optimizer's part of a record: by name, or by position if the models were loaded under other names."""
+        """Return this follower's part of the record, or None.
+
+        The part is matched by model name. If the models were loaded under new names, it is matched by position.
+        """
         parts, followers = record.get("followers", ()), self._tracker.followers
         known = {one.model.name for one in followers}
         unknown = [part for part in parts[followers.index(self) :][:1] if part["model"] not in known]
         return next((part for part in parts if part["model"] == self.model.name), next(iter(unknown), None))
 
     def resume(self, record: Mapping[str, Any] | None) -> None:
-        """Go back to the recorded step. Raises FailedPrecondition if the model has never reached it."""
+        """Take the model back to its recorded step. Raises FailedPrecondition if the model is behind that step."""
         part = None if record is None else self.find(record)
         name, step, lead = self.model.name, self.model.step, self._tracker.model
         if part is None:
@@ -107,10 +122,10 @@ class SecondaryOptimizer:
     def _gradient(self) -> Any:
         return next((one.grad for group in self._groups for one in group["params"] if one.grad is not None), None)
 
-    # --- the calls of a step, as for a `Tracker`
+    # --- the same step callbacks as in `Tracker`
 
     def computing(self) -> None:
-        """The backward passes of the other optimizers also compute gradients of this one, so they mean nothing."""
+        """Do nothing. The backward pass of another optimizer may compute this follower's gradients too."""
 
     def zeroed(self) -> None:
         gradient = self._gradient()
@@ -132,10 +147,10 @@ class SecondaryOptimizer:
         self.zeroed()
 
     def wait(self) -> None:
-        """No record is stored in this optimizer's model."""
+        """Do nothing, because a follower stores no records."""
 
     def store_again(self) -> None:
-        """No record is stored in this optimizer's model."""
+        """Do nothing, because a follower stores no records."""
 
     def close(self) -> None:
         self.state.close()

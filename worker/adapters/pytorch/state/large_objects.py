@@ -1,8 +1,12 @@
-"""Lets `track()` take objects that do not fit into a rank's record, such as an average of the weights.
+"""Lets `track()` accept objects that are too large for a record, such as an average of the weights.
 
-Its large part must be equal on all ranks. That part joins the shared state (`shared_state.py`), and the
-record holds a mark in its place. A rank uploads its share only when its record is durable, so a complete shared state
-always has the records of all ranks. If the state is incomplete, a restart resumes from the record before.
+A record is the state that one rank stores for one step, and it is limited to 1 MiB. The bulk of a larger object must be
+equal on all ranks. That bulk is stored once, in the shared state (`shared_state.py`), and each record holds the string
+`MARK` in its place.
+
+Each rank uploads a part of the shared state, but only after its own record is durable. If the shared state of a step is
+complete, all ranks therefore have a record for that step. If it is incomplete, a restart resumes from the previous
+record.
 """
 
 from __future__ import annotations
@@ -27,31 +31,33 @@ MARK = "paramserver.shared"
 OBJECTS = "tracked"
 """The key of the large objects in the shared state."""
 ROOM_BYTES = STATE_BYTES_MAX - (8 << 10)
-"""The bytes of arrays that a record takes. The random state needs more than the rest."""
+"""The maximum total size of the tracked arrays in a record. The random state always needs at least another 8 KiB."""
 REST_BYTES = 64 << 10
-"""The bytes of a large object's arrays that may stay in the record."""
+"""The maximum total size of the arrays that a large object keeps in the record."""
 
 
 class SharingTracker(Tracker):
+    """A tracker that moves the bulk of each large object from the record into the shared state."""
+
     def __init__(
         self, shared: SharedState, model: Model, weights: Any, groups: Any, objects: Mapping[str, Any], *more: Any
     ) -> None:
-        """`Tracker` documents the arguments after `shared`."""
+        """Track the objects, using `shared` for the large ones. `Tracker` documents the other arguments."""
         self._shared = shared
         self._room = ROOM_BYTES
         self._large: dict[str, Any] = {}
-        """While a record is captured: the large part of each large object."""
+        """The large part of each large object, by name. It is filled only while a record is being captured."""
         self._stored_objects: Mapping[str, Any] = {}
-        """The same for the record that is restored."""
+        """The large part of each large object in the record that is being restored."""
         self._leaving = False
-        """The script ends with an error, so the other ranks may never send their shares."""
+        """Whether the script is exiting with an error. The other ranks may then never upload their parts."""
         self._handled = sys.exception()
         self._fixed = model.spec.mode is Mode.FIXED
-        # Sources of batches differ between ranks.
+        # Data loaders and other sources of batches differ between ranks, so they cannot be shared.
         self._plain = {name: one for name in sorted(objects) if not (one := Tracked(name, objects[name])).is_source}
         for name in self._plain:
             plain_data.dumps(self._get_state(name), f"the state of {name}", STATE_BYTES_MAX)
-        Snapshot({OBJECTS: self._large})  # rejects what cannot be stored
+        Snapshot({OBJECTS: self._large})  # This raises now if the state cannot be stored.
         self._large = {}
         super().__init__(model, weights, groups, {k: v for k, v in objects.items() if k not in self._plain}, *more)
         for name in self._plain:
@@ -60,7 +66,7 @@ class SharingTracker(Tracker):
         self.state.objects = dict(sorted(self.state.objects.items()))
 
     def _get_state(self, name: str) -> Any:
-        """The object's state, with the mark in place of its large part if it does not fit."""
+        """Return the object's state. If it does not fit into the record, replace its large part with `MARK`."""
         state = self._plain[name].get()
         size = array_bytes(state)
         if size <= self._room:
@@ -78,16 +84,17 @@ class SharingTracker(Tracker):
     def _set_state(self, name: str, state: Any) -> None:
         if name in self._stored_objects:
             self._set_large(name, state, self._stored_objects[name])
-        elif not _has_mark(state):  # at step 0 the script itself has produced the large part
+        # A record of step 0 has no stored large part, because the script creates that state.
+        elif not _has_mark(state):
             self._plain[name].set(state)
 
     def _set_large(self, name: str, state: Any, large: Any) -> None:
-        """Load a copy, because the object may keep and change what it is given."""
+        """Load the state with a copy of its large part, because the object may keep and modify the tensors it gets."""
         tracked = self._plain[name]
         tracked.set(_merged(state, placed(large, tracked.get(), self.state.devices()[0])))
 
     def set_objects(self, objects: Mapping[str, Any]) -> None:
-        """Replace only the large parts."""
+        """Restore the large parts of these objects, and leave the rest of their state unchanged."""
         for name, large in objects.items():
             self._set_large(name, _split(self._plain[name].get())[0], large)
 
@@ -114,7 +121,7 @@ class SharingTracker(Tracker):
     # --- storing
 
     def large_objects(self) -> dict[str, Any]:
-        """The state of the large objects now."""
+        """Return the current large part of each large object, by name."""
         self._room, self._large = ROOM_BYTES, {}
         for name in self._plain:
             self._get_state(name)
@@ -129,7 +136,7 @@ class SharingTracker(Tracker):
         return record
 
     def _capture_shared(self, large: Mapping[str, Any]) -> None:
-        if large and self.model.step:  # the script itself produces the state of step 0
+        if large and self.model.step:  # Step 0 needs no upload, because the script creates that state.
             self._shared.capture(self.model.step, {OBJECTS: large})
 
     def _put(self, value: bytes) -> None:
@@ -148,7 +155,7 @@ class SharingTracker(Tracker):
 
     def _wait_for_shared(self) -> None:
         if self._stored:
-            self._upload()  # after an error in `_put`
+            self._upload()  # Retry the upload in case `_put` failed.
         self._shared.wait()
 
     def _reset(self) -> None:
@@ -167,8 +174,14 @@ def _needs_store(record: Record) -> bool:
 
 
 def _split(state: Any) -> tuple[Any, Any]:
-    """The state with the mark in place of the innermost item that holds nearly all arrays, and the state with only that
-    item. The rest may differ between ranks, such as a trainer's position, which is stored beside its callbacks."""
+    """Split a state into a small part for the record and a large part for the shared state.
+
+    The large part is the innermost item that holds nearly all of the array bytes. The small part has `MARK` in its
+    place. Only the large part must be equal on all ranks. This matters for a trainer, whose state holds both a position
+    that differs by rank and large callbacks.
+
+    For example, `{"position": 3, "ema": tensor}` becomes `{"position": 3, "ema": MARK}` and `{"ema": tensor}`.
+    """
     sizes = {key: array_bytes(item) for key, item in state.items()} if isinstance(state, Mapping) else {}
     key = max(sizes, key=sizes.__getitem__, default=None)
     if not sizes or sum(sizes.values()) - sizes[key] > REST_BYTES:
@@ -178,7 +191,7 @@ def _split(state: Any) -> tuple[Any, Any]:
 
 
 def _merged(rest: Any, large: Any) -> Any:
-    """The inverse of `_split`."""
+    """Combine the two parts that `_split` returned."""
     if not isinstance(rest, Mapping) or not isinstance(large, Mapping):
         return large
     for key, item in large.items():

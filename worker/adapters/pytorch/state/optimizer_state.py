@@ -1,4 +1,7 @@
-"""One optimizer's part of a record: its tracked objects, its hyperparameters and its module's buffers."""
+"""Captures and restores one optimizer's tracked objects, its hyperparameters and its module's buffers.
+
+`Tracker` (`tracking.py`) stores this state with every step, so that a restarted rank can resume.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,8 @@ _FIXED_KEYS = ("params", "param_names")
 
 
 class OptimizerState:
+    """The state that is tracked for one optimizer."""
+
     def __init__(self, weights: ModuleWeights, groups: list[dict[str, Any]]) -> None:
         self._weights = weights
         self._groups = groups
@@ -24,7 +29,11 @@ class OptimizerState:
         self.loaders: list[TrackedLoader] = []
 
     def track(self, objects: Mapping[str, Any], fetch: Callable[[TrackedLoader, Iterator[Any]], Any]) -> None:
-        """`fetch`: as for `TrackedLoader`. Raises InvalidArgument for an object whose state cannot be stored."""
+        """Start tracking these objects. `fetch` is called to get each batch from a data loader (see `TrackedLoader`).
+
+        Raises:
+            InvalidArgument: The state of an object cannot be stored.
+        """
         tracked = {name: Tracked(name, target) for name, target in sorted(objects.items())}
         loaders = [name for name, one in objects.items() if issubclass(type(one), torch.utils.data.DataLoader)]
         for name, one in tracked.items():
@@ -42,11 +51,11 @@ class OptimizerState:
         return ", ".join(self.objects) or "the random state"
 
     def devices(self) -> list[str]:
-        """Those of the parameters, in the order of their first use."""
+        """Return the distinct devices of the parameters, in parameter order."""
         return list(map(str, dict.fromkeys(one.device for group in self._groups for one in group["params"])))
 
     def check_names(self, state: Mapping[str, Any], model: str) -> None:
-        """Raises FailedPrecondition if other objects were tracked before the restart."""
+        """Raise FailedPrecondition if the stored state has different object names from the objects tracked now."""
         if state["objects"].keys() != self.objects.keys():
             raise FailedPrecondition(
                 f"track() was given {self.names}, but model {model!r} has stored "
@@ -66,8 +75,12 @@ class OptimizerState:
         }
 
     def load(self, state: Mapping[str, Any], *, sources: bool, buffers: bool) -> None:
-        """Restore what `capture` returned. Objects that are not tracked yet are left out."""
-        # A fresh copy, because an object or a scheduler may keep and change what it is given.
+        """Restore the state that `capture` returned, skipping objects that are not tracked yet.
+
+        `sources` selects whether to restore the sources of batches, such as data loaders. `buffers` selects whether to
+        restore the module's buffers.
+        """
+        # Load a copy, because an object or a scheduler may keep and modify the values it gets.
         objects, groups = plain_data.copy((state["objects"], state.get("groups", ())))
         for name, value in objects.items():
             one = self.objects.get(name)

@@ -1,4 +1,7 @@
-"""The state of the global random number generators, and the devices to which a restart restores tracked state."""
+"""Reads and restores the state of the global random number generators, on the host and on accelerators.
+
+A restarted rank may be given different GPUs, so this module also maps its old devices to its new devices.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ import torch
 
 
 def host_random_state() -> dict[str, Any]:
-    """The state of the global generators of Python, NumPy and PyTorch's CPU."""
+    """Return the state of the global CPU generators of Python, NumPy and PyTorch."""
     version, words, gauss = random.getstate()
     return {
         "python": (version, np.array(words, np.uint32), gauss),
@@ -22,7 +25,7 @@ def host_random_state() -> dict[str, Any]:
 
 
 def set_host_random_state(state: Mapping[str, Any]) -> None:
-    """Restore those generators of `host_random_state` that `state` contains."""
+    """Restore a result of `host_random_state`. Generators that are missing from `state` stay unchanged."""
     if "python" in state:
         version, words, gauss = state["python"]
         random.setstate((version, tuple(words.tolist()), gauss))
@@ -33,22 +36,22 @@ def set_host_random_state(state: Mapping[str, Any]) -> None:
 
 
 def random_state() -> dict[str, Any]:
-    """The state of the host's generators, and of every device of the accelerators that this process has initialized."""
+    """Return the state of the CPU generators, and of every device of each initialized accelerator type."""
     state = host_random_state() | {"cuda": torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None}
     devices = {}
     for kind in sorted({"cuda", getattr(torch.accelerator.current_accelerator(), "type", "cuda")}):
         module = torch.get_device_module(kind)
-        if getattr(module, "is_initialized", module.is_available)():  # MPS needs no initialization
+        if getattr(module, "is_initialized", module.is_available)():  # MPS has no `is_initialized`.
             for index in range(module.device_count()):
                 devices[f"{kind}:{index}"] = module.get_rng_state(torch.device(kind, index))
     return state | {"devices": devices} if devices else state
 
 
 def set_random_state(state: Mapping[str, Any], moves: Mapping[str, str] | None = None) -> None:
-    """Restore a `random_state`, except for devices that this process lacks.
+    """Restore a result of `random_state`, skipping devices that this process does not have.
 
     Args:
-        moves: for a device of the stored state, the device that has taken its place.
+        moves: Maps a device in the stored state to the device that has replaced it.
     """
     set_host_random_state(state)
     stored = state.get("devices", {})
@@ -60,7 +63,9 @@ def set_random_state(state: Mapping[str, Any], moves: Mapping[str, str] | None =
         if exists(name):
             module = torch.get_device_module(name)
             if hasattr(module, "init"):
-                module.init()  # otherwise an earlier manual_seed() would be applied later than this state
+                # Initialize the device now. Otherwise, PyTorch would apply a deferred manual_seed() call later, and
+                # overwrite this state.
+                module.init()
             module.set_rng_state(value.cpu(), torch.device(name))
 
 
@@ -74,13 +79,13 @@ def random_state_kept() -> Iterator[None]:
 
 
 def exists(device: str) -> bool:
-    """Whether this process has an accelerator device such as "cuda:1"."""
+    """Return whether this process has the given accelerator device, such as "cuda:1"."""
     kind, _, index = device.partition(":")
     module = getattr(torch, kind, None)
     return module is not None and module.is_available() and int(index or 0) < module.device_count()
 
 
 def moves_between(before: list[str], now: list[str]) -> dict[str, str]:
-    """Pairs the devices of a module before and after a restart, which may give a rank other GPUs."""
+    """Map each accelerator that a module used before a restart to the device of the same type that it uses now."""
     pairs = zip(before, now, strict=False)
     return {old: new for old, new in pairs if old != "cpu" and old.partition(":")[0] == new.partition(":")[0]}

@@ -1,7 +1,8 @@
-"""Warns about running totals that lack the batches before a restart.
+"""Warns about running totals that miss the batches from before a restart.
 
-Most scripts set `total = 0` before the loop over a loader and report it afterwards. A worker that resumes in the middle
-of that loop adds only the remaining batches. Such a variable is zero before the first fetch and nonzero after the last.
+Most scripts set `total = 0` before they loop over a data loader, and report the total afterwards. A worker that resumes
+in the middle of that loop adds up only the remaining batches. This module finds such variables by checking which ones
+are zero before the first batch and nonzero after the last batch.
 """
 
 from __future__ import annotations
@@ -18,19 +19,19 @@ import torch
 log = logging.getLogger("paramserver")
 
 _ELEMENTS_MAX = 1 << 16
-"""Larger arrays are not examined."""
+"""Arrays with more elements than this are not examined."""
 
 
 class RunningTotals:
-    """Follows the variables of the function that iterates over a loader, during a resumed pass."""
+    """Watches the local variables of the function that iterates over a loader, during a resumed epoch."""
 
     def __init__(self, loader: str, skipped: int) -> None:
-        """Create this before the first fetch. `skipped` is the number of batches before the restart."""
+        """Note which variables are zero, before the first fetch. `skipped` counts the batches before the restart."""
         self._loader, self._skipped = loader, skipped
         self._zero = {name for name, value in _loop_variables().items() if _is_zero(value)}
 
     def check(self) -> None:
-        """Call this when the pass has ended."""
+        """Warn about the variables that are no longer zero. Call this after the last batch of the epoch."""
         variables = _loop_variables()
         if grown := sorted(name for name in self._zero if _is_zero(variables.get(name)) is False):
             log.warning(
@@ -43,7 +44,10 @@ class RunningTotals:
 
 
 def _loop_variables() -> dict[str, Any]:
-    """Those of the caller, past wrappers such as tqdm. A library that runs the loop restores its own variables."""
+    """Return the local variables of the script's loop, skipping the frames of generators such as tqdm's.
+
+    If an installed library runs the loop, return nothing, because the library restores its own variables.
+    """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and (
         str(frame.f_globals.get("__name__")).startswith("paramserver.") or frame.f_code.co_flags & inspect.CO_GENERATOR
@@ -53,7 +57,7 @@ def _loop_variables() -> dict[str, Any]:
 
 
 def _is_zero(value: Any) -> bool | None:
-    """None for a value that is not taken for a total."""
+    """Return whether the value is zero or empty, or None if it does not look like a running total."""
     kind = type(value)
     if kind in (int, float, list) or issubclass(kind, np.number):
         return not value
@@ -61,5 +65,6 @@ def _is_zero(value: Any) -> bool | None:
         return not value.any()
     if kind is torch.Tensor and value.layout is torch.strided and not (value.is_meta or value.is_quantized):
         return not value.any() if value.numel() <= _ELEMENTS_MAX else None
-    count = inspect.getattr_static(value, "count", None)  # as in the AverageMeter of timm and of PyTorch's examples
+    # The AverageMeter classes of timm and of PyTorch's examples have this attribute.
+    count = inspect.getattr_static(value, "count", None)
     return not count if type(count) is int and not hasattr(kind, "state_dict") else None

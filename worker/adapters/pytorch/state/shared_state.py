@@ -1,7 +1,11 @@
-"""Stores state that is equal on all ranks, such as an optimizer's or an average of the weights, with every step.
+"""Stores state that is equal on all ranks with every step, such as optimizer state or an average of the weights.
 
-The state is stored as bytes (`snapshot.py`) in a companion of the model, the *store*. Each rank uploads its share in
-the background. State that outgrows its store moves to a new one, whose version 0 is empty.
+The state is serialized to bytes (`snapshot.py`) and written to the *store*, which is a second model on the servers.
+Each rank uploads only its *share* of the store's blocks, in the background.
+
+A store has a fixed size. If the state outgrows it, the ranks create a new store. Version 0 of a store is empty, and
+each later version holds the state of one step. For example, a store that is created for step 40 holds step 40 in
+version 1 and step 41 in version 2.
 """
 
 from __future__ import annotations
@@ -30,9 +34,9 @@ from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, Gone
 log = logging.getLogger("paramserver")
 
 DIVERGENCE = "divergence"
-"""The key of the record in which a rank describes its state after the ranks have disagreed."""
+"""The key of the record in which a rank describes its state, after the ranks were found to have different states."""
 EXPLAIN_S = 10.0
-"""How long a rank waits for such a record of another rank."""
+"""The time that a rank waits for another rank's `DIVERGENCE` record."""
 _POLL_S = 0.05
 _LOOK_S = 1.0
 _SPARE_BYTES = 64 << 10
@@ -45,7 +49,7 @@ _SAME = (
 
 @contextlib.contextmanager
 def needing_new_servers(feature: str) -> Iterator[None]:
-    """Explain the error of a server that lacks `Replace`."""
+    """Explain that the servers need an upgrade if they reject the `Replace` optimizer, which `feature` requires."""
     try:
         yield
     except (InvalidArgument, FailedPrecondition) as error:
@@ -56,16 +60,18 @@ def needing_new_servers(feature: str) -> Iterator[None]:
 
 
 class SharedState:
+    """Uploads this rank's share of the shared state, and reads the complete state after a restart."""
+
     def __init__(self, client: Client, model: Model, timeout: float | None) -> None:
         self._client, self._model, self._timeout = client, model, timeout
         self._store: Companion | None = None
         self._shares: Shares | None = None
         self._bytes = np.empty(0, np.uint8)
         self._captured: tuple[int, Snapshot] | None = None
-        """The step and the snapshot that wait for `upload`."""
+        """The step and the snapshot that have been captured but not yet uploaded."""
         self._uploaded: tuple[int, Snapshot] | None = None
         self._moves = self._new = False
-        """Whether the captured state needs a new store, and whether no upload to the store is complete yet."""
+        """`_moves` is True if the captured state needs a new store. `_new` is True until its first upload completes."""
 
     def close(self) -> None:
         if self._shares is not None:
@@ -75,11 +81,11 @@ class SharedState:
 
     @property
     def step(self) -> int | None:
-        """The step whose state was stored or uploaded last."""
+        """The newest step whose state is stored or is being uploaded, or None if no store is open."""
         return None if self._store is None or self._shares is None else self._store.step(self._shares.version)
 
     def open(self) -> None:
-        """Take this rank in the newest store that holds a state, if there is one."""
+        """Open the newest store that is not empty, if there is one, and claim this rank in it."""
         for store in self._stores() if self._store is None else ():
             with contextlib.suppress(NotFound):
                 self._open(store)
@@ -98,7 +104,7 @@ class SharedState:
         self._store, self._shares = store, Shares(opened, self._timeout)
 
     def read(self, step: int) -> dict[str, Any]:
-        """The state with which `step` begins. Raises Gone."""
+        """Return the state at the beginning of `step`. Raises Gone if the store does not have that step."""
         if self._store is None or self._shares is None or self._store.version(step) < 1:
             raise Gone(f"model {self._model.name!r} has no shared state of step {step}", "load a checkpoint")
         pulled = self._shares.model.pull(version=self._store.version(step), timeout=self._timeout)
@@ -108,12 +114,17 @@ class SharedState:
 
     @property
     def pending(self) -> bool:
-        """Whether a captured state waits for `upload`."""
+        """Whether a state has been captured but not yet uploaded."""
         return self._captured is not None
 
     def capture(self, step: int, state: Mapping[str, Any]) -> Snapshot | None:
-        """Copy this rank's share of the state with which `step` begins. Returns None if that step's state is already
-        uploaded. Raises InvalidArgument."""
+        """Copy this rank's share of the state at the beginning of `step`, for a later `upload`.
+
+        Return the snapshot, or None if this rank has already uploaded the state of that step.
+
+        Raises:
+            InvalidArgument: The state cannot be stored.
+        """
         snapshot = Snapshot(state)
         if self._uploaded is not None and self._uploaded[0] == step:
             if (changed := difference(self._uploaded[1].header, snapshot.header)) is not None:
@@ -139,14 +150,14 @@ class SharedState:
         return snapshot
 
     def _places(self, snapshot: Snapshot) -> dict[int, slice]:
-        """This rank's blocks that the snapshot uses, with their bytes."""
+        """Return the byte range of each block that belongs to this rank and contains part of the snapshot."""
         assert self._shares is not None
         layout = steps_of(self._shares.model).layout
         places = ((block, layout.block_slice(block)) for block in self._shares.own_blocks())
         return {block: slice(4 * one.start, 4 * one.stop) for block, one in places if 4 * one.start < snapshot.size}
 
     def upload(self, before_moving: Callable[[], None] = lambda: None) -> None:
-        """Begin to upload what was captured. `before_moving` is called before a new store is created."""
+        """Start uploading the captured state. `before_moving` is called first if a new store must be created."""
         if self._captured is None:
             return
         step, snapshot = self._captured
@@ -168,7 +179,7 @@ class SharedState:
         self._new = True
 
     def wait(self) -> None:
-        """Wait until the upload of all ranks is durable. Raises FailedPrecondition if their state differs."""
+        """Wait until the shares of all ranks are durable. Raises FailedPrecondition if the ranks' states differ."""
         if self._shares is None or not self._shares.in_flight:
             return
         if self._new:
@@ -180,7 +191,11 @@ class SharedState:
         self._new = False
 
     def _wait_for_first(self, shares: Shares) -> None:
-        """Ranks whose state has different sizes create different stores, and would wait for each other."""
+        """Wait for the first upload to a new store, and check periodically that all ranks use the same store.
+
+        Ranks whose states differ in size create different stores. Without the check, they would wait for each other
+        until the timeout.
+        """
         deadline = time.monotonic() + (self._client.timeout if self._timeout is None else self._timeout)
         while True:
             try:
@@ -207,7 +222,7 @@ class SharedState:
 
     @contextlib.contextmanager
     def explaining(self) -> Iterator[None]:
-        """Replace the servers' report of different digests with an error that names the tensor."""
+        """Catch the servers' error about different digests, and raise an error that names the differing tensor."""
         try:
             yield
         except FailedPrecondition as error:
@@ -228,7 +243,10 @@ class SharedState:
         return latest
 
     def _compare(self, patience_s: float) -> str | None:
-        """Publish this rank's header, and find a difference from that of another rank."""
+        """Publish this rank's snapshot header, and compare it with the headers that other ranks have published.
+
+        Return a description of the first difference, or None if none is found within `patience_s` seconds.
+        """
         steps, rank, header = steps_of(self._model), self._model.rank, self._latest[1].header
         if len(header) > STATE_BYTES_MAX:
             return None

@@ -1,8 +1,14 @@
-"""Lays out nested state as bytes, of which each rank copies only its share, and compares the state of two ranks.
+"""Serializes nested state that contains tensors, and describes how two such states differ.
 
-The bytes are a u64 length, a header of that length, and from the next multiple of 4,096 bytes on the contents of all
-tensors. The header is the state as plain data (`plain_data.py`), in which a description with a digest takes the place
-of each tensor. Equal headers therefore mean equal state.
+A rank can produce any byte range of the result without serializing the rest, because it uploads only a part of it. The
+format is:
+
+1. The length of the header, as a little-endian u64.
+2. The header, which is the state encoded by `plain_data.py`. Each tensor is replaced with its dtype, shape, strides,
+   digest and offset.
+3. The contents of all tensors, starting at the next multiple of 4,096 bytes.
+
+The header contains a digest of every tensor, so two states are equal if their headers are equal.
 """
 
 from __future__ import annotations
@@ -31,13 +37,17 @@ _TENSOR_ALIGNMENT = 64
 
 
 def digest_of(tensor: torch.Tensor) -> str:
-    """It depends on the type of the device, except for a scalar, which `load_state_dict` may move to another one."""
+    """Return a hex digest of the tensor's values.
+
+    The digest depends on the device type. Scalars are always hashed on the CPU, because `load_state_dict` may move them
+    to a different device.
+    """
     found = fingerprint(tensor.cpu() if tensor.numel() == 1 else tensor) if tensor.numel() else b""
     return (found if isinstance(found, bytes) else digest([found.cpu().numpy().data])).hex()
 
 
 def mapped(value: Any, change: Callable[[Any, str], Any], path: str = "") -> Any:
-    """A copy of nested dictionaries, lists and tuples with `change(item, path)` in place of every other item."""
+    """Copy nested dictionaries, lists and tuples, replacing each leaf with `change(leaf, path)`."""
     if isinstance(value, Mapping) and TENSOR not in value:
         items = ((key, mapped(item, change, f"{path}[{key!r}]" if path else str(key))) for key, item in value.items())
         return OrderedDict(items) if isinstance(value, OrderedDict) else dict(items)
@@ -47,14 +57,14 @@ def mapped(value: Any, change: Callable[[Any, str], Any], path: str = "") -> Any
 
 
 def leaves(value: Any) -> dict[str, Any]:
-    """The items of nested state by their paths."""
+    """Return the leaves of nested state, keyed by their paths."""
     found: dict[str, Any] = {}
     mapped(value, lambda item, path: found.setdefault(path, item))
     return found
 
 
 def placed(value: Any, current: Any, default: torch.device | str) -> Any:
-    """A copy of nested state. Each tensor is on the device that it has in `current`, or else on the default."""
+    """Copy nested state. Each tensor goes to the device of the matching tensor in `current`, or else to `default`."""
     devices = {path: one.device for path, one in leaves(current).items() if torch.is_tensor(one)}
 
     def copied(one: Any, path: str) -> Any:
@@ -64,7 +74,7 @@ def placed(value: Any, current: Any, default: torch.device | str) -> Any:
 
 
 def array_bytes(value: Any) -> int:
-    """The size of all tensors and arrays in nested state."""
+    """Return the total size in bytes of the tensors and arrays in nested state."""
     return sum(one.nbytes for one in leaves(value).values() if _is_dense(one) or isinstance(one, np.ndarray))
 
 
@@ -73,10 +83,10 @@ def _is_dense(value: Any) -> bool:
 
 
 class Snapshot:
-    """Refers to the tensors of the state, so `copy_to` must be called before they change."""
+    """The serialized form of a state. It only references the tensors, so call `copy_to` before they change."""
 
     def __init__(self, state: Mapping[str, Any]) -> None:
-        """Raises InvalidArgument, which names the item that cannot be stored."""
+        """Build the header. Raises InvalidArgument with the path of any item that cannot be stored."""
         self._tensors: list[torch.Tensor] = []
         self._offsets: list[int] = []
         self._end = 0
@@ -84,7 +94,8 @@ class Snapshot:
         try:
             self.header = plain_data.dumps(described, "the shared state", NO_LIMIT)
         except InvalidArgument:
-            mapped(described, lambda item, path: plain_data.dumps(item, path, NO_LIMIT))  # for the item's own name
+            # Encode each item separately, so that the error names the item that failed.
+            mapped(described, lambda item, path: plain_data.dumps(item, path, NO_LIMIT))
             raise
         self.digest = digest([self.header]).hex()
         self._start = _aligned(_LENGTH.size + len(self.header), _HEADER_ALIGNMENT)
@@ -97,13 +108,13 @@ class Snapshot:
         self._tensors.append(item.detach())
         self._offsets.append(offset := self._end)
         self._end = _aligned(offset + item.nbytes, _TENSOR_ALIGNMENT)
-        # The memory layout decides the order in which a norm adds the elements.
+        # Keep the strides, because the memory layout determines the order in which a norm sums the elements.
         strides = None if item.is_contiguous() else list(torch.empty_like(item, device="meta").stride())
         kind = str(item.dtype).removeprefix("torch.")
         return {TENSOR: [kind, list(item.shape), strides, digest_of(item), offset]}
 
     def copy_to(self, out: npt.NDArray[np.uint8], places: Iterable[slice]) -> None:
-        """Write these parts of the bytes. Padding is left as it is."""
+        """Write the byte ranges `places` of the snapshot to the same ranges of `out`. Padding is not written."""
         head = np.frombuffer(_LENGTH.pack(len(self.header)) + self.header, np.uint8)
         target, flat = torch.from_numpy(out)[self._start :], _Flattened(self._tensors)
         for place in places:
@@ -119,7 +130,7 @@ class Snapshot:
 
 
 class _Flattened:
-    """Flattening may copy a tensor, so the last result is kept for the next block."""
+    """Flattens tensors by index. It caches the last result, because flattening may copy a tensor of many blocks."""
 
     def __init__(self, tensors: list[torch.Tensor]) -> None:
         self._tensors, self._at, self._flat = tensors, -1, torch.empty(0)
@@ -140,7 +151,7 @@ def header_in(data: npt.NDArray[np.uint8]) -> bytes:
 
 
 def restored(data: npt.NDArray[np.uint8]) -> dict[str, Any]:
-    """The state, with new tensors on the CPU. Raises InvalidArgument for other bytes than those of a snapshot."""
+    """Deserialize a snapshot into new CPU tensors. Raises InvalidArgument if `data` is not a valid snapshot."""
     header = header_in(data)
     contents = torch.from_numpy(data)[_aligned(_LENGTH.size + len(header), _HEADER_ALIGNMENT) :]
 
@@ -160,7 +171,7 @@ def restored(data: npt.NDArray[np.uint8]) -> dict[str, Any]:
 
 
 def difference(one: bytes, other: bytes) -> str | None:
-    """Describe the first item in which two headers differ."""
+    """Describe the first item in which two headers differ, or return None if they are equal."""
     first, second = leaves(plain_data.loads(one)), leaves(plain_data.loads(other))
     for path in first | second:
         if path not in first or path not in second:

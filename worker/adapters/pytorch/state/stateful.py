@@ -1,4 +1,12 @@
-"""Reads and restores the state of what `track()` is given: objects, data loaders and random number generators."""
+"""Reads and restores the state of the objects, data loaders and random number generators passed to `track()`.
+
+The worker processes of a data loader (`num_workers`) have their own global random number generators. Each such process
+attaches the state of its generators to every batch. After a restart, it begins with the state from the last of its
+batches that the script received. No seed is changed, so a run has the same data augmentation with and without
+`track()`.
+
+In this module, a *pass* is one iteration over all batches of a loader, and a *worker* is a loader's worker process.
+"""
 
 from __future__ import annotations
 
@@ -28,18 +36,16 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 log = logging.getLogger("paramserver")
 
 
-# Lets the worker processes of a data loader continue their random numbers after a restart.
-#
-# A worker attaches the state of its global generators to each batch. A restarted worker begins with the state of its
-# last batch that the script received. No seed is changed, so a run has the same augmentation as without `track()`.
-
 WorkerStates = Mapping[int, Mapping[str, bytes]]
-"""By worker and generator, the compressed state. Generators that a worker has never used are left out."""
+"""The compressed state of each generator, by worker index and generator name. Unused generators are omitted."""
 
 
 @contextlib.contextmanager
 def reporting_workers(loader: Any, states: WorkerStates) -> Iterator[None]:
-    """The workers that are started in this context begin with `states`, and yield (batch, worker, its states)."""
+    """Make the workers that start in this context restore `states`, and report their state with each batch.
+
+    The loader then yields tuples of (batch, worker index, generator states).
+    """
     worker = _Worker(loader.worker_init_fn, loader.collate_fn, states)
     loader.worker_init_fn, loader.collate_fn = worker.start, worker.report
     try:
@@ -49,7 +55,7 @@ def reporting_workers(loader: Any, states: WorkerStates) -> Iterator[None]:
 
 
 class _Worker:
-    """Each worker process gets a copy."""
+    """Wraps a loader's `worker_init_fn` and `collate_fn`. Each worker process gets its own copy of this object."""
 
     def __init__(self, init: Callable[[int], None] | None, collate: Callable[[Any], Any], states: WorkerStates) -> None:
         self.init, self.collate, self._states = init, collate, dict(states)
@@ -73,18 +79,22 @@ def _generators() -> dict[str, bytes]:
 
 
 class Tracked:
-    """An object with `state_dict` and `load_state_dict`, or a random number generator."""
+    """Provides `get` and `set` for the state of a random number generator or an object with a `state_dict`."""
 
     def __init__(self, name: str, target: Any) -> None:
-        """Raises InvalidArgument for anything else."""
+        """Wrap `target`. Raises InvalidArgument unless it is a generator or has `state_dict` and `load_state_dict`."""
         self.name = name
         self.target = target
         self.get: Callable[[], Any]
         self.set: Callable[[Any], object]
         self.is_source = True
-        """Whether it advances before the forward pass, as a source of batches does, instead of after the step."""
+        """Whether the object is a source of batches. A source advances before the forward pass, not after the step."""
         self.is_counters = isinstance(target, Mapping) and "loader" not in name
-        """A mapping may advance at either time. It is restored both as a source and as any other object."""
+        """Whether the object is a mapping, such as a dict of counters.
+
+        The script may update a mapping before or after the step, so it is restored with the sources and again with the
+        other objects.
+        """
         if isinstance(target, torch.Generator):
             self.get, self.set = target.get_state, target.set_state
         elif isinstance(target, np.random.Generator):
@@ -94,7 +104,8 @@ class Tracked:
             self.get, self.set = target.getstate, target.setstate
         elif callable(getattr(target, "state_dict", None)) and callable(getattr(target, "load_state_dict", None)):
             self.get, self.set = target.state_dict, target.load_state_dict
-            iterable = hasattr(target, "__iter__") and not isinstance(target, torch.nn.Module)  # such as Sequential
+            # A module such as Sequential is iterable, but it is not a source of batches.
+            iterable = hasattr(target, "__iter__") and not isinstance(target, torch.nn.Module)
             self.is_source = "loader" in name or hasattr(target, "__next__") or iterable
         else:
             loader = isinstance(target, torch.utils.data.DataLoader)
@@ -107,48 +118,49 @@ class Tracked:
 
 
 class TrackedLoader(Tracked):
-    """A `StatefulDataLoader`. Its iterators report each fetch, because a step begins just before its first batch."""
+    """A tracked `StatefulDataLoader`. It reports each fetch, because a step begins just before its first batch."""
 
     def __init__(self, name: str, loader: Any, fetch: Callable[[TrackedLoader, Iterator[Any]], Any]) -> None:
-        """`fetch(self, iterator)` is called in place of `next(iterator)`."""
+        """Patch the loader so that its iterators call `fetch(self, iterator)` instead of `next(iterator)`."""
         super().__init__(name, loader)
         self.get, self.set = self._state, self._restore
         self.passes = 0
-        """How many passes over the data have begun."""
+        """The number of passes that have begun."""
         self.position = 0
-        """How many batches the current pass has yielded, also before a restart."""
+        """The number of batches that the current pass has yielded, including those before a restart."""
         self.carries = False
-        """Whether a step has ever continued past the end of a pass."""
+        """Whether any step has accumulated gradients across the end of a pass."""
         self.counts_from_0 = False
-        """Whether the script may take the middle of a resumed pass for its beginning."""
+        """Whether this pass was resumed in the middle without `optimizer.enumerate`, so the script may count from 0."""
         self._restored: dict[str, Any] | None = None
-        """The state from which the next pass continues."""
+        """The restored state from which the next pass continues, or None."""
         self._workers: dict[int, dict[str, bytes]] = {}
-        """The random state of each worker process after its last batch that the script has received."""
+        """The random state of each worker, as of the last of its batches that the script has received."""
         self._exhausted = True
         self._abandoned = False
-        """Whether persistent workers have drawn random numbers for batches that the script never received."""
+        """Whether persistent workers have used random numbers for batches that the script never received."""
         self._fetches = 0
-        """The batches that this process has fetched since `count_batches`."""
+        """The number of batches that this process has fetched since the last `count_batches` or `step_done`."""
         self._counts: list[int] = []
         self._skipped = 0
-        """The batches of the current pass that were fetched before a restart."""
+        """The number of batches in the current pass that were fetched before a restart."""
         self._totals: RunningTotals | None = None
         self._kind = kind = type(loader)
 
         def iterate(_: Any) -> Iterator[Any]:
             return _Batches(self._begin_pass(), lambda iterator: fetch(self, iterator))
 
-        # `for` looks `__iter__` up on the class, so the loader gets a subclass of its own.
+        # Python looks up `__iter__` on the class instead of the instance, so give the loader its own subclass.
         loader.__class__ = type(kind.__name__, (kind,), {"__iter__": iterate, "__module__": kind.__module__})
 
     def close(self) -> None:
         self.target.__class__ = self._kind
         if self.target.persistent_workers:
-            self.target.load_state_dict({})  # drops the workers, which attach their random state to each batch
+            # This discards the persistent workers, which would keep attaching their random state to each batch.
+            self.target.load_state_dict({})
 
     def check_iterator(self) -> None:
-        """Raises FailedPrecondition if batches come from an iterator that a restart could not restore."""
+        """Raise FailedPrecondition if the script created an iterator before `track()`. A restart cannot restore it."""
         if not self.passes and getattr(self.target, "_iterator", None) is not None:
             raise FailedPrecondition(f"iter({self.name}) was called before track()", "call track() first")
 
@@ -162,7 +174,8 @@ class TrackedLoader(Tracked):
                 self._totals.check()
             self._skipped, self._totals = 0, None
             self._exhausted = True
-            self._counts += [0, 0][len(self._counts) :]  # a step at the end of a pass may have fewer batches
+            # Disable the check in `count_batches`, because the last step of a pass may have fewer batches.
+            self._counts += [0, 0][len(self._counts) :]
             raise
         if self.target.num_workers:
             batch, worker, states = batch
@@ -172,7 +185,10 @@ class TrackedLoader(Tracked):
         return batch
 
     def count_batches(self) -> None:
-        """A step's backward pass begins. A script that fetches ahead shows it by fetching more for its first step."""
+        """Count the batches of the step whose backward pass is beginning, and warn if the script prefetches.
+
+        A script that prefetches takes more batches for its first step than for its second step.
+        """
         count, self._fetches = self._fetches, 0
         if len(self._counts) == 1 and self._counts[0] > count > 0:
             log.warning(
@@ -197,7 +213,7 @@ class TrackedLoader(Tracked):
 
     def _state(self) -> dict[str, Any] | None:
         if self._restored is not None or not self.passes:
-            return self._restored  # asking the loader would start a pass
+            return self._restored  # Calling `state_dict()` on the loader now would start a pass.
         return {
             "state": self.target.state_dict(),
             "epoch": self.epoch,
@@ -221,7 +237,11 @@ class TrackedLoader(Tracked):
         return enumerate(batches, self.position)
 
     def ended_within_step(self) -> None:
-        """A pass has ended with gradients that no step has used. Raises FailedPrecondition if a restart may be why."""
+        """Note that a pass has ended with accumulated gradients that no step has used yet.
+
+        Raises:
+            FailedPrecondition: The likely cause is that the script counts the batches of a resumed pass from 0.
+        """
         if self.counts_from_0 and not self.carries:
             raise FailedPrecondition(
                 f"the resumed epoch of {self.name} ended with accumulated gradients and no step(); enumerate() counts "
@@ -260,8 +280,10 @@ class TrackedLoader(Tracked):
         self._restored = None
         self._exhausted = finished
         self._resume_workers(restored)
-        with random_state_kept(), self._starting_workers():  # the original run created no iterator at this point
-            self.target.state_dict()  # creates the iterator from the loaded state
+        # Creating an iterator draws random numbers. The original run did not do that here, so restore the generators
+        # afterwards.
+        with random_state_kept(), self._starting_workers():
+            self.target.state_dict()  # This creates the iterator from the loaded state.
         if restored.get("generator") is not None and self.target.generator is not None:
             self.target.generator.set_state(restored["generator"])
         if finished:
@@ -270,14 +292,14 @@ class TrackedLoader(Tracked):
         return self._iterator()
 
     def _resume_workers(self, restored: dict[str, Any]) -> None:
-        """Choose the random state with which the workers start, and warn if it cannot be the right one."""
+        """Choose the initial random state of the workers, and warn if it may differ from the original run."""
         loader, dataset = self.target, self.target.dataset
         self._workers, self._abandoned = restored.get("workers", {}), restored.get("abandoned", False)
         if not any(self._workers.values()) or (self._exhausted and not loader.persistent_workers):
             return
         if isinstance(dataset, torch.utils.data.IterableDataset):
             if not hasattr(dataset, "state_dict") and inspect.isgeneratorfunction(type(dataset).__iter__):
-                self._workers = {}  # the loader fetches the earlier batches of the pass again
+                self._workers = {}  # The loader replays the pass from its start, so the workers must start afresh.
                 cause = "persistent_workers=True is used with an IterableDataset" * loader.persistent_workers
             else:
                 cause = "an IterableDataset that restores its own state may draw other numbers while doing so"
@@ -291,6 +313,8 @@ class TrackedLoader(Tracked):
 
 
 class _Batches:
+    """Wraps a loader's iterator so that every `next` call goes through `fetch`."""
+
     def __init__(self, iterator: Iterator[Any], fetch: Callable[[Iterator[Any]], Any]) -> None:
         self._iterator: Any = iterator
         self._fetch = fetch

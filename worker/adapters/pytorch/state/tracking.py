@@ -1,14 +1,18 @@
 """Stores a rank's state at the beginning of each step, and restores it after a restart (S17 tracked-state).
 
-A step begins when `Model.steps` yields it, when `begin_step` is called, or just before a tracked loader fetches its
-first batch. The record of that moment is durable before the step is submitted. A restarted rank therefore finds a
-record of the model's step, or of the step before. In the second case it runs that step again from the previous
-version, so that the code after `step()`, such as the scheduler's, also runs again.
+The stored state is called a *record*. It also covers the loop's other optimizers, which are called *followers*
+(`followers.py`). A *source* is a tracked object that produces batches, such as a data loader.
 
-A loop that has none of these beginnings is recorded in `step()`. Its sources of batches and its random state are then
-taken from the end of the previous step.
+A step begins when the script *marks* it, through `Model.steps` or `begin_step`. A step also begins just before a
+tracked loader fetches the step's first batch. The record from that moment is durable before the step is submitted. A
+restarted rank therefore finds a record for the model's current step, or for the step before.
 
-The records also cover the other optimizers of the loop (`followers.py`).
+For example, a rank is killed just after the servers apply step 7, so the model is at step 8 and the newest record is
+for step 7. The restarted rank restores that record, and repeats step 7 with the weights of version 7. The servers do
+not apply the step again, but the code after `step()`, such as `scheduler.step()`, runs again.
+
+If a loop has neither marks nor a tracked loader, its record is captured inside `step()`. The sources and the random
+state are then taken from the end of the previous step.
 """
 
 from __future__ import annotations
@@ -44,6 +48,8 @@ _ONE_STEP = (
 
 
 class Tracker:
+    """Captures, stores and restores the records of one rank."""
+
     def __init__(
         self,
         model: Model,
@@ -53,10 +59,14 @@ class Tracker:
         timeout: float | None,
         beginning: Callable[[], None],
     ) -> None:
-        """`groups`: the optimizer's parameter groups. `beginning` is called before a step is recorded.
+        """Start tracking the objects.
+
+        Args:
+            groups: The optimizer's parameter groups.
+            beginning: Called before the beginning of a step is recorded.
 
         Raises:
-            InvalidArgument: an object has no state, or its state cannot be stored.
+            InvalidArgument: An object has no state, or its state cannot be stored.
         """
         self.model = model
         self._timeout = timeout
@@ -65,32 +75,36 @@ class Tracker:
         self.state.track(objects, self._fetch)
         self.followers: list[SecondaryOptimizer] = []
         self.begun = False
-        """Whether the loop has begun. Later optimizers cannot become followers."""
+        """Whether the loop has begun. Optimizers that are created afterwards cannot become followers."""
         self.superseded_by: str | None = None
-        """The model of a later optimizer with records of its own."""
+        """The model name of a later optimizer that stores its own records, if there is one."""
         self._early: set[SecondaryOptimizer] | None = None
-        """The followers that stepped before this optimizer's first step; None until that step."""
+        """The followers that stepped before this optimizer's first step. It is None until that step."""
         self._followed: dict[SecondaryOptimizer, bool] = {}
-        """The followers that have stepped since the beginning, and whether a batch was fetched afterwards."""
+        """The followers that have stepped since this step began, each with whether a batch was fetched afterwards."""
         self._epoch = 0
         self._counts_epochs = False
         self._record: bytes | None = None
-        """The state at the beginning of the current step."""
+        """The encoded state at the beginning of the current step."""
         self._storing: Future[None] | None = None
         self._stored = self._fetched = self._computing = self._explicit = False
         self._previous: bytes | None = None
-        """The sources and the random state at the end of the previous step, if that step had no explicit beginning."""
+        """The sources and the random state at the end of the previous step, if that step had no mark and no fetch."""
         self._resumed: dict[str, Any] | None = None
-        """The record that was restored, until its step is computed."""
+        """The restored record. It is kept until its step has been computed."""
         self._moves: dict[str, str] = {}
-        """For a device of the module before the restart, the device that has taken its place."""
+        """Maps each device that the module used before the restart to the device that it uses now."""
         self._marks = self._primed = self._counted = False
-        """Whether the script marks its beginnings; whether it fetches a step's batch before the mark; and whether
-        the batches of this step were counted."""
+        """Three flags that describe the loop:
+
+        - `_marks`: The script marks the beginnings of its steps.
+        - `_primed`: The script fetches a step's batch before it marks that step.
+        - `_counted`: The batches of the current step have been counted.
+        """
         self._ahead: bytes | None = None
-        """The state before a batch that was fetched ahead of the mark."""
+        """If this step's batch was fetched before its mark, the state from just before that fetch."""
         self._restored: bytes | None = None
-        """The digest of the sources as `track()` has left them, until the loop begins."""
+        """The digest of the sources just after `track()` restored them. It is compared when the loop begins."""
 
     @property
     def _steps(self) -> ModelSteps:
@@ -109,7 +123,7 @@ class Tracker:
         return self._epoch
 
     def announce(self) -> None:
-        """Name the tracked objects in every step, so that ranks that track others are rejected."""
+        """Send the names of the tracked objects with every step, so that the servers reject ranks that disagree."""
         self._steps.announce(self.state.names)
 
     def scalers(self) -> list[Any]:
@@ -122,15 +136,20 @@ class Tracker:
     # --- resuming
 
     def find(self) -> tuple[int, dict[str, Any]] | None:
-        """The step to resume at and its record; None if there is none. Raises FailedPrecondition for other objects."""
+        """Return the step at which to resume and its decoded record, or None if there is no usable record.
+
+        Raises:
+            FailedPrecondition: The record has different object names from the objects tracked now.
+        """
         return self._resumable(*self._newest())
 
     def _newest(self) -> tuple[Record | None, Record | None]:
-        """The record to resume from, and this rank's own."""
+        """Return the record to resume from, and this rank's own newest record. They differ only in elastic training."""
         model, step = self.model, self.model.step
         own = self._get(step, model.rank or 0)
         if model.spec.mode is Mode.ELASTIC and (own is None or own.step < step - 1):
-            # The others have continued without this rank, which takes over their schedule but not their data.
+            # The other ranks have continued without this rank. Use the newest record of any rank for objects such as
+            # the scheduler. `_resumable` still takes the sources from this rank's own record.
             _, index = self._steps.get_record(step, "", 0, self._timeout)
             newest = max((one for one in index if one.key == KEY), key=lambda one: one.step, default=None)
             return None if newest is None else self._get(step, newest.rank), own
@@ -144,11 +163,12 @@ class Tracker:
                 log.warning(message, model.name, step, self.state.names)
             return None
         value = record.value
-        if "processes" in (state := plain_data.loads(value)):  # a process group has stored it
+        if "processes" in (state := plain_data.loads(value)):  # A process group stored this record.
             value, own = state["processes"][0], None
         self._moves = moves_between(plain_data.loads(value).get("devices", []), self.state.devices())
         state = self._decode(value)
-        # At step 0 the script itself has just produced the state, unless a follower has made steps.
+        # At step 0 the script has just created the same state, so there is nothing to restore. The exception is a
+        # record with followers, which may already have made steps.
         if not step and not (state.get("followers") and state["objects"].keys() == self.state.objects.keys()):
             return None
         self.state.check_names(state, model.name)
@@ -161,7 +181,7 @@ class Tracker:
         return record.step, state
 
     def _decode(self, value: bytes) -> dict[str, Any]:
-        """Tensors return to their device. If this process lacks it, they go to the module's."""
+        """Decode a record. A tensor whose device is gone and has no replacement goes to the module's device."""
 
         def place(device: str) -> str:
             return self._moves.get(device) or (device if exists(device) else self.state.devices()[0])
@@ -178,7 +198,7 @@ class Tracker:
         self._restore()
 
     def add(self, follower: SecondaryOptimizer) -> None:
-        """Include another optimizer in the records, and take it back to its recorded step."""
+        """Add a follower to the records, and take its model back to its recorded step."""
         self.followers.append(follower)
         try:
             follower.resume(self._resumed)
@@ -188,7 +208,7 @@ class Tracker:
         self._restore()
 
     def track_for(self, follower: SecondaryOptimizer, objects: Mapping[str, Any]) -> None:
-        """The `track()` of a follower."""
+        """Track the objects that were passed to a follower's `track()`."""
         follower.state.track(objects, self._fetch)
         self._check_names([follower])
         self._restore()
@@ -228,7 +248,9 @@ class Tracker:
         self._counts_epochs = True
         if self._resumed is not None and self._resumed.get("ended") and self._epoch < count:
             self._capture_beginning(self._resumed)
-            self._resumed = None  # a finished run is extended, so the way into the next epoch is not a repetition
+            # The script is extending a finished run. The code before the next epoch runs for the first time, so the
+            # record must not undo its effects.
+            self._resumed = None
         while self._epoch < count:
             collectives.report(self.model, "epoch", self._epoch)
             yield self._epoch
@@ -243,13 +265,14 @@ class Tracker:
         return tracked.enumerate()
 
     def begin(self) -> None:
-        """A step begins here, unless its gradients are already being computed."""
+        """Mark the beginning of a step. Nothing is recorded if the step's backward pass has already started."""
         if not self.begun:
             self._warn_about_draws()
         self._primed |= self._fetched and not self._marks and self._early is None
         self._marks = True
         if self._primed and self._fetched and not self._explicit and not self._computing:
-            self._ahead = self._record  # a restarted script fetches that batch again on its way into the loop
+            # Keep the earlier state, because a restarted script fetches that batch again before it enters the loop.
+            self._ahead = self._record
         self._begin()
 
     def _begin(self, *, ended: bool = False) -> None:
@@ -266,7 +289,7 @@ class Tracker:
         for follower in self.followers:
             follower.beginning()
         if resumed is not None:
-            self._load(resumed, sources=False)  # undoes what the script did on its way into the loop
+            self._load(resumed, sources=False)  # Undo the changes that the script made between track() and the loop.
         self._stored = False
         return self._capture(explicit=True, **more)
 
@@ -282,7 +305,7 @@ class Tracker:
             batch = loader.next(iterator)
         except StopIteration:
             if not self._explicit and not self._computing:
-                self._record = None  # the step begins in the next pass, after the code between two epochs
+                self._record = None  # The step will begin in the next epoch, after the code between the epochs.
             elif not self._explicit:
                 loader.ended_within_step()
             raise
@@ -291,9 +314,10 @@ class Tracker:
         return batch
 
     def _warn_about_draws(self) -> None:
-        """Report a restarted script that has drawn its first batch before the loop, as nanoGPT does."""
+        """Warn if a restarted script has drawn its first batch before the loop, as nanoGPT does."""
         modules = (type(one.target).__module__ for one in self.state.objects.values())
-        integration = any(name.startswith("paramserver.") for name in modules)  # those restore their own batches
+        # Our framework integrations restore their own batches.
+        integration = any(name.startswith("paramserver.") for name in modules)
         if self._restored is not None and not integration and not self._loaders and self._restored != self._digest():
             log.warning(
                 "the script drew a batch or random numbers between track() and the loop, and they differ from those "
@@ -310,12 +334,12 @@ class Tracker:
                     log.warning(message, loader.name, loader.passes)
 
     def computing(self) -> None:
-        """A gradient was computed. The record is stored while the backward pass continues."""
+        """Note that a gradient was computed, and start storing the record while the backward pass continues."""
         if self._computing:
             return
         for loader in self._loaders:
             loader.check_iterator()
-        if not self.followers:  # otherwise this may be the backward pass of a follower that steps later
+        if not self.followers:  # With followers, this backward pass may belong to a follower that steps later.
             self._check_batches()
         self._computing = True
         if self._record is not None and not self.followers:
@@ -333,7 +357,7 @@ class Tracker:
                 loader.count_batches()
 
     def zeroed(self) -> None:
-        """`zero_grad()` was called, which matters only for a follower."""
+        """Do nothing. Only a follower needs to know about `zero_grad()`."""
 
     # --- the end of a step
 
@@ -355,10 +379,11 @@ class Tracker:
         self.wait()
 
     def _check_order(self) -> None:
-        """Raises FailedPrecondition unless the record is from the beginning of this iteration of the loop."""
+        """Raise FailedPrecondition unless the record was captured at the beginning of this loop iteration."""
         if self._early is None:
             self._early = set(self._followed)
-        # A follower that normally steps later has fetched a batch of its own, which was taken for the beginning.
+        # Detect a follower that normally steps after this optimizer and fetches its own batch. That fetch would have
+        # been mistaken for the beginning of this step.
         late = any(fetched and one not in self._early for one, fetched in self._followed.items())
         if self._record is None or (late and not self._explicit):
             raise self._no_beginning(self.model)
@@ -368,12 +393,12 @@ class Tracker:
         return FailedPrecondition(cause, _ONE_STEP)
 
     def before_step_of(self, follower: SecondaryOptimizer) -> None:
-        """Wait until a record is durable from which a restart repeats this step of the follower."""
+        """Before a follower steps, wait until there is a durable record from which a restart would repeat that step."""
         if not self.begun:
             raise self._no_beginning(follower.model)
         self._resumed = None
         if self._record is None or (self._marks and not self._explicit):
-            self._reset()  # it steps after this optimizer, so the record of the last step covers it
+            self._reset()  # The follower steps after this optimizer, so the previous record covers it.
         else:
             self._followed[follower] = False
             self._store()
@@ -408,14 +433,15 @@ class Tracker:
         return _encode({"objects": self.state.sources(), "random": random_state(), "epoch": self._epoch})
 
     def _digest(self) -> bytes:
-        """Of the sources and the random state. The list of devices is left out, because a restart may change it."""
+        """Return a digest of the sources and the random state, omitting the device list that a restart may change."""
         generators = {name: value for name, value in random_state().items() if name != "devices"}
         state = {"objects": self.state.sources(), "random": generators, "epoch": self._epoch}
         return digest([plain_data.dumps(state, "the tracked state", STATE_BYTES_MAX)])
 
     def _capture(self, *, explicit: bool, **more: Any) -> bytes:
         state = {
-            # In `step()` the buffers have changed in the forward pass, which a restart repeats.
+            # Inside `step()`, the forward pass has already changed the buffers. Leave them out, because a restart
+            # repeats that forward pass.
             **self.state.capture(buffers=explicit),
             "followers": [one.capture() for one in self.followers],
             "devices": self.state.devices(),
@@ -437,11 +463,11 @@ class Tracker:
         self._storing, self._stored = self._steps.put_record(KEY, value, self._timeout), True
 
     def store_again(self) -> None:
-        """The model was replaced, and the new one lacks this step's record."""
+        """Mark this step's record as not stored, because the model was replaced with a new one that lacks it."""
         self._stored = False
 
     def wait(self) -> None:
-        """Wait for the record that is being stored. After an error the next step stores it again."""
+        """Wait until the record that is being stored is durable. If storing fails, the next `step()` retries it."""
         storing, self._storing = self._storing, None
         if storing is not None:
             stored, self._stored = self._stored, False

@@ -1,8 +1,12 @@
-"""Finds the tensors that were changed since they were set to the servers' values.
+"""Finds the tensors that the script has changed since they were last set to the servers' values.
 
-Most tensors are fingerprinted in full for every check. That would be too slow for a large frozen model, so a *resting*
-tensor is checked by PyTorch's version counter, its address and a sample of its values. Those miss only a write through
-`.data` that changes few elements. To find that too, resting tensors are fingerprinted in full in turn.
+For most tensors, every check computes a fingerprint (a checksum) of all values. That would be too slow for a large
+frozen model. The caller can therefore declare a tensor *resting*, which means that it is not expected to change. A
+resting tensor gets a quick check of its version counter, its address and a sample of its values.
+
+The quick check misses only a write through `.data` that changes few elements. To detect such writes too, the resting
+tensors take turns at getting a full check. For example, with 800 MiB of resting tensors and a budget of 8 MiB per step,
+each tensor gets a full check about every 100 steps.
 """
 
 from __future__ import annotations
@@ -20,41 +24,45 @@ from paramserver.worker.adapters.pytorch.weights.fingerprint import Fingerprint,
 log = logging.getLogger("paramserver")
 
 FULL_CHECK_BYTES = 8 << 20
-"""The bytes of resting tensors that are fingerprinted in full per step, on average."""
+"""The average number of bytes of resting tensors that get a full check per step."""
 SAMPLE_ELEMENTS = 256
 SETTLING_STEPS = 8
-"""A tensor that has changed may rest again after this many steps without a change."""
+"""A changed tensor may become resting again after this many steps without a change."""
 
 
 class _Glance(NamedTuple):
+    """The values that the quick check of a resting tensor compares."""
+
     identity: tuple[object, ...]
     sample: Fingerprint
 
 
 class ChangeDetector:
+    """Compares tensors with the fingerprints that were taken when they last matched the servers' values."""
+
     def __init__(self, tensor: Callable[[str], torch.Tensor]) -> None:
-        """`tensor` looks up a name. A module may replace a tensor with another."""
+        """Create a detector. `tensor` looks up a tensor by name on every use, as a module may replace its tensors."""
         self._tensor = tensor
         self._known: dict[str, Fingerprint] = {}
         self._resting: dict[str, _Glance] = {}
         self._turns: deque[str] = deque()
         self._credit = 0
         self._due: set[str] = set()
-        """The resting tensors that are fingerprinted in full in this step."""
+        """The resting tensors that get a full check in this step."""
         self._unsettled: dict[str, int] = {}
-        """By tensor: the steps until it may rest."""
+        """For each recently changed tensor, the number of steps until it may become resting."""
         self.found: set[str] = set()
-        """The tensors that were found changed, and were not accepted since."""
+        """The tensors in which a change was found, and that have not been passed to `accept` since."""
 
     def accept(self, names: Iterable[str]) -> None:
-        """Treat the current values of these tensors as the servers'."""
+        """Record the current values of these tensors as the baseline for later checks."""
         for name, known in fingerprints(self._parts(names)).items():
             self._known[name] = known
             self._resting.pop(name, None)
             self.found.discard(name)
 
     def among(self, names: Iterable[str]) -> list[str]:
-        """Those of the tensors that have changed. The host waits at most twice per device."""
+        """Return the names in `names` whose tensors have changed. This synchronizes at most twice with each device."""
         parts = self._parts(names)
         resting = parts.keys() & self._resting.keys() - self.found
         looks_same = self._looking_same(resting)
@@ -80,7 +88,10 @@ class ChangeDetector:
         return name not in self._unsettled
 
     def begin_step(self, resting: Collection[str]) -> None:
-        """Name the resting tensors. Those that are new among them must have been accepted or checked just now."""
+        """Set the resting tensors for the next step, and choose which of them get a full check.
+
+        A tensor that was not resting before must have just been accepted or checked.
+        """
         self._unsettled = {name: left - 1 for name, left in self._unsettled.items() if left > 1}
         glances = self._resting | self._glances([name for name in resting if name not in self._resting])
         self._resting = {name: glances[name] for name in resting}
@@ -117,6 +128,6 @@ def _identity(tensor: torch.Tensor) -> tuple[object, ...]:
 def _sample(tensor: torch.Tensor) -> torch.Tensor:
     local = local_part(tensor).detach()
     span = 1 + sum((size - 1) * stride for size, stride in zip(local.shape, local.stride(), strict=True))
-    stride = span // SAMPLE_ELEMENTS | 1  # odd, so that the sample does not lie in a few columns
+    stride = span // SAMPLE_ELEMENTS | 1  # An odd stride keeps the sample from hitting only a few columns.
     sample = local.as_strided((-(-span // stride),), (stride,)) if local.numel() else local
     return sample.clone(memory_format=torch.contiguous_format)

@@ -1,7 +1,9 @@
-"""Detects changes to the values of tensors. PyTorch's version counter does not count writes through `tensor.data`.
+"""Computes fingerprints, which are checksums that reveal whether a tensor's values have changed.
 
-A fingerprint is computed where its tensor is. On the CPU it is a digest. On another device it is one checksum per 4
-KiB, which stays on the device and is computed for many tensors at once.
+PyTorch's version counter is not enough for this, because it does not count writes through `tensor.data`.
+
+A fingerprint is computed on the tensor's own device. On the CPU it is a single digest. On an accelerator it is a tensor
+with one checksum per 4 KiB of data. These checksums stay on the device, and are computed for many tensors at once.
 """
 
 from __future__ import annotations
@@ -19,20 +21,21 @@ Fingerprint: TypeAlias = bytes | torch.Tensor
 
 ROW_WORDS = 1024
 PIECE_WORDS = 4 << 20
-"""The 32-bit words that are summed at once. Their temporary copies take three times their size."""
+"""The number of 32-bit words that are summed at once. The temporary copies need three times as much memory."""
 
 
 def fingerprint(tensor: torch.Tensor) -> Fingerprint:
-    """A small value that changes with the tensor's bits."""
+    """Return a small value that changes when the tensor's bits change."""
     if not tensor.is_cpu:
         return checksums([tensor])
     if tensor.dtype is torch.float32 and tensor.is_contiguous():
-        return digest([tensor.detach().numpy().data])  # A view of the bytes costs more than hashing a small tensor.
+        # Hash the array directly, because for a small tensor a byte view takes longer than the hash itself.
+        return digest([tensor.detach().numpy().data])
     return digest([bytes_of(tensor).numpy().data])
 
 
 def fingerprints(tensors: Mapping[str, torch.Tensor]) -> dict[str, Fingerprint]:
-    """The fingerprint of each tensor. The host does not wait for a device."""
+    """Return the fingerprint of each tensor, without synchronizing with any device."""
     found: dict[str, Fingerprint] = {}
     by_device: dict[torch.device, list[str]] = {}
     for name, tensor in tensors.items():
@@ -47,8 +50,10 @@ def fingerprints(tensors: Mapping[str, torch.Tensor]) -> dict[str, Fingerprint]:
 
 
 def differing(known: Mapping[str, Fingerprint], tensors: Mapping[str, torch.Tensor]) -> list[str]:
-    """The tensors that no longer have their known fingerprint. The host waits once per device. A tensor that was only
-    moved to another device has not changed."""
+    """Return the names of the tensors that no longer match their `known` fingerprints.
+
+    This synchronizes once with each device. Moving a tensor to another device does not count as a change.
+    """
     changed = set()
     by_device: dict[torch.device, list[str]] = {}
     for name, tensor in tensors.items():
@@ -69,12 +74,15 @@ def differing(known: Mapping[str, Fingerprint], tensors: Mapping[str, torch.Tens
 
 
 def was_moved(known: Fingerprint, tensor: torch.Tensor) -> bool:
-    """Whether the fingerprint is of another device, which makes comparing it slow."""
+    """Return whether the fingerprint was computed on a different device, which makes comparisons slow."""
     return not tensor.is_cpu if isinstance(known, bytes) else known.device != tensor.device
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """One int64 per row of words: their weighted sum modulo 2 ** 64. Each tensor begins a new row."""
+    """Return one int64 checksum per row of `ROW_WORDS` 32-bit words. Each tensor starts a new row.
+
+    A checksum is the weighted sum of the row's words, modulo 2 ** 64.
+    """
     factors = _factors(tensors[0].device)
     sums = [(rows * factors).sum(1) for rows in _pieces(tensors)]
     return sums[0] if len(sums) == 1 else torch.cat(sums)
@@ -85,13 +93,16 @@ def _rows(tensor: torch.Tensor) -> int:
 
 
 def _factors(device: torch.device) -> torch.Tensor:
-    """Odd pseudo-random numbers. They are computed for each use, because streams could not share a cached tensor."""
+    """Return the checksum weights, which are odd pseudo-random numbers.
+
+    They are recomputed on every call, because different streams could not safely share a cached tensor.
+    """
     mixed = torch.arange(1, ROW_WORDS + 1, device=device) * 0x2545F4914F6CDD1D
     return (mixed ^ (mixed >> 31)) * 0x5851F42D4C957F2D | 1
 
 
 def _pieces(tensors: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
-    """The words of the tensors, as matrices of limited size."""
+    """Yield the tensors' words as zero-padded matrices with `ROW_WORDS` columns and at most `PIECE_WORDS` words."""
     zeros = torch.zeros(ROW_WORDS, dtype=torch.int32, device=tensors[0].device)
     parts: list[torch.Tensor] = []
     size = 0

@@ -1,7 +1,8 @@
-"""Frozen parameters that are not stored on the servers (`store_frozen=False`).
+"""Verifies the frozen parameters that the servers do not store (`store_frozen=False`).
 
-The model records a digest of each one in its spec, as aliases of its first tensor. Every rank compares its own digests
-with these once, when it opens the model.
+All ranks must have the same values for these parameters. The model's spec therefore contains a *mark* for each one,
+which is a digest of its name, shape and values. The marks are stored as aliases of the model's first tensor. Each rank
+compares its own marks with the stored marks once, when it opens the model.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from paramserver.worker.errors import FailedPrecondition, NotFound
 
 
 def local_names(client: Client, model: str, frozen: Sequence[str], store: bool, timeout: float | None) -> list[str]:
-    """The frozen parameters that stay on the workers. An existing model keeps the choice that it was created with."""
+    """Return the frozen parameters that stay on the workers. For an existing model, `store` is ignored."""
     with contextlib.suppress(NotFound):
         if frozen and (described := client.describe(model, timeout=timeout)).open:
             stored = {tensor.name for tensor in described.spec.tensors}
@@ -30,17 +31,19 @@ def local_names(client: Client, model: str, frozen: Sequence[str], store: bool, 
 
 
 def mark(name: str, tensor: torch.Tensor) -> str:
-    """The alias that records a frozen parameter."""
+    """Return the mark that identifies this frozen parameter and its values."""
     raw = bytes_of(tensor.detach().cpu()).numpy()
     return FROZEN_PREFIX + digest([f"{name} {tuple(tensor.shape)}".encode(), raw.data])[:8].hex()
 
 
 def tensors_for(own: Sequence[TensorSpec], marks: Mapping[str, str], found: ModelSpec | None) -> list[TensorSpec]:
-    """The tensors to open a model with. If `found` has the same ones, they keep its order, which depends on what was
-    frozen when it was created.
+    """Return the tensor specs with which to open the model, including the marks.
+
+    `found` is the spec of the existing model, if known. If it has the same tensors as `own`, its order is kept. The
+    order can differ because it depends on which parameters were frozen when the model was created.
 
     Raises:
-        FailedPrecondition: `found` was created with other frozen parameters.
+        FailedPrecondition: The existing model was created with different frozen parameters.
     """
     if found is not None and set(own) == {replace(one, aliases=tuple(names_of(one)[1:])) for one in found.tensors}:
         _check_marks(marks, found)

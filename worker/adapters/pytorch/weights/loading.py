@@ -1,8 +1,11 @@
-"""Handles parameters that were changed outside `step()`, usually by `load_state_dict`.
+"""Handles parameters that the script changed outside `step()`, usually with `load_state_dict`.
 
-Before a model's first step the new values become its initial weights. A script that is restarted loads the same
-weights again; that is recognized by their digests, and training resumes from the servers' weights. Any other change is
-an error, because the next step would undo it.
+There are three cases:
+
+- If the model has not made a step yet, the new values become its initial weights.
+- A restarted script loads those same weights again. Their digests identify them, and training resumes from the servers'
+  weights.
+- Any other change is an error, because the next step would overwrite it.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import FailedPrecondition
 
 LOADED = "loaded"
-"""The key of the record with the digests of the loaded weights."""
+"""The key of the record that holds the digests of the loaded weights."""
 _POLL_S = 0.05
 
 
@@ -40,7 +43,10 @@ def changed_error(names: list[str], step: int) -> FailedPrecondition:
 
 
 def were_loaded_before(model: Model, weights: ModuleWeights, names: list[str], timeout: float | None) -> bool:
-    """Whether these parameters have the values that were loaded before the model's first step, or only another type."""
+    """Return whether these parameters hold the weights that were loaded before the model's first step.
+
+    Parameters that were merely converted to another dtype are ignored.
+    """
     if not (names := [name for name in names if not weights.was_converted(name)]):
         return True
     record, _ = steps_of(model).get_record(0, LOADED, 0, timeout)
@@ -52,13 +58,16 @@ def digest_of(name: str, values: npt.NDArray[np.float32]) -> bytes:
 
 
 def make_initial(client: Client, model: Model, weights: ModuleWeights, timeout: float | None) -> None:
-    """Replace the initial weights of a model that has made no step. Every rank calls this, and the lowest one loads.
+    """Make the module's weights the initial weights of a model that has not made a step.
+
+    Every rank must call this. The lowest rank uploads its weights, and each rank then compares them with its own.
 
     Raises:
-        FailedPrecondition: the ranks have loaded different weights.
+        FailedPrecondition: The ranks have loaded different weights.
     """
     loader = replace_once(client, model, lambda: _load(model, weights, timeout), timeout)
-    with client.model(model.name, timeout=timeout) as reader:  # receives float32, whatever this rank's codec is
+    # A separate handle receives float32, regardless of this rank's codec.
+    with client.model(model.name, timeout=timeout) as reader:
         stored = reader.pull(version=0, timeout=timeout)
     for name, own in weights.values(weights.parameters).items():
         if not np.array_equal(own, stored[name], equal_nan=True):
@@ -66,7 +75,7 @@ def make_initial(client: Client, model: Model, weights: ModuleWeights, timeout: 
 
 
 def replace_once(client: Client, model: Model, load: Callable[[], Description], timeout: float | None) -> int | None:
-    """Call `load` on the lowest rank, and open the new generation on every rank. Returns the lowest rank."""
+    """Replace the model by calling `load` on the lowest rank, and reopen it on every rank. Return the lowest rank."""
     steps = steps_of(model)
     current = steps.description
     described = client.describe(model.name, timeout=timeout)
@@ -107,5 +116,6 @@ def _load(model: Model, weights: ModuleWeights, timeout: float | None) -> Descri
     except FailedPrecondition:
         if model.spec.param_groups:
             raise
-        # An older server keeps no records. A restart then reports the change instead of recognizing it.
+        # Older servers do not support records. Without the record, a restarted script that loads these weights again
+        # gets an error.
         return steps.replace_model(checkpoint, timeout)

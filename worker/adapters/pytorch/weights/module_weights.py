@@ -1,9 +1,12 @@
-"""The parameters and buffers that a `DistributedOptimizer` keeps equal to the servers' values.
+"""Keeps the parameters and buffers of a `DistributedOptimizer`'s module equal to the values on the servers.
 
-Trained parameters change only in `copy_in`; any other change is detected before the next step is submitted. The other
-tensors of a module, its buffers and the parameters outside the optimizer, are stored as buffers: the servers take the
-values of the lowest rank, as DistributedDataParallel takes those of rank 0. Frozen parameters may
-instead stay on the workers (`frozen.py`), and must then never change.
+The module's tensors fall into three classes:
+
+- The optimizer's parameters may change only in `copy_in`. Any other change is detected before the next step is
+  submitted.
+- Buffers, and parameters outside the optimizer, are all stored as buffers. The servers take their values from the
+  lowest rank, just as DistributedDataParallel takes them from rank 0.
+- With `store_frozen=False`, frozen parameters stay on the workers (`frozen.py`) and must never change.
 """
 
 from __future__ import annotations
@@ -27,26 +30,31 @@ from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
-"""Types that parameters may have. The servers keep float32; half-precision parameters are rounded copies of that."""
+"""The supported parameter types. The servers store float32, and half-precision parameters are rounded copies."""
 EXPECTED = "expected a module, or net.named_parameters(): pairs of name and tensor"
 
 _open: weakref.WeakSet[ModuleWeights] = weakref.WeakSet()
 
 
 class ModuleWeights:
+    """The parameters and buffers of a module in a single process."""
+
     def __init__(
         self, source: Any, groups: Sequence[Mapping[str, Any]] | None = None, tables: Sequence[torch.Tensor] = ()
     ) -> None:
-        """Collect the tensors. Raises InvalidArgument.
+        """Collect the tensors.
 
         Args:
-            source: a module, or pairs of name and parameter.
-            groups: the optimizer's parameter groups; None trains all parameters as one.
-            tables: the placeholders of embedding tables, which are left out.
+            source: A module, or (name, parameter) pairs.
+            groups: The optimizer's parameter groups. None trains all parameters as one group.
+            tables: The placeholder parameters of embedding tables, which are left out.
+
+        Raises:
+            InvalidArgument: A tensor is not supported, or a parameter of the optimizer is not in the module.
         """
         self._module = source if isinstance(source, torch.nn.Module) else None
         self._places: dict[str, tuple[torch.nn.Module, str]] = {}
-        """Where the module keeps each tensor, under every name. A buffer may be replaced by another tensor."""
+        """The submodule and attribute for every tensor name. A lookup through them finds a buffer that was replaced."""
         self._aliases: dict[str, list[str]] = {}
         found = checked(source) if self._module is None else self._collect(self._module)
         group_of = {id(one): index for index, group in enumerate(groups or ()) for one in group["params"]}
@@ -76,11 +84,11 @@ class ModuleWeights:
         self.changes = ChangeDetector(self.tensor)
         self._first_types = {name: one.dtype for name, one in self.parameters.items()}
         self._copied: Mapping[str, torch.Tensor] = {}
-        """The servers' values that `copy_in` was given."""
+        """The servers' values from the last call of `copy_in`."""
         _open.add(self)
 
     def _collect(self, module: torch.nn.Module) -> dict[str, Any]:
-        """The tensors of the module's state dict, each under its first name."""
+        """Return the tensors of the module's state dict. A tied tensor appears only under its first name."""
         first: dict[int, str] = {}
         for prefix, owner in module.named_modules(remove_duplicate=False):
             for attribute, tensor in (*owner._parameters.items(), *owner._buffers.items()):
@@ -99,10 +107,13 @@ class ModuleWeights:
         _open.discard(self)
 
     def specs(self) -> list[TensorSpec]:
-        """The last layer comes first: its gradient is ready first, and blocks are sent in this order.
+        """Return the tensor specs in the order in which the servers store them.
 
-        With parameter groups, frozen parameters and those of a rarer type come last, so that they share few blocks with
-        the others. The smallest frozen ones are next to the others, as a tensor in a shared block is copied every step.
+        The last layer comes first, because its gradient is ready first and blocks are sent in this order.
+
+        If the model has parameter groups, parameters with a less common dtype come later, and frozen parameters come
+        after those. Few blocks then mix different kinds of parameter. The frozen parameters are sorted from small to
+        large, because one that shares a block with a trained parameter is copied in every step.
         """
         frozen = set(self.frozen())
         elements: Counter[torch.dtype] = Counter()
@@ -125,12 +136,12 @@ class ModuleWeights:
         return trained + [spec(name, self._buffers[name], buffer=True) for name in sorted(self._buffers, key=place)]
 
     def frozen(self) -> list[str]:
-        """The stored parameters that do not require a gradient now."""
+        """Return the names of the stored parameters that currently do not require a gradient."""
         others = (name for name in self._buffers if isinstance(self.tensor(name), torch.nn.Parameter))
         return [name for name in (*self.parameters, *others) if not self.tensor(name).requires_grad]
 
     def keep_local(self, names: Collection[str]) -> None:
-        """Leave these frozen parameters out of the model. Raises InvalidArgument."""
+        """Keep these frozen parameters on the workers only. Raises InvalidArgument if no parameter would be stored."""
         if names and self.parameters.keys() <= set(names):
             raise InvalidArgument("store_frozen=False would store no parameter", "unfreeze the trained ones first")
         for name in names:
@@ -145,22 +156,29 @@ class ModuleWeights:
         return getattr(*self._places[name]) if name in self._places else self.local[name]
 
     def values(self, names: Iterable[str] | None = None) -> dict[str, npt.NDArray[np.float32]]:
-        """Tensors as float32 on the host; None: all. Raises InvalidArgument for values that float32 cannot hold."""
+        """Return the named tensors, or all tensors by default, as float32 arrays on the host.
+
+        Raises:
+            InvalidArgument: float32 cannot represent a value.
+        """
         tensors = {name: self.tensor(name) for name in ((*self.parameters, *self._buffers) if names is None else names)}
-        if tensors.keys() <= self._buffers.keys():  # A step reads these. The whole model might not fit a second time.
+        # Every step reads the changed buffers, so copy those in one batch. Other requests are copied one tensor at a
+        # time, because a second copy of the whole model might not fit into memory.
+        if tensors.keys() <= self._buffers.keys():
             tensors = to_host(tensors)
         return {name: _as_float32(name, tensor.detach().cpu()) for name, tensor in tensors.items()}
 
     @torch.no_grad()
     def copy_in(self, views: Mapping[str, torch.Tensor], unchanged: Collection[str]) -> None:
-        """Set the tensors to the servers' values, except those that are known to have them."""
+        """Copy the servers' values from `views` into the module, skipping the tensors in `unchanged`."""
         parameters = [name for name in self.parameters if name not in unchanged]
         buffers = [name for name in self._buffers if name not in unchanged]
         self._copied = views
         try:
             try:
                 self._copy(parameters, buffers)
-            except KeyboardInterrupt:  # A script that saves its module after Ctrl-C must find the values of one step.
+            except KeyboardInterrupt:
+                # Finish the copy. A script that saves its module after Ctrl-C must not get a mix of two steps.
                 self._copy(parameters, buffers)
                 raise
         except Exception as error:
@@ -177,20 +195,27 @@ class ModuleWeights:
                 upload.add(self.parameters[name], views[name])
         for name in buffers:
             if not self._trained_elsewhere(buffer := self.tensor(name)):
-                upload.add(buffer.data, views[name])  # `data`: a backward pass that is still to come may have saved it
+                # Write through `.data`, which leaves the version counter unchanged. Otherwise, a pending backward pass
+                # that has saved the buffer would raise an error.
+                upload.add(buffer.data, views[name])
         upload.finish()
 
     def was_converted(self, name: str) -> bool:
-        """Whether a parameter holds the servers' values, and `Module.to` has only changed their type."""
+        """Return whether the only change to a parameter is that `Module.to` has converted it to another dtype."""
         tensor = self.tensor(name)
         if self._first_types.get(name, tensor.dtype) is tensor.dtype:
             return False
         return torch.equal(tensor.detach().cpu(), self._copied[name].to(self._first_types[name]).to(tensor.dtype))
 
     def changed(self) -> tuple[list[str], list[str]]:
-        """The names of what was changed since `copy_in`: of the parameters that only a step may change, and of the
-        other tensors. Raises FailedPrecondition if a parameter was replaced, a tensor has another shape, or a
-        parameter that is not stored is no longer frozen."""
+        """Return the names of the tensors that have changed since `copy_in`, as two lists.
+
+        The first list has the parameters that only a step may change. The second list has all other tensors.
+
+        Raises:
+            FailedPrecondition: A parameter was replaced, a buffer has changed shape, or a frozen parameter that the
+                servers do not store was changed or unfrozen.
+        """
         self._check_replaced()
         if unfrozen := [name for name, one in self.local.items() if id(one) in self._ids and one.requires_grad]:
             raise not_stored_error(unfrozen, "unfrozen")
@@ -205,7 +230,10 @@ class ModuleWeights:
         return self.changes.among(self._buffers)
 
     def _needs_gradient(self, name: str) -> bool:
-        """Whether it is a parameter that may have been trained from this rank's gradients alone."""
+        """Return whether the tensor is a trainable parameter that no open `DistributedOptimizer` trains.
+
+        If such a parameter changes, a local optimizer may have trained it with only this rank's gradients.
+        """
         tensor = self.tensor(name)
         return isinstance(tensor, torch.nn.Parameter) and tensor.requires_grad and not self._trained_elsewhere(tensor)
 
@@ -230,7 +258,8 @@ class ModuleWeights:
 
 
 def _as_float32(name: str, tensor: torch.Tensor) -> npt.NDArray[np.float32]:
-    if tensor.dtype not in DTYPES and not name.endswith("num_batches_tracked"):  # that count may stop at 2 ** 24
+    # BatchNorm's counter is exempt from the check, so it may stop increasing at 2 ** 24.
+    if tensor.dtype not in DTYPES and not name.endswith("num_batches_tracked"):
         if tensor.is_complex() or not torch.equal(tensor.float().to(tensor.dtype).nan_to_num(), tensor.nan_to_num()):
             raise InvalidArgument(
                 f"buffer {name!r} has {tensor.dtype} values that the servers' float32 cannot represent",
@@ -240,8 +269,13 @@ def _as_float32(name: str, tensor: torch.Tensor) -> npt.NDArray[np.float32]:
 
 
 def named_groups(source: Any) -> tuple[list[dict[str, Any]], Any]:
-    """PyTorch's parameter groups for a module, named parameters, or groups of named parameters; and the source of the
-    names. Raises InvalidArgument."""
+    """Build PyTorch parameter groups from a module, from named parameters, or from groups of named parameters.
+
+    Return the groups, and the module or the (name, parameter) pairs that provide the names.
+
+    Raises:
+        InvalidArgument: The parameters have no names or are not supported.
+    """
     if isinstance(source, torch.nn.Module):
         return [{"params": list(source.parameters())}], source
     given = source if source and isinstance(source[0], dict) else [{"params": source}]
@@ -258,7 +292,7 @@ def named_groups(source: Any) -> tuple[list[dict[str, Any]], Any]:
 
 
 def checked(named_parameters: Iterable[tuple[str, torch.nn.Parameter]]) -> dict[str, torch.nn.Parameter]:
-    """The parameters by name. Raises InvalidArgument, which lists all problems."""
+    """Validate the parameters and return them by name. Raises InvalidArgument with a list of all problems."""
     try:
         found = [(name, parameter) for name, parameter in named_parameters]
     except (TypeError, ValueError):

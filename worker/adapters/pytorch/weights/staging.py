@@ -1,9 +1,10 @@
-"""Copies many tensors between a device and the host, one bucket at a time.
+"""Copies many tensors between an accelerator and the host, one bucket at a time.
 
-A bucket holds tensors of one device and type, and is copied as one flat tensor. For CUDA, its host memory is page-
-locked and the copy runs on a stream of its own, so neither the host nor the script's kernels wait for it. PyTorch's
-allocators reuse a bucket's memory only after its copy has ended. Other devices, such as MPS, copy each bucket
-synchronously.
+A bucket holds tensors with the same device and dtype, and is copied as one flat tensor.
+
+For CUDA, the host memory is pinned and the copy runs on a separate stream. Neither the host nor the script's kernels
+have to wait for it. PyTorch's allocators reuse a bucket's memory only after the copy has finished. Other devices, such
+as MPS, copy each bucket synchronously.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from typing import Any
 import torch
 
 BUCKET_BYTES = 8 << 20
-"""A larger tensor is a bucket of its own."""
+"""The maximum size of a bucket. A larger tensor gets a bucket to itself."""
 
 
 def current_stream(device: torch.device) -> Any:
-    """None for a device without CUDA streams."""
+    """Return the device's current CUDA stream, or None if it is not a CUDA device."""
     return torch.cuda.current_stream(device) if device.type == "cuda" else None
 
 
@@ -33,7 +34,11 @@ def _copy_stream(device: torch.device) -> Any:
 
 @contextlib.contextmanager
 def _copying(device: torch.device) -> Iterator[Any]:
-    """Selects the device first, because restoring a stream of the current device would create a context there."""
+    """Make the device's copy stream the current stream.
+
+    The device is selected first. Otherwise, restoring the previous stream would create a CUDA context on whichever
+    device was current.
+    """
     with torch.cuda.device(device), torch.cuda.stream(stream := _copy_stream(device)):
         yield stream
 
@@ -54,7 +59,7 @@ def _views(flat: torch.Tensor, shapes: list[torch.Size]) -> list[torch.Tensor]:
 
 
 class _Download:
-    """Begins to copy one bucket, with the values that its tensors have at this point of the current stream."""
+    """Starts copying one bucket to the host. The copy sees all work that is already queued on the current stream."""
 
     def __init__(self, tensors: Mapping[str, torch.Tensor]) -> None:
         flat = torch.cat([tensor.detach().reshape(-1) for tensor in tensors.values()])
@@ -69,7 +74,7 @@ class _Download:
                 flat.record_stream(stream)
                 self._done = stream.record_event(torch.cuda.Event(blocking=True))
         self.values = dict(zip(tensors, _views(host, [tensor.shape for tensor in tensors.values()]), strict=True))
-        """They may be read after `wait`."""
+        """The host copies of the tensors. They are valid only after `wait` has returned."""
 
     def wait(self) -> None:
         if self._done is not None:
@@ -91,7 +96,7 @@ def _downloads(tensors: Mapping[str, torch.Tensor]) -> Iterator[_Download]:
 
 
 def to_host(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """The tensors in host memory, where those of the CPU are not copied. The host waits once per device."""
+    """Return the tensors in host memory, synchronizing once with each device. CPU tensors are not copied."""
     found = {name: tensor.detach() for name, tensor in tensors.items()}
     last = {}
     for download in _downloads({name: tensor for name, tensor in found.items() if not tensor.is_cpu}):
@@ -103,14 +108,17 @@ def to_host(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 
 
 class HostCopier:
-    """Copies tensors to the host while the caller continues. A thread waits for each bucket in turn."""
+    """Copies tensors to the host without blocking the caller. A background thread waits for each bucket in turn."""
 
     def __init__(self) -> None:
-        self._thread = futures.ThreadPoolExecutor(1, "paramserver-copies")  # It starts with the first copy.
+        self._thread = futures.ThreadPoolExecutor(1, "paramserver-copies")  # The thread starts on first use.
         self._started: list[futures.Future[None]] = []
 
     def start(self, tensors: Mapping[str, torch.Tensor], take: Callable[[str, torch.Tensor], None]) -> None:
-        """The thread calls `take` with each name and its values, which are valid only during the call."""
+        """Start copying the tensors.
+
+        The background thread calls `take(name, values)` for each tensor. `values` is valid only during that call.
+        """
         for download in _downloads(tensors):
             self._started.append(self._thread.submit(self._deliver, download, take))
 
@@ -121,7 +129,7 @@ class HostCopier:
             take(name, values)
 
     def wait(self, *, quiet: bool = False) -> None:
-        """Wait for all copies. Unless `quiet`, raise the first error of a copy or of its `take`."""
+        """Wait for all copies. Unless `quiet` is set, raise the first error from a copy or from its `take` callback."""
         if self._started:
             futures.wait(self._started)
             started, self._started = self._started, []
@@ -137,19 +145,21 @@ class HostCopier:
 
 @dataclass
 class _Filling:
+    """A bucket that is being filled in host memory, and the device tensors that will receive its values."""
+
     host: torch.Tensor
     used: int = 0
     targets: list[torch.Tensor] = field(default_factory=list)
 
 
 class Upload:
-    """Sets tensors to values in host memory. The host does not wait, and later work on the current stream sees them."""
+    """Copies host values into tensors without blocking the host. Later work on the current stream sees the values."""
 
     def __init__(self) -> None:
         self._filling: dict[tuple[torch.device, torch.dtype], _Filling] = {}
 
     def add(self, target: torch.Tensor, values: torch.Tensor) -> None:
-        """`values` may be overwritten when this returns. `target` is set by `finish` at the latest."""
+        """Copy `values` into `target`, at the latest in `finish`. The caller may overwrite `values` after this call."""
         if target.is_cpu:
             target.copy_(values)
             return
@@ -182,7 +192,7 @@ class Upload:
 
 
 def to_device(values: torch.Tensor, device: torch.device, dtype: torch.dtype | None = None) -> torch.Tensor:
-    """As `values.to(device, dtype)` for a tensor in host memory, but the host does not wait for a CUDA device."""
+    """Return `values.to(device, dtype)` for a host tensor, without waiting for a CUDA device."""
     if device.type != "cuda":
         return values.to(device, dtype)
     host = _host_memory(values.numel(), dtype or values.dtype, device).view(values.shape)

@@ -1,9 +1,12 @@
-"""Receives the weights after each step, and chooses what the next step transfers. No choice changes a bit.
+"""Receives the weights after each step, and chooses which blocks the next step transfers and in which precision.
 
-A block that holds only frozen parameters is not requested. Its acknowledgement carries a checksum instead, and the
-block is pulled if that shows a change, such as a gradient from another rank. A block that holds only bfloat16 or only
-float16 parameters is sent and received in that type: its gradients have that type already, and its weights are rounded
-to it in any case.
+A block is a fixed-size slice of the model's parameters. Two optimizations reduce the traffic, and both give
+bit-identical results:
+
+- A block that holds only frozen parameters is not downloaded. The servers send its checksum instead. The block is
+  pulled only if the checksum shows a change, for example because another rank pushed a gradient for it.
+- A block that holds only bfloat16 or only float16 parameters is sent and received in that type. Its gradients already
+  have that type, and its weights would be rounded to that type anyway.
 """
 
 from __future__ import annotations
@@ -23,34 +26,39 @@ from paramserver.worker.push.control import NO_CHECKSUM, Selection
 
 CODECS = {torch.bfloat16: Codec.BF16, torch.float16: Codec.FP16}
 MIXED_BYTES_MIN = 8 << 20
-"""A step receives its weights in one codec, and pulls the blocks of other types afterwards. Half precision must save
-this many bytes to be worth that round trip."""
+"""The minimum number of bytes that half precision must save in a model with mixed dtypes.
+
+A step receives its weights in a single codec, so blocks with other dtypes cost an extra round trip.
+"""
 
 
 class WeightTransfer:
+    """Copies received weights into the module, and plans the transfer of the next step."""
+
     def __init__(self, model: Model, weights: ModuleWeights, options: Mapping[str, Any], timeout: float | None) -> None:
-        """Pull the weights and copy them into the module. `options`: those that the model was opened with."""
+        """Pull the weights and copy them into the module. `options` are the options that opened the model."""
         self._steps = steps = steps_of(model)
         self._weights = weights
         self._layout = layout = steps.layout
-        self._narrows = "codec" not in options and options.get("clip_norm") is None  # clipping scales in float32
+        # Clipping produces float32 values, which half precision cannot represent.
+        self._narrows = "codec" not in options and options.get("clip_norm") is None
         tensors = layout.spec.tensors
         self._names = [[tensors[at].name for at in layout.tensors_in(block)] for block in range(layout.blocks)]
-        """By block: the tensors in it."""
+        """The names of the tensors in each block."""
         self._blocks = {one.name: layout.blocks_of(layout.tensor_slice(at)) for at, one in enumerate(tensors)}
         self._types: list[torch.dtype] = []
         self._codecs: dict[int, Codec] = {}
-        """The blocks that have one half-precision type."""
+        """The codec of each block whose parameters all have the same half-precision type."""
         self._update_codecs()
         self._step_codec = None if "weights_codec" in options else self._choose_step_codec()
         self._checksums: dict[int, int] = {}
-        """By block: what the servers reported for the values in `out`."""
+        """The checksum that the servers reported for each block of `out`."""
         self._resting: set[str] = set()
         self.untouched: set[str] = set()
-        """The tensors that the last copy has left alone."""
+        """The tensors that the last copy into the module skipped."""
         steps.select(self._step_codec)
         self.out = SelectedWeights(layout, model.pull(timeout=timeout).flat)
-        """Steps and pulls write directly into this. It is read only when it is complete."""
+        """The buffer into which steps and pulls write the weights. It is read only after they have finished."""
         self._views = {name: torch.from_numpy(array) for name, array in self.out.items()}
         self.copy_all()
 
@@ -60,9 +68,10 @@ class WeightTransfer:
         self._copy(set())
 
     def copy_step(self) -> None:
-        """Set the module to the weights after the step that is done. It may be repeated after an error."""
+        """Set the module to the weights that the finished step produced. This can be retried after an error."""
         kept, changes = self.out.selection.kept, self._weights.changes
-        # In elastic training, a rank that was left behind has pulled a later version of all blocks.
+        # In elastic training, a rank that fell behind has pulled a later version of all blocks. The checksums from the
+        # step are then out of date.
         reported = self.out.selection.reported if self._steps.step == self._step + 1 else {}
         touched = set(changes.found)
         for block, checksum in kept.items():
@@ -70,7 +79,8 @@ class WeightTransfer:
             if not now or now != checksum:
                 touched.update(self._names[block])
                 if now == 0 or (now is not None and block in self._checksums):
-                    changes.unsettle(self._names[block])  # requesting the block saves a round trip
+                    # The block is changing. Download it with the next steps, which saves a separate pull.
+                    changes.unsettle(self._names[block])
         self._checksums = {block: checksum for block, checksum in reported.items() if checksum}
         self._copy(self._resting - touched)
 
