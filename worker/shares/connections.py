@@ -71,10 +71,10 @@ class Connections:
                 self._client.timeout = self.timeout_s
             if self._client.cluster == self._cluster:
                 return True
-            problem = "it has reached another cluster"
+            problem = "it is connected to a different cluster"
         except ParameterServerError as error:
             problem = error.cause
-        message = "process %d of the group cannot use the servers, so the others exchange and hold its share: %s"
+        message = "process %d of the group cannot use the servers, so the other processes take over its share: %s"
         log.warning(message, self.group.index, problem)
         return False
 

@@ -135,4 +135,4 @@ def drawing_ahead(optimizer, _):
 )
 def test_a_batch_that_is_fetched_before_the_previous_step_is_reported(servers, caplog, loop, make_loader, stops):
     batches_of(Job(servers), loop, make_loader, stops)
-    assert "is fetched before the previous step()" in caplog.text
+    assert "fetch each step's batches after the previous step()" in caplog.text

@@ -229,7 +229,7 @@ def test_ranks_that_load_different_weights_are_told(servers):
         for rank, net in enumerate(nets):
             net.load_state_dict(Net(seed=5 + rank).state_dict())
         optimizers[0].begin_step()
-        with pytest.raises(errors.FailedPrecondition, match="rank 1 has loaded other values"):
+        with pytest.raises(errors.FailedPrecondition, match="rank 1 has loaded different values"):
             step_once(nets[1], optimizers[1], 0)
 
 

@@ -240,7 +240,7 @@ class Unstorable(Lion):
 @pytest.mark.parametrize(
     ("makers", "message"),
     [
-        ((Random, Random), r"parameters\['first.bias'\] has other values"),
+        ((Random, Random), r"parameters\['first.bias'\] has different values"),
         ((Lion, Lamb), "the optimizer is '(Lion|Lamb)' and '(Lion|Lamb)'"),
         ((Lion, lambda parameters, lr: Lion(parameters, 2 * lr)), r"param_groups\[0\]\['lr'\] is 0.0\d and 0.0\d"),
     ],

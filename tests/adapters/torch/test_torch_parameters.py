@@ -103,7 +103,7 @@ def test_a_parameter_that_is_frozen_no_more_is_named(overlap: bool) -> None:
         with optimizer_of(client, net, overlap=overlap) as optimizer:
             usual(net, optimizer, 0)
             net[0].requires_grad_(True)
-            with pytest.raises(errors.FailedPrecondition, match=r"tensor '0.*1 more.*frozen.*make another optimizer"):
+            with pytest.raises(errors.FailedPrecondition, match=r"tensor '0.*1 more.*frozen.*create a new one"):
                 usual(net, optimizer, 1)
         before = values(net)
         with optimizer_of(client, net, overlap=overlap) as optimizer:
@@ -137,10 +137,10 @@ def test_half_precision_parameters_are_copies_of_the_servers_float32() -> None:
         (lambda: {"w": torch.zeros(3).to_sparse()}, "tensor 'w': expected a dense tensor, received sparse_coo"),
         (lambda: {"a": torch.zeros(2).int(), "b": torch.zeros(2).int()}, "tensor 'a': .*; tensor 'b': "),
         (lambda: {"w": torch.zeros(0)}, "expected dimensions >= 1"),
-        (lambda: {"w": torch.ones(2, requires_grad=True) * 2}, r"tensor 'w': expected a parameter \(a leaf\)"),
+        (lambda: {"w": torch.ones(2, requires_grad=True) * 2}, "tensor 'w': expected a leaf tensor"),
         (lambda: {"a/../b": torch.zeros(2)}, r"a/\.\./b"),
         (lambda: {"a\x1b[1m": torch.zeros(2)}, r"a\\x1b"),
-        (dict, "named_parameters: none"),
+        (dict, "named_parameters is empty"),
     ],
 )
 def test_what_cannot_be_a_parameter_is_named(wrong: Callable[[], dict[str, torch.Tensor]], words: str) -> None:

@@ -152,13 +152,15 @@ def test_readers_get_only_the_weights_of_each_step(servers, tmp_path, caplog):
         step_once(net, optimizer, 2)
         assert not caplog.text.count("optimizer.flush()")
         assert (optimizer.model.pull().version, caplog.text.count("optimizer.flush()")) == (2, 1)
-        with pytest.raises(errors.FailedPrecondition, match="version 3 when that step begins"):
+        with pytest.raises(errors.FailedPrecondition, match="upload it when step 3 begins"):
             optimizer.model.save(tmp_path / "early.npz", step=3)
         optimizer.flush()
         assert optimizer.model.pull().version == 3
 
 
-@pytest.mark.parametrize(("size", "message"), [(0, "has other values"), (10**6, r"is float32 \(\d+,\) and float32")])
+@pytest.mark.parametrize(
+    ("size", "message"), [(0, "has different values"), (10**6, r"is float32 \(\d+,\) and float32")]
+)
 def test_large_state_that_differs_between_ranks_is_named(servers, size, message):
     job = Job(servers, 2)
 

@@ -87,7 +87,7 @@ def test_a_buffer_that_float32_cannot_hold_is_named() -> None:
     net = net_of()
     net.register_buffer("count", torch.tensor(2**24 + 1))
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
-        with pytest.raises(errors.InvalidArgument, match="buffer 'count': expected values that float32 holds"):
+        with pytest.raises(errors.InvalidArgument, match="buffer 'count': expected values that float32 can"):
             optimizer.broadcast_buffers(net)
 
 

@@ -94,7 +94,7 @@ def test_gradients_of_the_next_step_while_one_is_in_flight(steps: int) -> None:
         loss_of(net, steps).backward()
         with pytest.raises(errors.DeadlineExceeded):
             optimizer.step(timeout=0.1)
-        with pytest.raises(errors.FailedPrecondition, match=r"tensor '2.*in flight; step\(\) again"):
+        with pytest.raises(errors.FailedPrecondition, match=r"tensor '2.*in flight; call step\(\) again"):
             usual(net, optimizer, steps + 1)
         with cluster.lock:
             cluster.hold = False

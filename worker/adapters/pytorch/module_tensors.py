@@ -69,7 +69,7 @@ class ModuleTensors:
         changed = [name for name, one in self.parameters.items() if id(one) not in present]
         for name in changed + [name for key, name in present.items() if key not in known]:
             raise FailedPrecondition(
-                f"parameter {name!r} was added, replaced or removed after the module was handed to paramserver",
+                f"parameter {name!r} was added, replaced or removed after the module was passed to paramserver",
                 "finish building, sharding and loading the module first",
             )
         for name, shape in self.buffers.items():

@@ -364,7 +364,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Raise FailedPrecondition, because the parameter groups are fixed when the model is created."""
         if hasattr(self, "_participant"):
             raise FailedPrecondition(
-                "a second parameter group cannot be added" if self._stock is None else "no group can be added later",
+                "a second parameter group cannot be added" if self._stock is None else "parameter groups are fixed",
                 "create an optimizer of torch.optim with all groups first; a frozen parameter may be unfrozen later",
             )
         super().add_param_group(param_group)
@@ -372,8 +372,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def __getstate__(self) -> dict[str, Any]:
         """Raise TypeError to prevent pickling and copying, because two objects cannot hold the same rank."""
         raise TypeError(
-            "a DistributedOptimizer holds a rank and a connection, and can't be copied or pickled: "
-            "keep its state_dict(), or the whole model with optimizer.model.save(path)"
+            "a DistributedOptimizer cannot be copied or pickled, because it holds a rank and a connection; "
+            "save its state_dict(), or save the complete model with optimizer.model.save(path)"
         )
 
     def close(self) -> None:

@@ -103,7 +103,7 @@ def group_of(
         fitting = (one for one in (*used, dist.group.WORLD) if set(dist.get_process_group_ranks(one)) == needed)
         if (given := next(fitting, None)) is None:
             raise InvalidArgument(
-                f"the module is distributed over the processes {sorted(needed)}, but no group of it has them all",
+                f"the module is distributed over the processes {sorted(needed)}, but none of its groups has them all",
                 "pass process_group=torch.distributed.new_group(...) with these processes",
             )
     if given is not None:
@@ -226,7 +226,7 @@ class TorchGroup(WorkerGroup):
         if missing := [index for index, one in enumerate(found) if one == _GAVE_UP]:
             store.set(keys[self.index], _GAVE_UP)  # This makes a process that arrives later fail too.
             raise FailedPrecondition(
-                f"the processes {missing} of the process group did not create {what} within {seconds:g} s of this one",
+                f"the processes {missing} of the process group did not create {what} within {seconds:g} s",
                 "a DDP or FSDP2 group is one worker: create it in every process, not only in rank 0",
             )
         return found

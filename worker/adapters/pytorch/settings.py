@@ -105,7 +105,7 @@ def other_place(mismatch: SpecMismatch, place: str, remedy: str) -> SpecMismatch
     """Return the error for a model whose optimizer runs on the servers while the script's does not, or vice versa."""
     assert mismatch.found is not None
     return SpecMismatch(
-        f"the optimizer of model {mismatch.found.name!r} runs on {place}, and this script's does not",
+        f"the optimizer of model {mismatch.found.name!r} runs on {place}, but this script's optimizer does not",
         f"use the same optimizer on every rank and after a restart ({remedy}), or a new model name",
         found=mismatch.found,
         asked=mismatch.asked,

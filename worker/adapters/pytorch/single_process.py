@@ -352,7 +352,7 @@ class SingleProcess(Participant):
 
     def broadcast_parameters(self) -> None:
         if self.gradients.waiting:
-            raise FailedPrecondition(f"step {self.model.step} is in flight", "step() first")
+            raise FailedPrecondition(f"step {self.model.step} is in flight", "call step() to finish it first")
         self.gradients.withdraw(self._timeout)
         if not self.gradients.replaying:
             self.model.pull(out=self.transfer.out, timeout=self._timeout)
@@ -369,7 +369,7 @@ class SingleProcess(Participant):
         for one, value in values.items():
             if not torch.equal(value.to(buffers[one].dtype).nan_to_num(), buffers[one].cpu().nan_to_num()):
                 raise InvalidArgument(
-                    f"buffer {one!r}: expected values that float32 holds, received {buffers[one].dtype}"
+                    f"buffer {one!r}: expected values that float32 can represent, received {buffers[one].dtype}"
                 )
         with self.client.model(
             f"{self.model.name}.buffers",

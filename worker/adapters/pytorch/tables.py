@@ -28,7 +28,7 @@ from paramserver.worker.adapters.pytorch.weights.staging import to_host
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
-_OWN_OPTIMIZER = "give the table its own, such as Embedding(..., optimizer=paramserver.adagrad(0.05))"
+_OWN_OPTIMIZER = "give the table its own optimizer, such as Embedding(..., optimizer=paramserver.adagrad(0.05))"
 
 
 class ModuleTables:
@@ -162,7 +162,7 @@ class ModuleTables:
             elif module.touched.requires_grad and unused == "error":
                 raise InvalidArgument(
                     f"table {name!r}: expected a gradient, received none",
-                    "was it part of the loss? unused='zeros' leaves it unchanged",
+                    "use it in the loss, or pass unused='zeros' to leave it unchanged",
                 )
         return found
 

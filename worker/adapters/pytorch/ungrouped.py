@@ -70,9 +70,9 @@ class Ungrouped(OptimizerSettings):
         if unfrozen := [name for name, parameter in self._frozen.items() if parameter.requires_grad]:
             several = f" (and {len(unfrozen) - 1} more)" if len(unfrozen) > 1 else ""
             raise FailedPrecondition(
-                f"tensor {unfrozen[0]!r}{several}: expected a frozen parameter, as it was when the optimizer was made, "
-                "received one that requires a gradient",
-                "close() this and make another optimizer of this name, which computes the step again",
+                f"tensor {unfrozen[0]!r}{several} was frozen when the optimizer was created, but now requires a "
+                "gradient",
+                "close this optimizer, create a new one with the same name, and compute the step again",
             )
 
     def _tell(self, group: Mapping[str, Any]) -> None:
@@ -112,7 +112,7 @@ class Ungrouped(OptimizerSettings):
             found = group.get(name, value)  # A state dict from an earlier release has only the learning rate.
             if not np.array_equal(np.asarray(found, np.float32), np.asarray(value, np.float32)):
                 raise FailedPrecondition(
-                    f"{name} {found} in param_groups: expected {value}, which the model was created with and keeps",
+                    f"{name} {found} in param_groups: expected {value}, because only the learning rate can change",
                     "pass an optimizer of torch.optim and the module, which lets every hyperparameter change; or give "
                     "OneCycleLR and CyclicLR cycle_momentum=False",
                 )

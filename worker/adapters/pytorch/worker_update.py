@@ -253,7 +253,8 @@ class WorkerUpdate(SingleProcess):
         self._steps.check()
         if gradients.detached and not gradients.replaying:
             message = (
-                "the last run marked the beginning of step %d and this run does not, so its mean is taken in step()"
+                "the last run marked the beginning of step %d but this run does not, so the gradients are averaged in "
+                "step() instead of backward()"
             )
             log.warning(message, progress.step)
         gradients.detached = False
@@ -278,7 +279,7 @@ class WorkerUpdate(SingleProcess):
         missing = [name for name, one in named.items() if one.grad is None and one.requires_grad]
         if missing and self.settings.unused == "error":
             cause = listed(f"tensor {name!r}: expected a gradient, received none" for name in missing)
-            raise InvalidArgument(cause, "was it part of the loss? unused='zeros' counts it as zeros")
+            raise InvalidArgument(cause, "use it in the loss, or pass unused='zeros' to give it a zero gradient")
         if not skip and scaling is not None and scaling.scale is not None:
             inverse = scaling.scale.cpu().double().reciprocal().float().reshape(())
             for parameter in named.values():
@@ -381,14 +382,14 @@ class WorkerUpdate(SingleProcess):
         self.wait()
         if version == self.model.step > self._shares.version:
             raise FailedPrecondition(
-                f"the workers store version {version} when that step begins",
+                f"version {version} is not stored yet, because the workers upload it when step {version} begins",
                 "first call optimizer.flush() on every rank",
             )
         if version is None and self._shares.version < self.model.step and not self._warned_behind:
             self._warned_behind = True
             log.warning(
-                "the servers have the weights of step %d, because the workers store those of step %d when it begins; "
-                "to read them now, first call optimizer.flush() on every rank",
+                "the servers have the weights of step %d, because the workers upload the weights of step %d only when "
+                "that step begins; to read the newer weights now, first call optimizer.flush() on every rank",
                 self._shares.version,
                 self.model.step,
             )

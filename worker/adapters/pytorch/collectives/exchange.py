@@ -165,7 +165,7 @@ class CollectiveExchange:
         for rank, entry in enumerate(entries):
             if len(found[rank]) != entry["size"]:
                 raise FailedPrecondition(
-                    f"rank {rank} was restarted during {operation}, {place.description}, and then had another value",
+                    f"rank {rank} was restarted during {operation}, {place.description}, and its input changed",
                     f"make the value reproducible, or keep it below {self._piece} bytes",
                 )
         return [plain_data.loads(one) for one in found]

@@ -38,7 +38,7 @@ A rank sets a parameter's flag to 1 if it has a gradient for that parameter.
 """
 UNUSED = "unused"
 """The key of a record that a rank stores if it exits after exchanges that no optimizer step has used."""
-ALL_RANKS = "every rank must make the same backward passes; put those of a single rank under optimizer.no_sync()"
+ALL_RANKS = "every rank must make the same backward passes; put any extra backward pass under optimizer.no_sync()"
 
 
 class BackwardEnd:
@@ -200,8 +200,8 @@ class AllReduce:
         with self._lock:
             if self.waiting:
                 raise FailedPrecondition(
-                    f"tensor {name!r}: received a gradient while the previous ones are in flight",
-                    "step() completes them; then compute the next gradients",
+                    f"tensor {name!r}: received a gradient while the previous gradients are in flight",
+                    "call step() to finish sending them before you compute the next gradients",
                 )
             self._averaged = False
             self._irregular |= self._open is not None and name in self._sending
@@ -231,7 +231,9 @@ class AllReduce:
         if gradient is None:
             return
         if gradient.layout is not torch.strided:
-            raise InvalidArgument(f"tensor {name!r}: expected a dense gradient", "of an Embedding: sparse=False")
+            raise InvalidArgument(
+                f"tensor {name!r}: expected a dense gradient", "for a torch.nn.Embedding, pass sparse=False"
+            )
         self._views[name].copy_(gradient.detach())
         opened.put(name)
         self._sending.append(name)

@@ -155,8 +155,8 @@ class GradientCollector:
             gradient = _dense(name, parameter.grad)
             if self.waiting:
                 raise FailedPrecondition(
-                    f"tensor {name!r}: received a gradient while the step before is in flight",
-                    "step() again completes it; then compute the next gradients",
+                    f"tensor {name!r}: received a gradient while the previous step is in flight",
+                    "call step() again to finish that step before you compute the next gradients",
                 )
             early = not self.irregular and name in self._weights
             if self._streams and self.open is None and early:
@@ -280,7 +280,7 @@ class GradientCollector:
         missing = [name for name, parameter in trained.items() if parameter.grad is None]
         if missing and self._settings.unused == "error":
             named = listed(f"tensor {name!r}: expected a gradient, received none" for name in missing)
-            raise InvalidArgument(named, "was it part of the loss? unused='zeros' counts it as zeros")
+            raise InvalidArgument(named, "use it in the loss, or pass unused='zeros' to give it a zero gradient")
         return trained.keys() - (missing if self._settings.unused == "skip" else ())
 
     def withdraw(self, timeout: float | None) -> None:
@@ -382,6 +382,6 @@ def _dense(name: str, gradient: torch.Tensor) -> torch.Tensor:
     if gradient.layout is not torch.strided:
         raise InvalidArgument(
             f"tensor {name!r}: expected a dense gradient, received {str(gradient.layout).removeprefix('torch.')}",
-            "of an Embedding: sparse=False",
+            "for a torch.nn.Embedding, pass sparse=False",
         )
     return gradient

@@ -99,7 +99,7 @@ def check_same(steps: SharedSteps, weights: GroupWeights, loader: int | None, ti
     def check() -> None:
         for name in weights.parameters.keys() & own.keys():
             if not np.array_equal(own[name], stored[name], equal_nan=True):
-                raise loading.different(f"this rank has loaded other values for {name!r} than rank {loader}")
+                raise loading.different(f"this rank has loaded different values for {name!r} than rank {loader}")
 
     steps.group.collect(check)
 
@@ -278,7 +278,7 @@ class MultiProcess(Participant):
         trained = [name for name in self._steps.share.places if name in self._weights.parameters and name not in never]
         if unused == "error" and (missing := [name for name in trained if name not in present]):
             named = listed(f"tensor {name!r}: expected a gradient, received none" for name in missing)
-            raise InvalidArgument(named, "was it part of the loss? unused='zeros' counts it as zeros")
+            raise InvalidArgument(named, "use it in the loss, or pass unused='zeros' to give it a zero gradient")
         return [name for name in trained if name in present or unused != "skip"]
 
     def _warn_if_identical(self) -> None:
@@ -379,7 +379,7 @@ class MultiProcess(Participant):
 
     def broadcast_parameters(self) -> None:
         if self._in_flight:
-            raise FailedPrecondition(f"step {self._shared.step} is in flight", "step() first")
+            raise FailedPrecondition(f"step {self._shared.step} is in flight", "call step() to finish it first")
         if not self._replaying:
             self._steps.pull(self._timeout)
         self._weights.copy_in()
@@ -432,7 +432,7 @@ def _rank_of(group: TorchGroup, rank: Any, ranks: int | None) -> tuple[Any, int]
     world, first = dist.get_world_size(), group.ranks[0]
     if rank is None and (world % group.size or group.ranks != list(range(first, first + group.size))):
         raise InvalidArgument(
-            f"the rank of the group of processes {group.ranks} is not evident",
+            f"cannot infer a rank for the group of processes {group.ranks}",
             "pass rank= and ranks=, which count groups",
         )
     return first // group.size if rank is None else rank, world // group.size if ranks is None else ranks

@@ -175,16 +175,18 @@ def difference(one: bytes, other: bytes) -> str | None:
     first, second = leaves(plain_data.loads(one)), leaves(plain_data.loads(other))
     for path in first | second:
         if path not in first or path not in second:
-            return f"{path} exists in only one of them"
+            return f"{path} exists in only one of the two states"
         left, right = first[path], second[path]
         if isinstance(left, Mapping) and isinstance(right, Mapping):
             (*form, values, _), (*other_form, other_values, _) = left[TENSOR], right[TENSOR]
             if form[:2] != other_form[:2]:
                 return f"{path} is {form[0]} {tuple(form[1])} and {other_form[0]} {tuple(other_form[1])}"
             if (form, values) != (other_form, other_values):
-                return f"{path} has other values" if values != other_values else f"{path} has other strides"
+                return f"{path} has different values" if values != other_values else f"{path} has different strides"
         elif plain_data.dumps(left, path, NO_LIMIT) != plain_data.dumps(right, path, NO_LIMIT):
             return (
-                f"{path} has other values" if isinstance(left, bytes) else f"{path} is {left!r:.80} and {right!r:.80}"
+                f"{path} has different values"
+                if isinstance(left, bytes)
+                else f"{path} is {left!r:.80} and {right!r:.80}"
             )
     return None

@@ -192,9 +192,9 @@ class TrackedLoader(Tracked):
         count, self._fetches = self._fetches, 0
         if len(self._counts) == 1 and self._counts[0] > count > 0:
             log.warning(
-                "%s gave %d batches to the first step and %d to the second, so a batch is fetched before the previous "
-                "step() or only looked at, and a restart skips or repeats batches; fetch each step's batches after the "
-                "previous step(), and leave prefetching to num_workers=",
+                "%s gave %d batches to the first step and %d to the second, so the script prefetches or peeks at a "
+                "batch, and a restart would skip or repeat batches; fetch each step's batches after the previous "
+                "step(), and leave prefetching to num_workers=",
                 self.name,
                 self._counts[0],
                 count,
@@ -302,7 +302,7 @@ class TrackedLoader(Tracked):
                 self._workers = {}  # The loader replays the pass from its start, so the workers must start afresh.
                 cause = "persistent_workers=True is used with an IterableDataset" * loader.persistent_workers
             else:
-                cause = "an IterableDataset that restores its own state may draw other numbers while doing so"
+                cause = "an IterableDataset that restores its own state may draw random numbers while doing so"
         elif loader.snapshot_every_n_steps != 1 or not loader.in_order:
             cause = "snapshot_every_n_steps or in_order does not have its default value"
         else:

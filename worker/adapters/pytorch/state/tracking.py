@@ -320,9 +320,9 @@ class Tracker:
         integration = any(name.startswith("paramserver.") for name in modules)
         if self._restored is not None and not integration and not self._loaders and self._restored != self._digest():
             log.warning(
-                "the script drew a batch or random numbers between track() and the loop, and they differ from those "
-                "before the restart; if a batch is fetched before the previous step(), step %d uses another batch, so "
-                "fetch it at the beginning of its own step; draw anything else before track()",
+                "the script drew a batch or random numbers between track() and the loop, so step %d may use a "
+                "different batch than before the restart; fetch each step's batches after the previous step(), and "
+                "draw any other random numbers before track()",
                 self.model.step,
             )
 

@@ -71,7 +71,7 @@ def make_initial(client: Client, model: Model, weights: ModuleWeights, timeout: 
         stored = reader.pull(version=0, timeout=timeout)
     for name, own in weights.values(weights.parameters).items():
         if not np.array_equal(own, stored[name], equal_nan=True):
-            raise different(f"rank {model.rank} has loaded other values for {name!r} than rank {loader}")
+            raise different(f"rank {model.rank} has loaded different values for {name!r} than rank {loader}")
 
 
 def replace_once(client: Client, model: Model, load: Callable[[], Description], timeout: float | None) -> int | None:

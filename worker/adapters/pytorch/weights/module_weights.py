@@ -31,7 +31,7 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The supported parameter types. The servers store float32, and half-precision parameters are rounded copies."""
-EXPECTED = "expected a module, or net.named_parameters(): pairs of name and tensor"
+EXPECTED = "expected a module, or (name, tensor) pairs from net.named_parameters()"
 
 _open: weakref.WeakSet[ModuleWeights] = weakref.WeakSet()
 
@@ -182,7 +182,7 @@ class ModuleWeights:
                 self._copy(parameters, buffers)
                 raise
         except Exception as error:
-            error.add_note("the parameters hold values of two steps now: the same call again copies them all")
+            error.add_note("the parameters now hold a mix of two steps; repeat the call to copy all of them")
             raise
         self.changes.accept((*parameters, *buffers))
 
@@ -313,13 +313,16 @@ def checked(named_parameters: Iterable[tuple[str, torch.nn.Parameter]]) -> dict[
         elif parameter.layout is not torch.strided:
             problems.append(f"{where} a dense tensor, received {str(parameter.layout).removeprefix('torch.')}")
         elif not parameter.is_leaf:
-            problems.append(f"{where} a parameter (a leaf), received what was computed from one")
+            problems.append(f"{where} a leaf tensor, received the result of a computation")
         elif parameter.is_meta:
             problems.append(f"{where} values, received a tensor on the meta device")
     times = Counter(name for name, _ in found)
-    problems += [f"tensor {name!r}: expected once, received twice" for name, count in times.items() if count > 1]
+    problems += [f"tensor {name!r} is listed more than once" for name, count in times.items() if count > 1]
     if problems:
         raise InvalidArgument(listed(problems))
     if not found:
-        raise InvalidArgument("named_parameters: none", "expected net.named_parameters(), which can be read once only")
+        raise InvalidArgument(
+            "named_parameters is empty",
+            "pass a new net.named_parameters() iterator, because each can be read only once",
+        )
     return dict(found)
