@@ -35,11 +35,11 @@ FLAGS = (
     SERVERS,
     Flag("--dtype", "round floats to bf16 or fp16, or quantize matrices to int8 (default: keep their types)",
          flags.choice("bf16", "fp16", "int8"), metavar="DTYPE"),
-    Flag("--prune", "set this fraction of all matrix elements, those of smallest magnitude, to zero", _fraction, 0.0,
+    Flag("--prune", "the fraction of all matrix elements to set to zero, smallest magnitudes first", _fraction, 0.0,
          "FRACTION"),
     Flag("--keep", "leave the tensors that match these patterns unchanged, such as '*embed*,head.*'", flags.text_value,
          metavar="PATTERN,...", repeats=True),
-    Flag("--version", "the step or published version; a future one is awaited (default: the newest)",
+    Flag("--version", "the step or published version; waits if it is in the future (default: the newest)",
          flags.integer(0, 2**62 - 1), metavar="VERSION"),
     TIMEOUT,
     JSON,
@@ -91,7 +91,7 @@ def _export(values: flags.Values) -> int:
     print("\n".join(listing(("tensor", "shape", "type", "pruned", "bytes before", "after", "largest error"), rows)))
     for one in tensors:
         if one.tied_to and one.name < min(one.tied_to):
-            print(f"{escape(one.name)} is tied to {escape(', '.join(one.tied_to))}, so they were treated alike")
+            print(f"{escape(one.name)} is tied to {escape(', '.join(one.tied_to))}, so they were compressed alike")
     print(
         f"exported version {weights.version} of {escape(name)} to {escape(str(path))}: {size} bytes, "
         f"{size / original:.3f} of the uncompressed {original}"

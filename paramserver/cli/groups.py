@@ -116,14 +116,14 @@ def lines(group: int, holding: list[tuple[NodeSnapshot, GroupSnapshot]]) -> list
     node, best = max(holding, key=lambda pair: (pair[1].leads, pair[1].term, pair[1].configuration_index))
     led = f"node {node.node} (replica {best.replica})" if best.leads else "none reachable"
     out = [f"group {group}: leader {led}, term {best.term}"]
-    kind = "joint (membership change in progress)" if best.joint else "in force"
+    kind = "joint (membership change in progress)" if best.joint else "active"
     out += [f"configuration at index {best.configuration_index}, {kind}; next replica id {best.next_replica}", ""]
     rows = [
         (str(one.replica), str(one.node), one.role, str(one.match_index) if best.leads else "?")
         for one in best.members
     ]  # fmt: skip
     out += listing(("replica", "node", "role", "match"), rows)
-    head = ("node", "replica", "role", "term", "log", "commit", "applied", "flushed", "snapshot", "marks")
+    head = ("node", "replica", "role", "term", "log", "commit", "applied", "flushed", "snapshot", "note")
     shown = [
         (str(at.node), str(state.replica), escape(state.role), str(state.term),
          f"{state.first_index}..{state.last_index}", str(state.commit_index), str(state.applied_index),
@@ -195,7 +195,7 @@ def marks(state: GroupSnapshot) -> str:
     if state.removed:
         found.append("removed")
     if state.quiesced:
-        found.append("asleep")
+        found.append("quiescent")
     return ", ".join(found)
 
 

@@ -69,7 +69,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         for group, node in groups.items() if status.reached(answers) else ():  # unknown if no node responded
             print(f"group {group}: {f'served by node {node}' if node else 'NOT SERVED'}")
         for answer in silent:
-            print(f"no answer from {escape(answer.address)}: {escape(answer.cause)}")
+            print(f"no response from {escape(answer.address)}: {escape(answer.cause)}")
         for group in bound:
             print(f"group {group} would stop without node {values['without']}")
         for warning in zones.zone_warnings(answers):

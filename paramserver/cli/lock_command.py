@@ -162,7 +162,7 @@ def _outlast_descendants(lock: Lock, command: _Command, received: list[int]) -> 
             report_s = math.inf
             print(
                 f"waiting for process {min(command.members(), default=command.group)}, which the command started; "
-                "Ctrl-C kills it, and --leave-daemons would not wait for a daemon",
+                "press Ctrl-C to kill it, or use --leave-daemons to skip waiting for daemons",
                 file=sys.stderr,
             )
         while received:  # Ctrl-C escalates to SIGKILL, because a shell's background jobs ignore SIGINT

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 NAME = Flag("NAME", "the lock's name", flags.name_value, metavar="NAME", required=True)
 TTL = Flag(
     "--ttl",
-    "the lease: seconds until the lock passes on if this process stops responding (default: the servers' --lease-ms)",
+    "the lease: seconds until the lock expires if this process stops responding (default: the servers' --lease-ms)",
     flags.number(LEASE_MS_MIN / 1000, LEASE_MS_MAX / 1000),
     metavar="SECONDS",
 )

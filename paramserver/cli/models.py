@@ -37,7 +37,7 @@ NAME = Flag("--name", "the name to load it under (default: the saved name)", fla
 WEIGHTS_ONLY = Flag("--weights-only", "write only weights and buffers, for load_state_dict(..., strict=True)")
 MAX_ROWS = Flag(
     "--max-rows",
-    "higher row limits of tables, separated by commas",
+    "new, higher row limits for embedding tables, separated by commas",
     table_usage.row_limits,
     metavar="TABLE=ROWS",
     repeats=True,
@@ -138,7 +138,7 @@ def _list(values: flags.Values) -> int:
     models = [one for _, one in sorted(by_name.items())]
     rows = [
         (escape(one.name), str(one.model), str(one.generation), str(one.parameters), f"{one.ranks_held}/{one.ranks}",
-         "open" if one.open else "without values", escape(one.optimizer, SENTENCE_MAX))
+         "open" if one.open else "uninitialized", escape(one.optimizer, SENTENCE_MAX))
         for one in models
     ]  # fmt: skip
     print("\n".join(listing(("model", "id", "generation", "parameters", "ranks held", "state", "optimizer"), rows)))
@@ -196,14 +196,14 @@ def _described(model: Description) -> str:
 
     spec = model.spec
     held = ", ".join(str(one.rank) for one in model.ranks if one.held) or "none"
-    state = "open" if model.open else "without values"
+    state = "open" if model.open else "uninitialized"
     ranks = f"{spec.ranks} ranks"
     if spec.mode is not Mode.FIXED:
         ranks = f"the live workers (at least {spec.min_workers}, at most {spec.ranks})"
     waits = []
     if spec.mode is Mode.ROUNDS:
         ready = f"{spec.min_workers} worker{'s are' if spec.min_workers > 1 else ' is'} ready"
-        waits = [f"rounds: once {ready}, the others have {spec.grace_ms / 1000:g} s"]
+        waits = [f"rounds: once {ready}, a round waits up to {spec.grace_ms / 1000:g} s for the others"]
     combined = f"{spec.reduction.name} over {ranks}"
     if spec.mode.asynchronous:
         limit = f" with staleness {spec.staleness}" if spec.mode is Mode.SSP else ""
@@ -211,7 +211,7 @@ def _described(model: Description) -> str:
     lines = [
         f"model {escape(spec.name)}: id {model.model}, generation {model.generation}, {state}",
         f"{spec.parameters} parameters in {len(spec.tensors)} tensors, blocks of {spec.block_bytes} bytes",
-        f"optimizer {spec.optimizer}, {combined}, held: {held}",
+        f"optimizer {spec.optimizer}, {combined}, ranks held: {held}",
         *waits,
         f"non-finite gradients: {spec.non_finite.name}; sums logged in {spec.log_codec.name}",
         *(f"learning rate {rate:g} from step {step}" for step, rate in sorted(dict(model.rates).items())),

@@ -121,7 +121,7 @@ def _check_drain(values: flags.Values, problems: list[str]) -> None:
     if values["leaders_only"] and values["undo"]:
         problems.append("--leaders-only and --undo: choose one")
     if values["no_wait"] and len(values["NODE"] or ()) > 1 and not values["leaders_only"] and not values["undo"]:
-        problems.append("--no-wait needs a single node: this command starts each round of a drain of several nodes")
+        problems.append("--no-wait needs a single node: to drain several nodes, this command must keep running")
 
 
 LIST = Verb(
@@ -145,7 +145,7 @@ REMOVE = Verb(
     "Remove nodes permanently. Drain or replace them first: a node that holds replicas cannot be removed.",
     f"example:\n  paramserver node remove 3 {SOME}\n",
     (
-        Flag("NODE", "the node numbers: 3, 4 5 6, or 4-6", node_numbers, metavar="N", required=True, repeats=True),
+        Flag("NODE", "node numbers, such as 3 or 4 5 6 or 4-6", node_numbers, metavar="N", required=True, repeats=True),
         *CHANGING,
     ),
     "node remove",
@@ -171,7 +171,7 @@ DRAIN = Verb(
     f"examples:\n  paramserver node drain 3 {SOME} --dry-run\n  paramserver node drain 3 {SOME} --leaders-only\n"
     f"  paramserver node drain 4 5 6 {SOME}\n",
     (
-        Flag("NODE", "the node numbers: 3, 4 5 6, or 4-6", node_numbers, metavar="N", required=True, repeats=True),
+        Flag("NODE", "node numbers, such as 3 or 4 5 6 or 4-6", node_numbers, metavar="N", required=True, repeats=True),
         Flag("--leaders-only", "move only leaderships, and keep the replicas"),
         Flag("--undo", "let the node hold replicas and lead again, and cancel pending moves"),
         *CHANGING,

@@ -77,7 +77,7 @@ def _run(admin: Admin, wanted: Any, deadline: float, stream: TextIO) -> tuple[Pl
             if last.settled:
                 return taken, last
             if last.waiting and not taken.steps:
-                once(f"waiting for another or an earlier command: {last.waiting}", said, stream)
+                once(f"waiting for a change from another command: {last.waiting}", said, stream)
             view = admin.members()
             changes.tell_moves(view, said, stream)
             if left := len(view.moves) + last.moves_left:

@@ -156,7 +156,7 @@ def lines(
 
 def _loads(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
     """Format each node's event loop lag over the last minute, its open requests, and its memory use and limit."""
-    head = ("node", "lag ms p50", "p99", "max", "push streams", "pulls", "calls", "memory", "bound")
+    head = ("node", "lag ms p50", "p99", "max", "push streams", "pulls", "calls", "memory", "limit")
     rows = [
         (
             str(node.node),
@@ -266,7 +266,7 @@ def _models(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
         ]  # fmt: skip
         versions = sorted({block.version for block in blocks})
         shown = "" if not versions else str(versions[-1]) if len(versions) == 1 else f"{versions[0]}..{versions[-1]}"
-        row = (escape(model.name), str(model.model), str(model.generation), "open" if model.open else "filling")
+        row = (escape(model.name), str(model.model), str(model.generation), "open" if model.open else "uninitialized")
         rows.append((*row, str(model.parameters), str(model.view), ranks, shards, shown, _digests(blocks)))
     head = ("model", "id", "generation", "state", "parameters", "view", "ranks", "group:blocks", "version", "digests")
     return ["", *table(head, rows, width)]

@@ -27,7 +27,7 @@ def row_limits(text: str) -> dict[str, int]:
     pairs = [pair.rpartition("=") for pair in text.split(",")]
     limits = {name: int(rows) for name, _, rows in pairs if name and rows.isdecimal() and len(rows) < 20}
     if len(limits) != len(pairs):
-        raise ValueError("TABLE=ROWS for different tables, separated by commas, such as items=2000000")
+        raise ValueError("expected TABLE=ROWS,... with each table at most once, such as items=2000000")
     return limits
 
 
@@ -38,7 +38,7 @@ def lines(tables: Sequence[TableUsage], width: int | None = None) -> list[str]:
 def _row(one: TableUsage) -> tuple[str, ...]:
     notes = ["FULL"] * one.full
     if one.other_parts:
-        notes.append(f"without {one.other_parts} unreachable group{'s' * (one.other_parts > 1)}")
+        notes.append(f"excludes {one.other_parts} unreachable group{'s' * (one.other_parts > 1)}")
     counts = map(str, (one.admitted, one.evicted, one.filtered, one.rejected))
     names = escape(one.model_name), escape(one.table)
     return (*names, str(one.rows), str(one.max_rows), size(one.memory_bytes), *counts, ", ".join(notes))

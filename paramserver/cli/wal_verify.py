@@ -82,12 +82,12 @@ def lines(found: LogInfo, folder: DataFolder, identity_problem: str) -> list[str
         )
         for each in found.groups
     ]
-    head = ("group", "replica", "term", "vote", "commit", "snapshot", "entries", "bytes", "mark")
+    head = ("group", "replica", "term", "vote", "commit", "snapshot", "entries", "bytes", "note")
     out += ["", *listing(head, groups)]
     out += [f"group {group}: replica {replica} was deleted" for group, replica in found.tombstones]
     out.append("")
     if found.discarded_tail_bytes:
-        out.append(f"a torn tail of {found.discarded_tail_bytes} bytes, which was never acknowledged")
+        out.append(f"the log ends with a torn tail of {found.discarded_tail_bytes} bytes, which was never acknowledged")
     out += [f"note: {escape(note, SENTENCE_MAX)}" for note in found.notes]
     problems = ([identity_problem] if identity_problem else []) + list(found.damage)
     out += [f"! {escape(problem, SENTENCE_MAX)}" for problem in problems]

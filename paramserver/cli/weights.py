@@ -36,7 +36,7 @@ AS = Flag("--name", "the name to publish under (default: the directory or file n
 VERSION = Flag("--version", "the version number (default: the newest version plus 1)", VERSIONS, metavar="VERSION")
 DTYPE = Flag("--dtype", "round floats to fp32, bf16 or fp16 (default: keep their types)",
              flags.choice("fp32", "bf16", "fp16"), metavar="DTYPE")  # fmt: skip
-FOLDER = Flag("DIR", "receives a subdirectory per version, and the link `latest`", flags.path, metavar="DIR",
+FOLDER = Flag("DIR", "the directory for one subdirectory per version and the link `latest`", flags.path, metavar="DIR",
               required=True)  # fmt: skip
 KEEP = Flag("--keep", "how many versions to keep in DIR", flags.integer(1, 1000), 2, "VERSIONS")
 BESIDE = Flag("--beside", "copy the files of this directory, such as config.json and the tokenizer, into each "
@@ -99,7 +99,7 @@ def _publish(values: flags.Values) -> int:
         check_weights(weights, values["dtype"])
     if rounded := rounded_integers(weights, values["dtype"]):
         names = escape(", ".join(rounded), SENTENCE_MAX)
-        say(f"warning: --dtype {values['dtype']} rounds the whole numbers in {names}, which may be indices; "
+        say(f"warning: --dtype {values['dtype']} rounds the integer values in {names}, which may be indices; "
             "omit --dtype, or publish the output of `paramserver model export --dtype` without it")  # fmt: skip
     try:
         name = values["name"] or flags.name_value(default_name(path))

@@ -338,7 +338,7 @@ class EventReporter:
                 nodes = ", ".join(f"{node} at {address}" for node, address in sorted(event.nodes.items()))
                 self._shown.event(f"cluster {event.cluster}: nodes {nodes}")
                 session = f"; session {event.session_file}" if event.session_file else ""
-                self._shown.event(f"gradients with {event.device} ({event.hardware}){session}")
+                self._shown.event(f"computing gradients with {event.device} ({event.hardware}){session}")
             case events.Started():
                 # A failover leaves cyclic garbage. Freeze the existing objects so that collecting it does not scan all
                 # imported modules, which takes 60 ms.
@@ -367,7 +367,7 @@ class EventReporter:
                 who = f"node {event.node}" if event.node else f"the server at {event.address}"
                 self._leaders[event.group] = who
                 if not event.first:
-                    self._shown.event(f"{who} leads group {event.group} now", strong=True)
+                    self._shown.event(f"{who} now leads group {event.group}", strong=True)
         if self._step is not None:
             self._shown.update(self.facts())
 

@@ -191,6 +191,6 @@ def test_the_watchdog_prints_the_stack_of_the_hung_rank_and_restarts_only_that_r
     assert launcher.wait() == 0
     assert launcher.output.count(final(3)) == 3
     before, _, after = launcher.output.partition("rank 1 was killed by SIGABRT")
-    assert f"watchdog: rank 1 on {HOST} hangs: step 2 of 'hung' has waited for it" in before
+    assert f"watchdog: rank 1 on {HOST} hangs: step 2 of 'hung' has waited for this rank" in before
     assert re.search(r'\[1\]   File ".*train.py", line \d+ in stuck_in_the_data_loader', before)
     assert not re.search(r"rank [02] was killed", before + after)

@@ -70,4 +70,4 @@ def test_show_says_how_long_a_round_waits(servers: str, command: Callable[..., t
         mode = paramserver.rounds(min_workers=2, grace=1.5)
         client.model("slow", ZEROS, optimizer=paramserver.sgd(1.0), mode=mode, initial=ZEROS).close()
     assert json.loads(command("show", "slow", "--json")[1])["grace_ms"] == 1500
-    assert "rounds: once 2 workers are ready, the others have 1.5 s" in command("show", "slow")[1]
+    assert "rounds: once 2 workers are ready, a round waits up to 1.5 s for the others" in command("show", "slow")[1]

@@ -284,7 +284,7 @@ def test_an_export_keeps_buffers_whose_integers_are_stored_as_floats(
     assert entry.run(["model", "export", "buffered", str(path), "--version", "0", *servers]) == codes.USAGE
     assert "omit --version" in capsys.readouterr().err
     assert entry.run(["weights", "publish", str(path), "--name", "rounded", "--dtype", "bf16", *servers]) == 0
-    assert "warning: --dtype bf16 rounds the whole numbers in ids," in capsys.readouterr().err
+    assert "warning: --dtype bf16 rounds the integer values in ids," in capsys.readouterr().err
 
 
 def test_an_export_keeps_all_names_of_a_tied_tensor(

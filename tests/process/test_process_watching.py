@@ -198,7 +198,7 @@ def test_health_and_readiness_follow_the_quorum(cluster: Cluster) -> None:
     cluster.wait_for(lambda: "node 3 is gone" in get(cluster, 1, "/state")[1], "the page to tell of node 3")
     await_state(cluster, 1, ["", "", "silent"])
     code, said = health(cluster, "--wait", "60")
-    assert (code, "no answer from" in said) == (0, True), said
+    assert (code, "no response from" in said) == (0, True), said
     cluster.kill(2)
     await_readiness(cluster, 503, r"group \d has no leader that serves")
     assert get(cluster, 1, "/healthz") == (200, "alive\n")

@@ -46,5 +46,6 @@ def line(workers: int, gpus: int) -> str | None:
             f"{workers} workers share {gpus} GPU{several}: rank R uses GPU R % {gpus}; use -n {gpus} for one worker "
             "per GPU"
         )
-    last = "" if workers == 1 else f" to {workers - 1}"
-    return f"GPU 0{last} of {gpus} for rank 0{last}, by LOCAL_RANK"
+    if workers == 1:
+        return f"local rank 0 uses GPU 0 of {gpus}"
+    return f"local ranks 0 to {workers - 1} use GPUs 0 to {workers - 1} of {gpus}"

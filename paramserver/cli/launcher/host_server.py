@@ -108,7 +108,7 @@ class HostServer:
         called = f"--local-servers '{self._directory}' on {socket.gethostname()}"
         if (self._directory / STATE_FILE).exists():
             cause = f"{called}: it holds a cluster that was started without --hosts"
-            raise UsageProblems([cause], "name a new directory, and move the model with model save and model load")
+            raise UsageProblems([cause], "choose a new directory, and move the model with model save and model load")
         file = stack.enter_context((self._directory / f"launcher-{self._node}.lock").open("a+"))
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

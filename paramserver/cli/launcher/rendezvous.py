@@ -204,7 +204,7 @@ class Rendezvous:
             if holder is not None and self._is_alive(own.node_rank, holder):
                 raise CommandError(
                     f"node rank {own.node_rank} of job {own.job_id!r} is in use by the launcher on {holder.launcher}, "
-                    f"so the one on {own.launcher} cannot have it",
+                    f"so the launcher on {own.launcher} cannot use it",
                     "give each machine its own --node-rank, and each job its own --rdzv-id",
                     code=codes.REFUSED,
                 )
@@ -267,7 +267,9 @@ class Rendezvous:
             if holder.flags == own.flags:
                 self._present[node_rank] = holder
             else:
-                self._report(f"node rank {node_rank} on {holder.launcher} has {holder.flags}, but we have {own.flags}")
+                self._report(
+                    f"node rank {node_rank} on {holder.launcher} has {holder.flags}, but this machine has {own.flags}"
+                )
         for node_rank in set(range(own.nodes)) - {own.node_rank}:
             if node_rank in self._present:
                 if node_rank in self._absent:
@@ -296,7 +298,7 @@ class Rendezvous:
                     return
                 if not told:
                     told = True
-                    self._say("this machine's workers have finished; its server runs until the others have too")
+                    self._say("this machine's workers have finished; its server keeps running until the others finish")
                 self._look()
                 if self._passed >= step:
                     return

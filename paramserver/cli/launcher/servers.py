@@ -150,7 +150,7 @@ class LocalServers:
         if STATE_FILE not in names:
             raise self._rejected(
                 f"contains '{min(names)}' but no {STATE_FILE}, so it is not the directory of an earlier launch",
-                "name a new or empty directory",
+                "choose a new or empty directory",
             )
         try:
             found = json.loads((self._directory / STATE_FILE).read_bytes())
@@ -159,7 +159,7 @@ class LocalServers:
         except (ValueError, KeyError, TypeError):
             valid = False
         if not valid or len(set(state.ports)) != NODES:
-            raise self._rejected(f"{STATE_FILE} is corrupt", "restore that file, or name a new directory")
+            raise self._rejected(f"{STATE_FILE} is corrupt", "restore that file, or choose a new directory")
         return state
 
     def _write(self, state: _State) -> None:
@@ -202,7 +202,7 @@ class LocalServers:
             if not self._state.bootstrapped:  # the servers derive the cluster's id from their first addresses
                 raise self._rejected(
                     f"its first start did not complete, and port {old} is now in use",
-                    "free the port, or name a new directory: this one holds no models yet",
+                    "free the port, or choose a new directory: this one holds no models yet",
                 )
             self._say(f"port {old} is in use: server {node} moves to port {new}")
         self._write(replace(self._state, ports=ports))

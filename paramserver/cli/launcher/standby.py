@@ -214,7 +214,7 @@ class Starter:
 
     def _stop_at(self, module: str, reason: str) -> None:
         self._complete = True
-        self._say(f"restarts import {module} and later libraries cold, because {reason}")
+        self._say(f"warm restarts cannot preload {module} or later libraries, because {reason}")
 
     def _read_record(self) -> None:
         if self._record is None or not self._record.exists():

@@ -38,7 +38,9 @@ def run(
         for (model, step, _, rank), first_s in since.items():
             for local, path in enumerate(sessions if now_s - first_s >= limit_s else ()):
                 if noted_rank(Path(path), model) == rank:
-                    hung(local, limit_s, f"step {step} of {model!r} has waited for it for {now_s - first_s:.0f} s")
+                    hung(
+                        local, limit_s, f"step {step} of {model!r} has waited for this rank for {now_s - first_s:.0f} s"
+                    )
 
 
 def statuses(servers: Sequence[str]) -> list[pb.NodeStatus]:

@@ -76,6 +76,7 @@ def test_a_warm_restart_gives_the_weights_of_a_run_without_faults(tmp_path, clus
         (tmp_path / "hold-3").unlink()
         assert launcher.expect(r"final (\w+)") == expected
     assert "cold" not in launcher.output
+    assert "cannot preload" not in launcher.output
 
 
 def test_only_the_process_group_of_the_failed_worker_restarts(tmp_path, cluster):

@@ -145,7 +145,7 @@ def test_show_of_what_is_not_there(
 
 def test_a_replica_that_was_removed_and_one_whose_disk_stands_are_marked() -> None:
     marks = groups.marks(replace(STATE, joint=False, transferee=3, removed=True, storage_stalled=True, quiesced=True))
-    assert marks == "transferring leadership to replica 3, DISK STALLED, removed, asleep"
+    assert marks == "transferring leadership to replica 3, DISK STALLED, removed, quiescent"
 
 
 def test_a_replica_that_is_rebuilt_has_no_disk_that_stands_still() -> None:

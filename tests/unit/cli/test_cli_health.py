@@ -49,4 +49,4 @@ def test_where_no_server_answers_nothing_is_said_of_groups(
     answers = [UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent")]
     monkeypatch.setattr(health, "look", lambda *_: (answers, {0: 0}))
     assert entry.dispatch(["health", "--servers", "a:1"]) == codes.UNREACHABLE
-    assert capsys.readouterr().out == "no answer from a:1: UNAUTHENTICATED: no access token was sent\n"
+    assert capsys.readouterr().out == "no response from a:1: UNAUTHENTICATED: no access token was sent\n"

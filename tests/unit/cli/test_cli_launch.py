@@ -136,8 +136,8 @@ def test_gpus_are_counted_as_cuda_does_and_each_rank_is_told_of_its_own(tmp_path
         environment = {} if chosen is None else {"CUDA_VISIBLE_DEVICES": chosen}
         assert gpus.visible(environment, tmp_path) == count, chosen
     assert gpus.line(8, 0) is None
-    assert gpus.line(1, 8) == "GPU 0 of 8 for rank 0, by LOCAL_RANK"
-    assert gpus.line(8, 8) == "GPU 0 to 7 of 8 for rank 0 to 7, by LOCAL_RANK"
+    assert gpus.line(1, 8) == "local rank 0 uses GPU 0 of 8"
+    assert gpus.line(8, 8) == "local ranks 0 to 7 use GPUs 0 to 7 of 8"
     assert gpus.line(8, 3) == "8 workers share 3 GPUs: rank R uses GPU R % 3; use -n 3 for one worker per GPU"
 
 

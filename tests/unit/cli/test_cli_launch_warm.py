@@ -126,7 +126,7 @@ def test_an_import_that_depends_on_the_script_stays_in_its_place(tmp_path, scrip
     script += "\nimport one, random\nfound = [one.X, one.X == 0 and random.random()]"
     modules = {"helper": "open('helper-runs', 'a').write('x')\nX = 3"}
     _, output = both(tmp_path, script, 1, (1,), libraries={"one": library}, modules=modules)
-    assert len(re.findall(f"restarts import one and later libraries cold, because .*{cause}", output)) == 1
+    assert len(re.findall(f"warm restarts cannot preload one or later libraries, because .*{cause}", output)) == 1
     assert "helper" not in library or (tmp_path / "helper-runs").read_text() == "xxxx"
 
 

@@ -40,7 +40,7 @@ def test_rounds_are_repeated_through_outages_until_settled(run):
     code, out, err, asked = run("rebalance --json --drain 4-6,9", busy, MOVES, SILENT, Unreachable("away"), SETTLED)
     assert (code, list(asked[0].drain), len(asked)) == (codes.OK, [4, 5, 6, 9], 5)
     assert json.loads(out).items() >= {"steps": ["group 1: move"], "moves": [7], "done": True}.items()
-    for line in ("another or an earlier command", "moves left: 2", "waiting: node 5 does not", "node 1: holds 1"):
+    for line in ("change from another command", "moves left: 2", "waiting: node 5 does not", "node 1: holds 1"):
         assert line in err
 
 

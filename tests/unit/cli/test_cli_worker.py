@@ -64,7 +64,7 @@ def test_a_run_is_written_down_and_shown(tmp_path: Path) -> None:
     assert "data mnist\\x0a: 90 images of 28 x 28 to train on, 20 held out, 2 classes; digest 01234567\n" in shown
     assert "* skipped: labels: 1 row cut off: 7\n" in shown
     assert "* step 4 is waiting (1.5 s): group 2 has no leader\\x0a\n" in shown
-    assert "* node 3 leads group 2 now\n" in shown
+    assert "* node 3 now leads group 2\n" in shown
     assert "rank 1 of 2: [####----] step 5/10  loss 0.4000  accuracy 95.00%  0.5 steps/s\n" in shown
 
 
@@ -73,7 +73,7 @@ def test_a_leader_known_by_its_address_alone_is_called_that(tmp_path: Path) -> N
     stream = io.StringIO()
     teller = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(None))
     teller(events.LeaderChanged(3.6, 2, 0, "127.0.0.1:3", 4))
-    assert "* the server at 127.0.0.1:3 leads group 2 now" in stream.getvalue()
+    assert "* the server at 127.0.0.1:3 now leads group 2" in stream.getvalue()
     assert list(teller.facts().servers) == ["the server at 127.0.0.1:3 leads 1 group"]
 
 
