@@ -176,6 +176,22 @@ def test_the_drain_of_one_node_keeps_zones_apart():
     assert all(cluster.nodes_of(group) == {1, 2, 5} for group in cluster.groups)
 
 
+@pytest.mark.parametrize("wanted", [DrainNode(1), Rebalance((1,)), Rebalance((1,), True)], ids=repr)
+def test_the_metadata_group_shrinks_if_five_voters_would_no_longer_survive_the_loss_of_a_zone(wanted):
+    cluster = cluster_of(5, added=(6,))
+    cluster.zones = dict(enumerate("aabbcb", 1))
+    assert finish(cluster, wanted)
+    assert sorted(cluster.zones[node] for node in cluster.nodes_of(0)) == ["a", "b", "c"]
+    cluster.check()
+
+
+def test_the_metadata_group_keeps_five_voters_that_three_zones_can_hold():
+    cluster = cluster_of(5, added=(6,))
+    cluster.zones = dict(enumerate("aabbcc", 1))
+    assert finish(cluster, DrainNode(1))
+    assert cluster.nodes_of(0) == {2, 3, 4, 5, 6}
+
+
 @pytest.mark.parametrize("wanted", [DrainNode(3), Rebalance((3,)), Rebalance((3,), True), ReplaceNode(3, 4)], ids=repr)
 def test_replicas_do_not_move_to_a_node_with_too_little_memory(wanted):
     cluster = cluster_of(3, added=(4,))

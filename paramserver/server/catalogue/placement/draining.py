@@ -34,12 +34,16 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan
         for replica in observed.at(number):
             planning.one_at_a_time(placement, group)
             arithmetic.append(planning.change_possible(observed, survey.up))
-            shrinks = len(voters) > staying and len(balance.targets) >= DATA_REPLICAS
-            if shrinks and number not in (kept := balance.shrunk(voters, leaving_first=True)):
-                regroups.append(planning.regroup(observed, kept))
-                steps.append(f"group {group}: too few nodes remain, so keep only its voters on {nodes_of(kept)}")
-                continue
             best = balance.best_move(group, (number,))
+            if len(voters) > DATA_REPLICAS and len(balance.targets) >= DATA_REPLICAS:
+                kept = balance.shrunk(voters, leaving_first=True)
+                # With voters in the zones (a, a, b, b, c), moving one from a to b would make the group depend on b.
+                crowds = best is not None and best[0] > 0 and not balance.crowding(kept) and survey.up >= set(kept)
+                if number not in kept and (len(voters) > staying or crowds):
+                    regroups.append(planning.regroup(observed, kept))
+                    scarce = "nodes remain" if len(voters) > staying else "nodes remain in some zones"
+                    steps.append(f"group {group}: too few {scarce}, so keep only its voters on {nodes_of(kept)}")
+                    continue
             if best is None:
                 free = [one for one in balance.targets if one not in voters]
                 if free:
