@@ -309,7 +309,7 @@ class Lifecycle:
         During a rolling upgrade, an older server could not decode the command, and its state would diverge.
         """
         for name in needed(spec):
-            if lacking := ", ".join(f"node {node}" for node in self._leader.lacking(name)):
+            if lacking := nodes_without(name, self._leader.lacking):
                 raise Refusal(
                     Reason.CONFLICT,
                     f"model {spec.name!r} needs {name}, which {lacking} may lack: it runs an older version, or has "
@@ -410,7 +410,7 @@ class Lifecycle:
 
     async def roll_back(self, caller: SessionProof, command: RollBack) -> ModelRecord:
         self._leader.require_leadership()
-        if command.discard and (nodes := ", ".join(f"node {node}" for node in self._leader.lacking(DISCARD))):
+        if command.discard and (nodes := nodes_without(DISCARD, self._leader.lacking)):
             raise Refusal(
                 Reason.CONFLICT,
                 f"{nodes} may be unable to discard parts: it runs an older version, or has not been reachable since "

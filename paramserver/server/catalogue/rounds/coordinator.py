@@ -26,7 +26,7 @@ from paramserver.server.catalogue.rounds.readiness import RosterProgress, RoundR
 from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
 from paramserver.server.catalogue.sessions import CommandResult, SessionProof
 from paramserver.server.catalogue.state import Member, ModelId, ModelRecord, RoundRecord
-from paramserver.server.features import GROUPS
+from paramserver.server.features import GROUPS, nodes_without
 from paramserver.server.shard.commands import HoldShard, SetView
 from paramserver.wire.block_runs import blocks_in, runs_of
 
@@ -89,7 +89,7 @@ class RoundCoordinator:
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
         self._check(found, generation, round_, member)
-        if not member.weight and (lacking := ", ".join(f"node {node}" for node in self._leader.lacking(GROUPS))):
+        if not member.weight and (lacking := nodes_without(GROUPS, self._leader.lacking)):
             cause = f"a member cannot be excluded from a round while {lacking} runs an older version"
             raise Refusal(Reason.CONFLICT, cause, field="weight", hint="upgrade all servers")
         self._leader.renew(caller, model, member.rank, member.lease_epoch, 0)
