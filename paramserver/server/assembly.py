@@ -39,6 +39,7 @@ from paramserver.server.rpc.node_client import WAITING, GrpcNodeClient
 from paramserver.server.rpc.orders import Orders
 from paramserver.server.rpc.pull import PullService
 from paramserver.server.rpc.reshape import ReshapeService
+from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.rpc.watch import LeadershipBoard, LeadershipListener, WatchService
@@ -104,7 +105,6 @@ class Assembly:
     ) -> None:
         cluster = identity.cluster
         self._spill = spill
-        self._limits = limits
         self._on_deleted = on_deleted
         self._identity = identity
         self._runtime = runtime
@@ -147,6 +147,8 @@ class Assembly:
         )
         self._internal = InternalService(self.groups, cluster, self._orders.order)
         freshness = Freshness(self.groups)
+        limits = limits or Limits()
+        self._capacity = StreamCapacity(limits, lambda group: [node for _, node in self.groups.places(group)])
         self.catalogue_leader = CatalogueLeader(
             catalogue,
             propose=self._propose_to_catalogue,
@@ -160,8 +162,8 @@ class Assembly:
             cluster=cluster,
             told=told,
             lacking=lacking,
+            check_streams=self._capacity.check_shrinking,
         )
-        limits = limits or Limits()
         self.busy = OverloadPolicy(limits)
         self._watchers = Quota(limits.watchers_max, "clients watch this node", limits, self.busy)
         self.data = DataService(
@@ -218,7 +220,7 @@ class Assembly:
                 cluster=me.cluster,
                 zone=me.zone,
                 members=lambda: self._members() if self._folder.activated else {},
-                limits=self._limits,
+                capacity=self._capacity,
             ).handlers(clients),
             self.data.handlers(clients),
             self._locks.handlers(clients),

@@ -45,6 +45,19 @@ def test_a_cluster_is_spread_over_its_zones_and_shrinks_during_training(tmp_path
         training.finish()
 
 
+def test_a_drain_is_rejected_if_the_remaining_servers_have_too_few_streams(tmp_path):
+    ones = {"w": np.ones(4096, np.float32)}
+    with (
+        Cluster(4, folder=tmp_path, options=replace(CALM, flags=(*CALM.flags, "--streams-max=5"))) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,
+    ):
+        with client.model("m", ones, optimizer=paramserver.sgd(1.0), ranks=3, rank=0, initial=ones, block_bytes=4096):
+            rejected = cluster.command("node", "drain", "4")
+        assert rejected.returncode != 0
+        assert "3 ranks of model 'm' need 6 push streams" in rejected.stderr
+        assert {node.state for node in members(cluster).nodes} == {"active"}
+
+
 def peak_bytes(pid):
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return 1024 * int(next(line for line in lines if line.startswith("VmHWM")).split()[1])

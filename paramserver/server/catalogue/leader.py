@@ -49,7 +49,13 @@ from paramserver.server.catalogue.locks.leases import LockLeases
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.changes import ModelChanges
 from paramserver.server.catalogue.models.lifecycle import Lifecycle
-from paramserver.server.catalogue.placement.administration import Administration, AdminRequest, DrainNode, TransferTo
+from paramserver.server.catalogue.placement.administration import (
+    Administration,
+    AdminRequest,
+    CheckStreams,
+    DrainNode,
+    TransferTo,
+)
 from paramserver.server.catalogue.placement.moved import Told, find
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey
 from paramserver.server.catalogue.placement.planning import PlacementPlan
@@ -134,6 +140,7 @@ class CatalogueLeader:
         confirm: Callable[[], Awaitable[object]] | None = None,
         told: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
+        check_streams: CheckStreams = lambda *_: None,
     ) -> None:
         """Connect the leader to the rest of the server.
 
@@ -153,6 +160,7 @@ class CatalogueLeader:
             told: Returns the addresses that nodes report, and the nodes that have certainly moved (see
                 `placement.moved`).
             lacking: Returns the nodes that may not support the named feature, optimizer or codec.
+            check_streams: Rejects a drain or rebalance that leaves too few nodes for a model's push streams.
         """
         self._machine = machine
         self._propose = propose
@@ -165,6 +173,7 @@ class CatalogueLeader:
         self._confirm = confirm
         self._told = told
         self.lacking = lacking
+        self._check_streams = check_streams
         self._leases = LeaseClock(lease_ms)
         self._leadership: Leadership | None = None
         self._held: dict[ModelId, int] = {}
@@ -509,7 +518,7 @@ class CatalogueLeader:
             return await self._commit(CommandEnvelope(command))
 
         mover = Mover(lambda: self._machine.placement, lambda: self._machine.groups, node_client, commit)
-        return Administration(self._machine, node_client, mover, self._cluster)
+        return Administration(self._machine, node_client, mover, self._cluster, self._check_streams)
 
     def _administering(self) -> Administration:
         administration = self.require_leadership().administration

@@ -31,7 +31,6 @@ from paramserver.server.catalogue.state import Member, ModelRecord, NodeRecord, 
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context, MethodHandlers, Unary
 from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.security.tokens import CALLER, check_model, forbidden, limited
 from paramserver.server.shard.commands import CheckpointOrigin
@@ -67,9 +66,9 @@ class CatalogueService:
         machine: CatalogueMachine | None,
         groups: Groups,
         cluster: bytes,
+        capacity: StreamCapacity,
         zone: str = "",
         members: Callable[[], Mapping[NodeId, NodeRecord]] = dict,
-        limits: Limits | None = None,
     ) -> None:
         self._leader = leader
         self._machine = machine
@@ -77,7 +76,7 @@ class CatalogueService:
         self._cluster = cluster
         self._zone = zone
         self._members = members
-        self._capacity = StreamCapacity(limits or Limits(), lambda group: [node for _, node in groups.places(group)])
+        self._capacity = capacity
 
     def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {

@@ -1,4 +1,4 @@
-"""Rejects a model or a rank whose push streams cannot all be open at once, because no step would ever complete.
+"""Rejects a model, a rank or a drain if the push streams could not all be open at once. No step would complete.
 
 Each rank needs one stream per Raft group of its model. For example, 100 ranks of a model with 6 groups on 3 nodes need
 at least 200 streams per node. The check assumes the best case, in which leadership is spread evenly. It also assumes
@@ -8,6 +8,7 @@ that all nodes have the same limits as this node. The check is not part of the r
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
 from paramserver.common.errors import Reason, Refusal
@@ -20,7 +21,7 @@ from paramserver.server.rpc.limits import Limits
 
 
 class StreamCapacity:
-    """Checks models and ranks against the limits. `nodes_of(group)` returns the nodes that host the group."""
+    """Checks models, ranks and drains against the limits. `nodes_of(group)` returns the nodes that host the group."""
 
     def __init__(self, limits: Limits, nodes_of: Callable[[GroupId], Sequence[NodeId]]) -> None:
         self._limits = limits
@@ -41,9 +42,7 @@ class StreamCapacity:
         """Track a rank claim while it runs. Raise `Refusal` if it would exceed the node's or the caller's limit."""
         identity = IDENTITY.get()
         if model.spec.mode is not Mode.PUBLISHED:
-            known = self._identities.get(model.model, {})
-            holders = {one: known.get(one) for one, lease in enumerate(model.leases) if lease.held}
-            holders |= {one: caller for of, one, caller in self._claiming if of == model.model} | {rank: identity}
+            holders = self._holders(model) | {rank: identity}
             led = self._led(len(model.groups), model.groups)
             self._check(model.spec, max(len(holders), _needed_ranks(model.spec)), led)
             self._check(model.spec, sum(one == identity for one in holders.values()), led, identity)
@@ -55,9 +54,32 @@ class StreamCapacity:
         finally:
             self._claiming.remove(claim)
 
+    def check_shrinking(self, model: ModelRecord, before: int, after: int) -> None:
+        """Raise `Refusal` if the model's ranks would exceed a limit when its groups are on `after` nodes.
+
+        The groups are now on `before` nodes. A change that does not add streams to the busiest node is always allowed.
+        """
+        led_before, led = (-(-len(model.groups) // max(1, nodes)) for nodes in (before, after))
+        if model.spec.mode is Mode.PUBLISHED or led <= led_before:
+            return
+        holders = self._holders(model)
+        try:
+            self._check(model.spec, max(len(holders), _needed_ranks(model.spec)), led)
+            for identity, ranks in Counter(filter(None, holders.values())).items():
+                self._check(model.spec, ranks, led, identity)
+        except Refusal as refusal:
+            message = f"too few streams on the {after} remaining nodes: {refusal.message}"
+            raise Refusal(Reason.CONFLICT, message, hint=refusal.hint) from None
+
     def keep_only(self, exists: Callable[[ModelId], bool]) -> None:
         """Forget deleted models."""
         self._identities = {model: known for model, known in self._identities.items() if exists(model)}
+
+    def _holders(self, model: ModelRecord) -> dict[int, str]:
+        """Map each rank that is held or being claimed to its identity, which is empty if this node does not know it."""
+        known = self._identities.get(model.model, {})
+        holders = {rank: known.get(rank, "") for rank, lease in enumerate(model.leases) if lease.held}
+        return holders | {rank: caller for of, rank, caller in self._claiming if of == model.model}
 
     def _led(self, shards: int, groups: Sequence[GroupId]) -> int:
         """Return the minimum number of the model's groups that the busiest node must lead."""

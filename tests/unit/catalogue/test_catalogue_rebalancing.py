@@ -19,8 +19,11 @@ from paramserver.server.catalogue.placement.administration import (
 )
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import Reshape
+from paramserver.server.rpc.limits import Limits
+from paramserver.server.rpc.stream_capacity import StreamCapacity
 from tests.unit import skipping
 from tests.unit.catalogue.shape import SECRET, FakeCluster
+from tests.unit.shard.kit import model_spec
 
 GB = 10**9
 
@@ -208,6 +211,29 @@ def test_a_move_counts_the_replicas_that_are_on_their_way():
     assert "too little memory for a replica of group 2 (1.00 GB)" in rejected(cluster, MoveReplica(2, 3, 4))
     cluster.memory = dict.fromkeys(range(1, 5), 2 * GB)
     assert "and no other node has room" in rejected(cluster, Rebalance())
+
+
+def plan_with_streams(cluster, wanted, streams_max):
+    capacity = StreamCapacity(Limits(streams_max=streams_max), cluster.nodes_of)
+    admin = Administration(cluster.machine, cluster, cluster.mover(), b"c", capacity.check_shrinking)
+    return asyncio.run(admin.plan(wanted))
+
+
+@pytest.mark.parametrize("wanted", [DrainNode(4), Rebalance((4,)), Rebalance((4,), True)], ids=repr)
+def test_a_drain_must_leave_enough_streams_unless_the_node_is_down(wanted):
+    cluster = cluster_of(4)
+    create(cluster, model_spec(ranks=100, blocks=4))
+    assert plan_with_streams(cluster, wanted, 200).reshape.moves
+    with pytest.raises(Refusal, match=r"3 remaining nodes: 100 ranks .* need 200 push streams .* --streams-max is 199"):
+        plan_with_streams(cluster, wanted, 199)
+    cluster.down, cluster.groups[4].leader = {4}, 1
+    assert plan_with_streams(cluster, wanted, 199).reshape.moves
+
+
+def test_a_cluster_with_too_few_streams_can_grow():
+    cluster = cluster_of(3, 12, added=(4,))
+    create(cluster, model_spec(ranks=100, blocks=12))
+    assert plan_with_streams(cluster, Rebalance(), 100).reshape.moves
 
 
 def admit(cluster, spec, admission=None):

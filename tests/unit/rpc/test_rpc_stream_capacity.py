@@ -63,3 +63,13 @@ def test_an_elastic_model_rejects_only_the_worker_that_is_one_too_many():
     with checks.claiming(elastic, 7), pytest.raises(Refusal, match="9 ranks"):
         claim(checks, elastic, 8, "job")
     claim(checks, elastic, 8, "job")
+
+
+def test_a_drain_must_leave_enough_streams_for_the_ranks_of_each_identity():
+    checks, elastic = capacity(nodes=3), model(ranks=64, mode=Mode.ELASTIC)
+    for rank in range(10):
+        claim(checks, elastic, rank, "job")
+    checks.check_shrinking(elastic, 3, 2)
+    claim(checks, elastic, 10, "job")
+    with pytest.raises(Refusal, match=r"11 ranks of job .* 264 push streams .* 257 of --streams-max 384"):
+        checks.check_shrinking(elastic, 3, 2)

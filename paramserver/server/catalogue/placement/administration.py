@@ -27,7 +27,7 @@ from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Leftover, Reshape
 from paramserver.server.catalogue.placement.replica_moves import Mover
 from paramserver.server.catalogue.sessions import CommandResult
-from paramserver.server.catalogue.state import NodeRecord
+from paramserver.server.catalogue.state import ModelRecord, NodeRecord
 
 log = logging.getLogger(__name__)
 
@@ -84,14 +84,25 @@ AdminRequest: TypeAlias = (
     AddNode | RemoveNode | ReplaceNode | DrainNode | MoveReplica | CancelMove | TransferTo | Rebalance
 )
 
+CheckStreams: TypeAlias = Callable[[ModelRecord, int, int], None]
+"""Receives a model and the number of nodes with its groups before and after a change. It may raise `Refusal`."""
+
 
 class Administration:
     """Plans and starts changes during one term of group 0's leader. `cluster` is the cluster's id."""
 
-    def __init__(self, machine: CatalogueMachine, node_client: NodeClient, mover: Mover, cluster: bytes) -> None:
+    def __init__(
+        self,
+        machine: CatalogueMachine,
+        node_client: NodeClient,
+        mover: Mover,
+        cluster: bytes,
+        check_streams: CheckStreams = lambda *_: None,
+    ) -> None:
         self._machine = machine
         self._node_client = node_client
         self._cluster = cluster
+        self._check_streams = check_streams
         self.mover = mover
         self._footprints = Footprints()
         self._rebalancing = asyncio.Lock()
@@ -115,7 +126,7 @@ class Administration:
             case Rebalance():
                 if before.directory != placement.directory:  # The cluster changed during the survey.
                     return await self.plan(request, dry_run=dry_run)
-                return rebalancing.plan(placement, survey, request, dry_run=dry_run)
+                return self._with_enough_streams(rebalancing.plan(placement, survey, request, dry_run=dry_run), survey)
             case AddNode(address=address):
                 return planning.add(placement, survey, _present(newcomer), address)
             case RemoveNode(node):
@@ -128,7 +139,7 @@ class Administration:
             case DrainNode(node, leaders_only=True):
                 return planning.drain_leaders(placement, survey, node)
             case DrainNode(node):
-                return draining.drain(placement, survey, node)
+                return self._with_enough_streams(draining.drain(placement, survey, node), survey)
             case MoveReplica(group, from_node, to_node):
                 return planning.move(placement, survey, group, from_node, to_node)
             case CancelMove(group):
@@ -157,6 +168,20 @@ class Administration:
         return moves
 
     # --- helpers
+
+    def _with_enough_streams(self, plan: PlacementPlan, survey: Survey) -> PlacementPlan:
+        """Return the plan, or raise `Refusal` if some model's ranks could not all open their streams afterwards.
+
+        Only nodes that are up count, so a dead node can always be drained.
+        """
+        now = {group: observed.voter_nodes() for group, observed in survey.groups.items()}
+        for model in self._machine.models.values():
+            before, after = (
+                len({node for group in model.groups for node in layout[group]} & survey.up)
+                for layout in (now, {**now, **plan.layout})
+            )
+            self._check_streams(model, before, after)
+        return plan
 
     async def _transfer(self, transfer: LeaderTransfer) -> None:
         observed = await self._node_client.look(transfer.group)

@@ -26,6 +26,7 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan
     balance = Balance(hosts, layout, survey.reserved)
     staying = sum(not host.leaving for host in hosts.values())
     moves, regroups, steps, arithmetic = [], [], [], []
+    final = dict(layout)
     for group, observed in planning.all_groups(survey):
         moving, voters = placement.move_of(group), layout[group]
         if moving is not None and moving.from_node == number:
@@ -41,6 +42,7 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan
                 crowds = best is not None and best[0] > 0 and not balance.crowding(kept) and survey.up >= set(kept)
                 if number not in kept and (len(voters) > staying or crowds):
                     regroups.append(planning.regroup(observed, kept))
+                    final[group] = kept
                     scarce = "nodes remain" if len(voters) > staying else "nodes remain in some zones"
                     steps.append(f"group {group}: too few {scarce}, so keep only its voters on {nodes_of(kept)}")
                     continue
@@ -51,6 +53,7 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan
                 raise _too_few_nodes(placement, survey, observed, number, len(balance.targets))
             crowding, _, target = best
             balance.count(group, number, target)
+            final[group] = tuple(target if one == number else one for one in voters)
             moves.append(planning.wanted_move(observed, replica, number, node.node_uuid, target))
             steps.append(planning.swap_step(observed, replica, number, target))
             if crowding > balance.crowding(voters):
@@ -62,7 +65,7 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan
     if not moves and not regroups:
         steps.append(f"record that node {number} receives no replicas; it holds none")
     reshape = Reshape(f"drain node {number}", nodes, tuple(moves))
-    return PlacementPlan(reshape, (), tuple(steps), tuple(arithmetic), tuple(regroups))
+    return PlacementPlan(reshape, (), tuple(steps), tuple(arithmetic), tuple(regroups), layout=final)
 
 
 def _too_few_nodes(

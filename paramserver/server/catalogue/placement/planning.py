@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import field, replace
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
@@ -66,6 +66,8 @@ class PlacementPlan:
     regroups: tuple[Regroup, ...] = ()
     strays: tuple[Leftover, ...] = ()
     progress: RebalanceProgress | None = None
+    layout: Layout = field(default_factory=dict)
+    """For a drain or rebalance, the nodes of each group's voters once all moves are complete."""
 
 
 # --- quorums

@@ -93,7 +93,9 @@ def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: b
         outcome=(*_outcome(survey, hosts, layouts[-1], led=not request.drain_only), *warnings),
     )
     reshape = Reshape(why, marked, moves, cancel) if marked or moves or cancel else None
-    return replace(now, reshape=reshape, steps=tuple(steps), arithmetic=arithmetic, progress=progress)
+    return replace(
+        now, reshape=reshape, steps=tuple(steps), arithmetic=arithmetic, progress=progress, layout=layouts[-1]
+    )
 
 
 @lru_cache(maxsize=1)
