@@ -21,6 +21,7 @@ from paramserver.admin.backup_folder import BackupError, Progress, StoredToken
 from paramserver.model.spec import Mode
 from paramserver.model.versions import needed_together
 from paramserver.numerics.optimizers import Replace
+from paramserver.wire.messages import read
 from paramserver.worker.api.client import Client
 from paramserver.worker.checkpoint.save import SMALLEST_LEASE_MS, Saved
 from paramserver.worker.cluster.catalogue import Description, PinGrant, PublishedVersion, published_of, rates_of
@@ -61,9 +62,7 @@ class Cut:
         self._lease_ms = answer.lease_ms
         self.lock_token: int = answer.lock_token
         self._held = {_held(published_of(one.model)[-1]) for one in answer.models if one.model.published}
-        self.tokens = tuple(
-            StoredToken(one.token, one.digest.hex(), one.role, one.models, one.ends_s) for one in answer.tokens
-        )
+        self.tokens = tuple(read(StoredToken, one, digest=one.digest.hex()) for one in answer.tokens)
         self.trained: list[Description] = []
         self.published: list[Description] = []
         self.without: list[str] = []

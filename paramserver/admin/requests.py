@@ -26,6 +26,7 @@ from paramserver.net.one_cluster import addresses_of, identity_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from paramserver.wire.block_runs import blocks_in, runs_of
+from paramserver.wire.messages import build, read
 
 ATTEMPT_TIMEOUT_S = 5.0
 LEARN_TIMEOUT_S = 5.0
@@ -237,8 +238,7 @@ class Admin:
             self._sequence += 1
             request.session, request.sequence, request.secret = self._session, self._sequence, self._secret
         answer = self._ask("Reshape", request)
-        planned = PlannedChange(tuple(answer.steps), tuple(answer.arithmetic), tuple(answer.moves))
-        return RebalanceRound(planned, answer.settled, answer.moves_left, answer.waiting, tuple(answer.outcome))
+        return read(RebalanceRound, answer, planned=read(PlannedChange, answer))
 
     def create_token(self, role: str, models: str = "", life_s: int = 0) -> tuple[str, TokenList]:
         """Create a token, and return its full text and the new list of tokens.
@@ -260,16 +260,7 @@ class Admin:
 
     def restore_tokens(self, tokens: Sequence[StoredToken], *, check_only: bool = False) -> tuple[int, ...]:
         """Restore tokens into a cluster that has no other tokens. Return the nodes that have not confirmed them."""
-        made = [
-            pb.AccessToken(
-                token=one.token,
-                digest=bytes.fromhex(one.digest),
-                role=one.role,
-                models=one.models,
-                ends_s=one.ends_s,
-            )
-            for one in tokens
-        ]
+        made = [build(pb.AccessToken, one, digest=bytes.fromhex(one.digest)) for one in tokens]
         return tuple(self._ask("Restore", pb.RestoreRequest(tokens=made, check_only=check_only)).behind)
 
     def restore_lock_token(self, floor: int) -> bool:
@@ -391,23 +382,12 @@ def _refusal(error: grpc.RpcError, address: str) -> Refusal:
 
 
 def _tokens(message: pb.TokensResponse) -> TokenList:
-    found = [TokenView(one.token, TOKEN_ROLES[one.role - 1], one.models, one.ends_s) for one in message.tokens]
+    found = [read(TokenView, one, role=TOKEN_ROLES[one.role - 1]) for one in message.tokens]
     return TokenList(tuple(found), tuple(message.behind))
 
 
 def _view(message: pb.MembersDescription) -> ClusterView:
-    groups = tuple(
-        GroupView(
-            group.group,
-            group.leader_node,
-            group.term,
-            tuple(
-                MemberView(one.replica, one.node, ROLES.get(one.role, "unknown"), one.match_index)
-                for one in group.members
-            ),
-        )
-        for group in message.groups
-    )
+    groups = tuple(read(GroupView, group, members=tuple(map(_member, group.members))) for group in message.groups)
     up, behind = set(message.up), set(message.behind)
     nodes = tuple(
         NodeView(
@@ -422,11 +402,8 @@ def _view(message: pb.MembersDescription) -> ClusterView:
         )
         for node in message.nodes
     )
-    moves = tuple(
-        MoveView(
-            one.move, one.group, one.replica, one.from_node, one.to_node, one.stage, one.cancelled, one.why, one.trouble
-        )
-        for one in message.moves
-    )
-    leftovers = tuple(LeftoverView(one.group, one.replica, one.node, one.trouble) for one in message.leftovers)
-    return ClusterView(message.directory, nodes, groups, moves, leftovers)
+    return read(ClusterView, message, nodes=nodes, groups=groups)
+
+
+def _member(message: pb.GroupMember) -> MemberView:
+    return read(MemberView, message, role=ROLES.get(message.role, "unknown"))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import field, fields, replace
+from dataclasses import field, replace
 from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
@@ -22,6 +22,7 @@ from paramserver.net import channels, tls, tls_problems
 from paramserver.net.identity import ClusterIdentity, check
 from paramserver.net.one_cluster import addresses_of, identity_of, one_cluster
 from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
+from paramserver.wire.messages import read
 from paramserver.wire.table_usage import TableUsage
 
 if TYPE_CHECKING:
@@ -373,75 +374,21 @@ def cause_of(error: grpc.RpcError, address: str) -> str:
 
 
 def _node(message: paramserver_pb2.NodeStatus) -> NodeSnapshot:
-    return NodeSnapshot(
-        node=message.node,
-        address=message.address,
+    return read(
+        NodeSnapshot,
+        message,
         cluster=message.cluster.hex(),
         node_uuid=message.node_uuid.hex(),
-        incarnation=message.incarnation,
-        version=message.version,
-        durability=message.durability,
-        kernels=message.kernels or "numpy",
-        groups=tuple(sorted((_group(group) for group in message.groups), key=lambda group: group.group)),
-        models=tuple(_model(model) for model in message.models),
-        alarms=tuple(message.alarms),
+        groups=tuple(sorted(map(_group, message.groups), key=lambda group: group.group)),
         counters=dict(message.counters),
         gauges=dict(message.gauges),
+        # Older servers do not report these three fields.
+        kernels=message.kernels or "numpy",
         state=message.state or "serving",
-        disk_full=message.disk_full,
-        zone=message.zone,
         protocol=message.protocol or "raft",
     )
 
 
 def _group(message: paramserver_pb2.GroupState) -> GroupSnapshot:
-    return GroupSnapshot(
-        group=message.group,
-        replica=message.replica,
-        role=message.role,
-        term=message.term,
-        leader_node=message.leader_node,
-        commit_index=message.commit_index,
-        applied_index=message.applied_index,
-        last_index=message.last_index,
-        snapshot_index=message.snapshot_index,
-        flushed_index=message.flushed_index,
-        problem=message.problem,
-        state_bytes=message.state_bytes,
-        blocks=tuple(
-            BlockSnapshot(model=block.model, block=block.block, version=block.version, digest=block.digest)
-            for block in message.blocks
-        ),
-        first_index=message.first_index,
-        members=tuple(
-            MemberSnapshot(one.replica, one.node, ROLES.get(one.role, "unknown"), one.match_index)
-            for one in message.members
-        ),
-        configuration_index=message.configuration_index,
-        joint=message.joint,
-        next_replica=message.next_replica,
-        transferee=message.transferee,
-        quiesced=message.quiesced,
-        forgetful=message.forgetful,
-        storage_stalled=message.storage_stalled,
-        distrusted=message.distrusted,
-        removed=message.removed,
-        block_count=message.block_count,
-        weight_bytes=message.weight_bytes,
-        serving=message.serving,
-        tables=tuple(map(TableUsage.of, message.tables)),
-        load=LoadSnapshot(**{field.name: getattr(message.load, field.name) for field in fields(LoadSnapshot)}),
-    )
-
-
-def _model(message: paramserver_pb2.ModelState) -> ModelSnapshot:
-    return ModelSnapshot(
-        model=message.model,
-        generation=message.generation,
-        name=message.name,
-        open=message.open,
-        parameters=message.parameters,
-        view=message.view,
-        ranks=tuple(RankSnapshot(one.rank, one.lease_epoch, one.held, one.session) for one in message.ranks),
-        shards=tuple(ShardSnapshot(one.group, one.first_block, one.blocks, one.stride) for one in message.shards),
-    )
+    members = tuple(read(MemberSnapshot, one, role=ROLES.get(one.role, "unknown")) for one in message.members)
+    return read(GroupSnapshot, message, members=members, tables=tuple(map(TableUsage.of, message.tables)))

@@ -17,6 +17,7 @@ from paramserver.numerics.optimizers import KINDS, OPTIMIZERS, OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Codec
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import build, read
 
 E = TypeVar("E")
 
@@ -212,8 +213,8 @@ def valid_spec_from_proto(message: Any) -> ModelSpec:
 
 
 def view_to_proto(view: RankView) -> Any:
-    return pb.View(number=view.number, first_step=view.first_step, lease_epochs=view.lease_epochs, weights=view.weights)
+    return build(pb.View, view)
 
 
 def view_from_proto(message: Any) -> RankView:
-    return RankView(message.number, message.first_step, tuple(message.lease_epochs), tuple(message.weights))
+    return read(RankView, message)

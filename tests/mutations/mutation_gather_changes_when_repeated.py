@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.messages import read
 from paramserver.server.rpc.rank_values import RankValuesService
 from paramserver.server.shard.rank_values import AddGathered, RankValues
+from paramserver.wire.messages import read
 
 NAME = "gather_changes_when_repeated"
 HAZARD = "31: a gather changes after it was complete (S18)"

@@ -19,6 +19,7 @@ from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs, blocks_in, runs_of, shard_blocks
+from paramserver.wire.messages import read
 from paramserver.wire.protos import RankView, check_spec_size, spec_from_proto, spec_to_proto, view_from_proto
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls
@@ -302,7 +303,7 @@ class Catalogue:
             placement_epoch=message.placement_epoch,
             view=view_from_proto(message.view),
             open=message.open,
-            ranks=tuple(RankHolder(one.rank, one.lease_epoch, one.held, one.session) for one in message.ranks),
+            ranks=tuple(read(RankHolder, one) for one in message.ranks),
             rates=rates_of(message),
             published=published_of(message),
             rollbacks=message.rollbacks,
@@ -312,7 +313,7 @@ class Catalogue:
     async def claim_initialization(self, model: Description) -> InitClaim:
         request = pb.ClaimInitializationRequest(model=model.model, generation=model.generation)
         answer = await self._of(model, self._command(Method.CLAIM_INITIALIZATION, request))
-        return InitClaim(answer.granted, answer.epoch, answer.open, answer.holder, answer.lease_ends_ms)
+        return read(InitClaim, answer)
 
     async def open(self, model: Description, epoch: int) -> Description:
         request = pb.OpenModelRequest(model=model.model, generation=model.generation, epoch=epoch)
@@ -323,7 +324,7 @@ class Catalogue:
     async def claim_rank(self, model: Description, rank: int) -> RankGrant:
         request = pb.ClaimRankRequest(model=model.model, generation=model.generation, rank=rank)
         answer = await self._of(model, self._command(Method.CLAIM_RANK, request))
-        return RankGrant(answer.lease_epoch, view_from_proto(answer.view), answer.lowest_version, answer.lease_ms)
+        return read(RankGrant, answer)
 
     async def release_rank(self, model: Description, rank: int, lease_epoch: int) -> None:
         request = pb.ReleaseRankRequest(model=model.model, rank=rank, lease_epoch=lease_epoch)
@@ -378,7 +379,7 @@ class Catalogue:
         while True:
             try:
                 answer = await self._of(model, self._command(Method.PIN_MODEL, request))
-                return PinGrant(answer.pin, answer.step, answer.lease_ms)
+                return read(PinGrant, answer)
             except FailedPrecondition as error:
                 # Subscribers that copy tables pin briefly and often, so they and saves wait for each other.
                 if not model.spec.tables or "is being saved" not in error.cause:
@@ -422,19 +423,7 @@ class Catalogue:
         while True:
             request = pb.ListModelsRequest(after=found[-1].name if found else "")
             answer = await self._call(Method.LIST_MODELS, request)
-            found += [
-                ModelSummary(
-                    name=one.name,
-                    model=one.model,
-                    generation=one.generation,
-                    parameters=one.parameters,
-                    open=one.open,
-                    ranks=one.ranks,
-                    ranks_held=one.ranks_held,
-                    optimizer=one.optimizer,
-                )
-                for one in answer.models
-            ]
+            found += [read(ModelSummary, one) for one in answer.models]
             if not answer.more or not answer.models:
                 return found
 
@@ -523,9 +512,4 @@ def rates_of(message: Any) -> tuple[tuple[int, float], ...]:
 
 
 def published_of(message: Any) -> tuple[PublishedVersion, ...]:
-    return tuple(
-        PublishedVersion(
-            one.epoch, one.version, one.digest, one.layout, one.weights, one.size, one.delta, one.delta_size
-        )
-        for one in message.published
-    )
+    return tuple(read(PublishedVersion, one) for one in message.published)

@@ -36,10 +36,10 @@ from paramserver.server.catalogue.state import (
     SessionId,
 )
 from paramserver.server.catalogue.tokens.records import RevokeToken
-from paramserver.server.messages import fill, read
 from paramserver.server.shard.commands import CheckpointOrigin, ReviseTables
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs
+from paramserver.wire.messages import build, fill, read
 from paramserver.wire.protos import spec_from_proto, spec_to_proto
 
 PREFIX = b"\x20\x01"
@@ -368,6 +368,10 @@ _PLAIN: dict[str, type[Any]] = {
     "raise_lock_token": RaiseLockToken,
     "pass_barrier": PassBarrier,
     "revise_tables": ReviseTables,
+    "reshape": Reshape,
+    "set_roster": SetRoster,
+    "restore_history": RestoreHistory,
+    "take_cut": TakeCut,
 }
 """The commands that `fill` and `read` convert, by their field name in `CatalogueCommand`."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}
@@ -386,37 +390,10 @@ def encode(envelope: CommandEnvelope) -> bytes:
             message.create_model.CopyFrom(spec_to_proto(spec))
             message.placement_rule = int(rule)
         case LoadModel(spec, loaded, rule):
-            rates = protos.from_rates(loaded.rates)
-            message.load_model.CopyFrom(pb.LoadModelWish(spec=spec_to_proto(spec), step=loaded.step, rates=rates))
+            message.load_model.CopyFrom(build(pb.LoadModelWish, loaded, spec=spec_to_proto(spec)))
             message.placement_rule = int(rule)
-        case Reshape() as reshape:
-            message.reshape.CopyFrom(protos.from_reshape(reshape))
         case MoveEnded(move, group, members, done):
             message.move_ended.CopyFrom(pb.MoveEnded(move=move, members=protos.from_members(group, members), done=done))
-        case SetRoster() as roster:
-            on_it = [protos.from_roster_member(member) for member in roster.members]
-            message.set_roster.CopyFrom(
-                pb.SetRoster(
-                    model=roster.model,
-                    generation=roster.generation,
-                    view=roster.view,
-                    round=roster.round,
-                    members=on_it,
-                    before=protos.from_blocks(roster.before),
-                )
-            )
-        case RestoreHistory() as history:
-            message.restore_history.CopyFrom(
-                pb.RestoreHistory(
-                    model=history.model,
-                    generation=history.generation,
-                    rounds=map(protos.from_round, history.rounds),
-                    epochs=history.epochs,
-                )
-            )
-        case TakeCut(session, wishes):
-            pins = [pb.PinWish(model=one.model, generation=one.generation, step=one.step) for one in wishes]
-            message.take_cut.CopyFrom(pb.TakeCut(session=session, pins=pins))
         case plain:
             fill(getattr(message, _PLAIN_NAMES[type(plain)]), plain)
     return PREFIX + message.SerializeToString(deterministic=True)
@@ -444,30 +421,16 @@ def _command(message: pb.CatalogueCommand) -> Command:
             return CreateModel(spec_from_proto(message.create_model), ShardingRule(message.placement_rule))
         case "load_model":
             load = message.load_model
-            loaded = CheckpointOrigin(load.step, protos.to_rates(load.rates))
+            loaded = read(CheckpointOrigin, load)
             return LoadModel(spec_from_proto(load.spec), loaded, ShardingRule(message.placement_rule))
         case "reshape":
-            return protos.to_reshape(message.reshape)
+            return read(Reshape, message.reshape, nodes=tuple(map(protos.to_node, message.reshape.nodes)))
         case "move_ended":
             ended = message.move_ended
             group, members = protos.to_members(ended.members)
             return MoveEnded(ended.move, group, members, ended.done)
-        case "set_roster":
-            roster = message.set_roster
-            on_it, before = protos.to_roster(roster.members), protos.to_blocks(roster.before)
-            return SetRoster(roster.model, roster.generation, roster.view, roster.round, on_it, before)
-        case "restore_history":
-            return history_of(message.restore_history)
-        case "take_cut":
-            cut = message.take_cut
-            return TakeCut(cut.session, tuple(PinModel(one.model, one.generation, one.step) for one in cut.pins))
         case None:
             raise BadCommand("an unknown kind of command")
         case plain:
             command: Command = read(_PLAIN[plain], getattr(message, plain))
             return command
-
-
-def history_of(message: pb.RestoreHistory) -> RestoreHistory:
-    rounds = tuple(map(protos.to_round, message.rounds))
-    return RestoreHistory(message.model, message.generation, rounds, tuple(message.epochs))

@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Payload
 from paramserver.consensus.storage.errors import UnknownFormat
-from paramserver.server import messages
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.locks.records import Locks, PassBarrier, QueueEntry
 from paramserver.server.catalogue.placement.records import GroupMembers, Leftover, Move, Placement
@@ -23,16 +21,16 @@ from paramserver.server.catalogue.state import (
     AccessToken,
     DeletedModel,
     InitializationLease,
+    Lease,
     ModelRecord,
     NodeRecord,
     PinRecord,
-    PinStage,
-    RateChange,
-    RateStage,
+    RoundRecord,
 )
 from paramserver.server.shard.commands import CheckpointOrigin
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.protos import spec_from_proto, view_from_proto
+from paramserver.wire import messages
+from paramserver.wire.protos import spec_from_proto
 
 FORMAT = 4
 WITH_TOKENS = 5
@@ -94,9 +92,9 @@ def write(
         for node in placement.nodes.values():
             yield pb.CatalogueRecord(node=protos.from_node(node))
         for move in placement.moves.values():
-            yield pb.CatalogueRecord(move=protos.from_move(move))
+            yield pb.CatalogueRecord(move=messages.build(pb.MoveRecord, move))
         for leftover in placement.leftovers:
-            yield pb.CatalogueRecord(leftover=protos.from_leftover(leftover))
+            yield pb.CatalogueRecord(leftover=messages.build(pb.LeftoverRecord, leftover))
         for group, replica in placement.next_replica.items():
             yield pb.CatalogueRecord(next_replica=pb.NextReplica(group=group, replica=replica))
         for group, members in placement.groups.items():
@@ -108,12 +106,11 @@ def write(
         for model in described:
             yield pb.CatalogueRecord(model=_from_model(model))
         for gone in leaving:
-            record = pb.LeavingRecord(model=gone.model, generation=gone.generation, groups=sorted(gone.groups))
-            yield pb.CatalogueRecord(leaving=record)
+            yield pb.CatalogueRecord(leaving=messages.build(pb.LeavingRecord, gone))
         for claim in locks.claims():
-            yield pb.CatalogueRecord(claim=pb.ClaimRecord(**asdict(claim)))
+            yield pb.CatalogueRecord(claim=messages.build(pb.ClaimRecord, claim))
         for barrier in locks.barriers.values():
-            yield pb.CatalogueRecord(barrier=pb.PassBarrier(**asdict(barrier)))
+            yield pb.CatalogueRecord(barrier=messages.build(pb.PassBarrier, barrier))
 
     chunk = bytearray()
     for record in records():
@@ -159,12 +156,11 @@ def read(chunks: Iterable[Payload]) -> CatalogueContents:
             case "model":
                 models.append(_to_model(record.model))
             case "leaving":
-                gone = record.leaving
-                leaving.append(DeletedModel(gone.model, gone.generation, frozenset(gone.groups)))
+                leaving.append(messages.read(DeletedModel, record.leaving))
             case "move":
-                moves.append(protos.to_move(record.move))
+                moves.append(messages.read(Move, record.move))
             case "leftover":
-                leftovers.append(protos.to_leftover(record.leftover))
+                leftovers.append(messages.read(Leftover, record.leftover))
             case "next_replica":
                 next_replica[record.next_replica.group] = record.next_replica.replica
             case "members":
@@ -219,47 +215,21 @@ def _records(chunks: Iterable[Payload]) -> Iterator[pb.CatalogueRecord]:
 
 
 def _from_session(session: SessionRecord) -> pb.SessionRecord:
-    return pb.SessionRecord(
-        session=session.session,
-        client=session.client,
-        secret_digest=session.secret_digest,
-        name=session.name,
-        forgotten=session.forgotten,
-        answers=[pb.SessionAnswer(sequence=number, result=_from_answer(answer)) for number, answer in session.answers],
-    )
+    answers = [pb.SessionAnswer(sequence=number, result=_from_answer(answer)) for number, answer in session.answers]
+    return messages.build(pb.SessionRecord, session, answers=answers)
 
 
 def _to_session(record: pb.SessionRecord) -> SessionRecord:
-    return SessionRecord(
-        session=record.session,
-        client=record.client,
-        secret_digest=record.secret_digest,
-        name=record.name,
-        forgotten=record.forgotten,
-        answers=tuple((one.sequence, _to_answer(one.result)) for one in record.answers),
-    )
+    answers = tuple((one.sequence, _to_answer(one.result)) for one in record.answers)
+    return messages.read(SessionRecord, record, answers=answers)
 
 
 def _from_answer(answer: CommandResult) -> pb.CatalogueResult:
-    return pb.CatalogueResult(
-        ok=answer.ok,
-        reason=answer.reason,
-        message=answer.message,
-        value=answer.value,
-        view=pb.View(number=answer.view),
-        holder=str(answer.holder),
-    )
+    return messages.build(pb.CatalogueResult, answer, view=pb.View(number=answer.view), holder=str(answer.holder))
 
 
 def _to_answer(result: pb.CatalogueResult) -> CommandResult:
-    return CommandResult(
-        ok=result.ok,
-        reason=result.reason,
-        message=result.message,
-        value=result.value,
-        view=result.view.number,
-        holder=int(result.holder or 0),
-    )
+    return messages.read(CommandResult, result, view=result.view.number, holder=int(result.holder or 0))
 
 
 def _from_model(model: ModelRecord) -> pb.ModelRecord:
@@ -267,49 +237,22 @@ def _from_model(model: ModelRecord) -> pb.ModelRecord:
         description=protos.from_model(model),
         created=sorted(model.created),
         initialization_session=model.initialization.session,
-        pin=_from_pin(model.pin),
-        loaded=_from_loaded(model.loaded),
-        rounds=map(protos.from_round, model.rounds),
+        pin=None if model.pin is None else messages.build(pb.PinRecord, model.pin),
+        loaded=None if model.loaded is None else messages.build(pb.LoadedRecord, model.loaded),
+        rounds=[messages.build(pb.RoundRecord, one) for one in model.rounds],
     )
 
 
 def _to_model(record: pb.ModelRecord) -> ModelRecord:
     description = record.description
-    return ModelRecord(
-        model=description.model,
-        generation=description.generation,
+    return messages.read(
+        ModelRecord,
+        description,
         spec=spec_from_proto(description.spec),
-        shards=protos.to_shards(description.shards),
-        placement_epoch=description.placement_epoch,
-        view=view_from_proto(description.view),
-        leases=protos.to_leases(description.ranks),
+        leases=tuple(Lease(one.lease_epoch, one.session, one.held) for one in description.ranks),
         created=frozenset(record.created),
-        open=description.open,
         initialization=InitializationLease(description.initialization_epoch, record.initialization_session),
-        rates=tuple(
-            RateChange(one.number, one.step, one.learning_rate, RateStage(one.stage)) for one in description.rates
-        ),
-        pin=_to_pin(record.pin) if record.HasField("pin") else None,
-        loaded=_to_loaded(record.loaded) if record.HasField("loaded") else None,
-        published=protos.to_published(description.published),
-        rollbacks=description.rollbacks,
-        rounds=tuple(map(protos.to_round, record.rounds)),
+        pin=messages.read(PinRecord, record.pin) if record.HasField("pin") else None,
+        loaded=messages.read(CheckpointOrigin, record.loaded) if record.HasField("loaded") else None,
+        rounds=tuple(messages.read(RoundRecord, one) for one in record.rounds),
     )
-
-
-def _from_loaded(loaded: CheckpointOrigin | None) -> pb.LoadedRecord | None:
-    return None if loaded is None else pb.LoadedRecord(step=loaded.step, rates=protos.from_rates(loaded.rates))
-
-
-def _to_loaded(record: pb.LoadedRecord) -> CheckpointOrigin:
-    return CheckpointOrigin(record.step, protos.to_rates(record.rates))
-
-
-def _from_pin(pin: PinRecord | None) -> pb.PinRecord | None:
-    if pin is None:
-        return None
-    return pb.PinRecord(number=pin.number, step=pin.step, session=pin.session, stage=int(pin.stage))
-
-
-def _to_pin(record: pb.PinRecord) -> PinRecord:
-    return PinRecord(record.number, record.step, record.session, PinStage(record.stage))

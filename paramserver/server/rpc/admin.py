@@ -17,7 +17,7 @@ from paramserver.consensus.core.interface import Status
 from paramserver.consensus.core.protocols import RAFT
 from paramserver.numerics import kernels
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.protos import from_lease, from_shard
+from paramserver.server.catalogue.protos import from_lease
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.load import Load
 from paramserver.server.rpc.backup import BackupService
@@ -29,6 +29,7 @@ from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.tables.usage import table_states
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import build
 
 SERVICE = "paramserver.v1.Admin"
 BLOCKS_MAX = 20_000
@@ -259,5 +260,5 @@ def _model(model: ModelRecord) -> pb.ModelState:
         parameters=model.spec.parameters,
         ranks=[from_lease(rank, lease) for rank, lease in enumerate(model.leases)],
         view=model.view.number,
-        shards=[from_shard(shard) for shard in model.shards],
+        shards=[build(pb.Shard, shard) for shard in model.shards],
     )

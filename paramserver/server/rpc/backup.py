@@ -15,7 +15,7 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import NodeId
 from paramserver.model.spec import Mode
 from paramserver.server.catalogue import protos
-from paramserver.server.catalogue.commands import history_of
+from paramserver.server.catalogue.commands import RestoreHistory
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import SessionProof
@@ -26,6 +26,7 @@ from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.tokens import without_certificates
 from paramserver.server.security.clock import ClusterClock
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import read
 
 NUMBER_MAX = 2**62
 """The limit on restored view numbers and lease epochs, which keep increasing after the restore."""
@@ -83,7 +84,7 @@ class BackupService:
 
     async def _restore_history(self, message: pb.RestoreHistory) -> None:
         self._check_known(RESTORED)
-        history = history_of(message)
+        history = read(RestoreHistory, message)
         if any(not 0 < number < NUMBER_MAX for number in (*(one.view for one in history.rounds), *history.epochs)):
             raise invalid("history", f"views and epochs from 1 to {NUMBER_MAX - 1}", "others")
         await self._leader.commit(history)

@@ -28,13 +28,13 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.catalogue.state import Member, ModelRecord, NodeRecord, TokenRole
-from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context, MethodHandlers, Unary
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.security.tokens import CALLER, check_model, forbidden, limited
 from paramserver.server.shard.commands import CheckpointOrigin
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import build, read
 from paramserver.wire.protos import check_spec_size, valid_spec_from_proto, view_to_proto
 
 SERVICE = "paramserver.v1.Catalogue"
@@ -202,7 +202,7 @@ class CatalogueService:
 
     async def _load_model(self, request: pb.LoadModelRequest, context: Context) -> pb.LoadModelResponse:
         caller = _caller(request.session, request.sequence, request.secret)
-        loaded = CheckpointOrigin(request.step, protos.to_rates(request.rates))
+        loaded = read(CheckpointOrigin, request)
         model = await self._leader.lifecycle.load_model(
             caller, await _spec(request.spec), loaded, stripes=request.stripes, shifts=request.shifts
         )
@@ -260,13 +260,7 @@ class CatalogueService:
     ) -> pb.ClaimInitializationResponse:
         caller = _caller(request.session, request.sequence, request.secret)
         claim = await self._leader.lifecycle.claim_initialization(caller, request.model, request.generation)
-        return pb.ClaimInitializationResponse(
-            granted=claim.granted,
-            epoch=claim.epoch,
-            open=claim.open,
-            holder=claim.holder,
-            lease_ends_ms=claim.lease_ends_ms,
-        )
+        return build(pb.ClaimInitializationResponse, claim)
 
     async def _open_model(self, request: pb.OpenModelRequest, context: Context) -> pb.ModelDescription:
         caller = _caller(request.session, request.sequence, request.secret)
@@ -279,12 +273,7 @@ class CatalogueService:
         model = None if self._machine is None else self._machine.models.get(request.model)
         with contextlib.nullcontext() if model is None else self._capacity.claiming(model, request.rank):
             claim = await self._leader.claim_rank(caller, request.model, request.generation, request.rank)
-        return pb.ClaimRankResponse(
-            lease_epoch=claim.lease_epoch,
-            view=view_to_proto(claim.view),
-            lowest_version=claim.lowest_version,
-            lease_ms=claim.lease_ms,
-        )
+        return build(pb.ClaimRankResponse, claim)
 
     async def _renew_lease(self, request: pb.RenewLeaseRequest, context: Context) -> pb.RenewLeaseResponse:
         caller = _caller(request.session, 0, request.secret)
@@ -309,7 +298,7 @@ class CatalogueService:
     async def _list_rounds(self, request: pb.ListRoundsRequest, context: Context) -> pb.ListRoundsResponse:
         await self._leader.confirmed()
         rounds, more = self._leader.rounds.listed(request.model, request.after_view)
-        return pb.ListRoundsResponse(rounds=map(protos.from_round, rounds), more=more)
+        return pb.ListRoundsResponse(rounds=[build(pb.RoundRecord, one) for one in rounds], more=more)
 
     async def _release_rank(self, request: pb.ReleaseRankRequest, context: Context) -> pb.ReleaseRankResponse:
         caller = _caller(request.session, request.sequence, request.secret)

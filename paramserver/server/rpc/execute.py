@@ -24,6 +24,7 @@ from paramserver.server.rpc.groups import Groups, propose
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.shard import commands, results
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import read
 
 SERVICE = "paramserver.v1.Internal"
 EXECUTE = f"/{SERVICE}/Execute"
@@ -156,12 +157,4 @@ def _reply(raw: bytes) -> ShardReply:
         result = pb.ShardResult.FromString(raw)
     except DecodeError:
         raise Refusal(Reason.INTERNAL, "cannot decode a data group's response") from None
-    return ShardReply(
-        ok=result.ok,
-        reason=result.reason,
-        message=result.message,
-        lowest_version=result.lowest_version,
-        view=result.view,
-        highest_version=result.highest_version,
-        ahead=tuple((one.first, one.count) for one in result.ahead),
-    )
+    return read(ShardReply, result)

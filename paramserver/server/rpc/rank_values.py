@@ -17,7 +17,6 @@ from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused
 from paramserver.model.spec import STEP_MAX
 from paramserver.server.features import GROUPS, nodes_without
-from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.shard.commands import Small, encode
@@ -26,6 +25,7 @@ from paramserver.server.shard.masks import ranks_in
 from paramserver.server.shard.rank_values import AddGathered, PutState, order_of
 from paramserver.server.shard.results import RejectReason, StatusResult
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import read
 
 WAIT_MS_MAX = 10_000
 _REASONS = {
@@ -54,7 +54,7 @@ class RankValuesService:
         self._lacking = lacking
 
     async def gather(self, request: pb.GatherRequest, context: Context) -> pb.GatherResponse:
-        command: AddGathered = read(AddGathered, request.add)
+        command = read(AddGathered, request.add)
         _check_step(command.position)
         leader = self._leader_for(request.cluster, request.group, command.model)
         deadline = asyncio.get_running_loop().time() + min(request.wait_ms, WAIT_MS_MAX) / 1000
@@ -78,7 +78,7 @@ class RankValuesService:
                 return pb.GatherResponse(missing=ranks_in(aggregator.missing_in(command.position, command.key)))
 
     async def put_state(self, request: pb.PutStateRequest, context: Context) -> pb.PutStateResponse:
-        command: PutState = read(PutState, request.put)
+        command = read(PutState, request.put)
         _check_step(command.step)
         await self._commit(self._leader_for(request.cluster, request.group, command.model), command)
         return pb.PutStateResponse()

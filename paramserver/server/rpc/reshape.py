@@ -30,6 +30,7 @@ from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.config import split_address
 from paramserver.server.rpc.calls import Context
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import build, read
 
 SECRET_BYTES = (16, 64)
 ADDRESS_CHARACTERS_MAX = 255
@@ -82,14 +83,8 @@ class ReshapeService:
             caller = SessionProof(request.session, request.sequence, hashlib.sha256(request.secret).digest())
         shaped = await self._leader.reshape(caller, admin_request_of(request), dry_run=request.dry_run)
         progress = shaped.plan.progress or RebalanceProgress()
-        return pb.ReshapeResponse(
-            steps=shaped.plan.steps,
-            arithmetic=shaped.plan.arithmetic,
-            moves=shaped.moves,
-            settled=progress.settled,
-            moves_left=progress.moves_left,
-            waiting=progress.waiting,
-            outcome=progress.outcome,
+        return build(
+            pb.ReshapeResponse, progress, steps=shaped.plan.steps, arithmetic=shaped.plan.arithmetic, moves=shaped.moves
         )
 
 
@@ -109,21 +104,21 @@ def admin_request_of(request: pb.ReshapeRequest) -> AdminRequest:
                 )
             return ReplaceNode(wanted.node, wanted.by, address)
         case "drain":
-            return DrainNode(request.drain.node, request.drain.leaders_only, request.drain.undo)
+            return read(DrainNode, request.drain)
         case "move":
             wanted_move = request.move
             if wanted_move.from_node == wanted_move.to_node:
                 raise invalid("move.to_node", "a node other than from_node", wanted_move.to_node)
-            return MoveReplica(wanted_move.group, wanted_move.from_node, wanted_move.to_node)
+            return read(MoveReplica, wanted_move)
         case "cancel":
             return CancelMove(request.cancel.group)
         case "transfer":
-            return TransferTo(request.transfer.group, request.transfer.to_node)
+            return read(TransferTo, request.transfer)
         case "rebalance":
             asked = request.rebalance
             if len(asked.drain) > NODES_MAX:
                 raise invalid("rebalance.drain", f"at most {NODES_MAX} nodes", len(asked.drain))
-            return Rebalance(tuple(asked.drain), asked.drain_only, asked.allow_shared_zones)
+            return read(Rebalance, asked)
         case _:
             kinds = "add, remove, replace, drain, move, cancel, transfer, rebalance"
             raise invalid("kind", f"one of {kinds}", "none of them")

@@ -21,7 +21,6 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import TABLES_MAX
 from paramserver.numerics.tables.keys import Hashes, check_hashes
-from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.pull import PullRequirement, PullService, checked
@@ -33,6 +32,7 @@ from paramserver.server.shard.tables.shard import TableShard, buckets_of
 from paramserver.server.shard.tables.store.row_store import StepGone, ViewLost
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame
+from paramserver.wire.messages import read
 from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, unpack_keys
 
 LOOKUP_THREAD = "lookup"
@@ -164,7 +164,7 @@ async def load_rows(
     leader_for: Callable[[bytes, GroupId, int], ShardLeader], request: pb.LoadRowsRequest, _: Context
 ) -> pb.LoadRowsResponse:
     """Commit one page of initial rows. The call is safe to repeat."""
-    command: LoadRows = read(LoadRows, request.load)
+    command = read(LoadRows, request.load)
     if len(command.page) > PAGE_BYTES_MAX:
         raise invalid("page", f"at most {PAGE_BYTES_MAX} bytes", len(command.page), reason=Reason.TOO_LARGE)
     leader = leader_for(request.cluster, request.group, command.model)

@@ -13,11 +13,11 @@ from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken
-from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.tokens import check_settled, first_ended
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import read
 
 
 class TokensService:
@@ -63,7 +63,7 @@ class TokensService:
             check_settled(self._wall)
         request.create.ends_s = round(self._wall.now_s()) + request.life_s if request.life_s else 0
         try:
-            made: AccessToken = read(AccessToken, request.create)
+            made = read(AccessToken, request.create)
         except ValueError:
             raise invalid("create.role", "1, 2 or 3", request.create.role) from None
         if made.role is TokenRole.ADMIN and made.models:

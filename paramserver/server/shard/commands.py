@@ -32,8 +32,8 @@ from __future__ import annotations
 import contextlib
 import math
 import struct
-from dataclasses import asdict, replace
-from typing import Any, TypeAlias
+from dataclasses import replace
+from typing import Annotated, Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -46,13 +46,13 @@ from paramserver.numerics import codecs
 from paramserver.numerics.codecs import Codec, Encoded, Values
 from paramserver.numerics.norms import NO_NORM, is_norm
 from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat
-from paramserver.server.messages import fill, read
 from paramserver.server.shard.errors import MalformedCommand
 from paramserver.server.shard.masks import from_word, to_word
 from paramserver.server.shard.rank_values import AddGathered, PutState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import SCALARS_MAX, PushKind, mask_bytes
-from paramserver.wire.protos import RankView, shared_spec_proto, spec_from_proto, view_from_proto, view_to_proto
+from paramserver.wire.messages import ProtoName, build, fill, read
+from paramserver.wire.protos import RankView, shared_spec_proto, spec_from_proto
 
 UPDATE, INITIAL, LOADED, GROUPED, OTHER = 1, 2, 3, 4, 0x10
 STAGED, STAGED_GROUPED = 6, 7
@@ -215,7 +215,7 @@ class OpenShard:
 
     model: int
     generation: int
-    epoch: int
+    epoch: Annotated[int, ProtoName("initialization_epoch")]
     check_only: bool = False
 
 
@@ -387,6 +387,9 @@ def _sealed(buffer: Buffer) -> memoryview:
 # --- protobuf commands
 
 _PLAIN: dict[str, type[Any]] = {
+    "open": OpenShard,
+    "set_view": SetView,
+    "apply_staged": ApplyStaged,
     "delete": DeleteShard,
     "hold": HoldShard,
     "set_rate": SetRate,
@@ -397,27 +400,16 @@ _PLAIN: dict[str, type[Any]] = {
     "load_rows": LoadRows,
     "revise_tables": ReviseTables,
 }
-"""The commands whose protobuf message has identical fields, by their name in `ShardCommand`."""
+"""The commands that `fill` and `read` convert, by their name in `ShardCommand`."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}
 
 
 def create_to_proto(command: CreateShard) -> pb.ShardCommand:
-    message = pb.CreateShard(
-        model=command.model,
-        generation=command.generation,
-        spec=shared_spec_proto(command.spec),
-        first_block=command.first_block,
-        blocks=command.blocks,
-        placement_epoch=command.placement_epoch,
-        part=command.part,
-        parts=command.parts,
-        revised=command.revised,
-        stride=command.stride,
-    )
+    message = pb.CreateShard(spec=shared_spec_proto(command.spec))
+    fill(message, command, skip=("spec", "loaded"))
     if command.loaded is None:
         return pb.ShardCommand(create=message)
-    rates = [pb.RateFrom(step=step, learning_rate=rate) for step, rate in command.loaded.rates]
-    return pb.ShardCommand(load=pb.LoadShard(create=message, step=command.loaded.step, rates=rates))
+    return pb.ShardCommand(load=build(pb.LoadShard, command.loaded, create=message))
 
 
 def encode(command: Command) -> bytes | memoryview:
@@ -429,14 +421,6 @@ def encode(command: Command) -> bytes | memoryview:
             return encode_initial(command)
         case CreateShard():
             message = create_to_proto(command)
-        case OpenShard():
-            message.open.model, message.open.generation = command.model, command.generation
-            message.open.initialization_epoch, message.open.check_only = command.epoch, command.check_only
-        case SetView():
-            message.set_view.model, message.set_view.generation = command.model, command.generation
-            message.set_view.view.CopyFrom(view_to_proto(command.view))
-        case ApplyStaged():
-            message = pb.ShardCommand(apply_staged=pb.ApplyStaged(**asdict(command)))
         case plain:
             fill(getattr(message, _PLAIN_NAMES[type(plain)]), plain)
     return bytes((OTHER, FORMAT)) + message.SerializeToString()
@@ -571,22 +555,11 @@ def _decode_other(data: bytes) -> Small | ApplyStaged:
         match message.WhichOneof("kind"):
             case "create" | "load":
                 return create_from_proto(message)
-            case "open":
-                opened = message.open
-                return OpenShard(
-                    model=opened.model,
-                    generation=opened.generation,
-                    epoch=opened.initialization_epoch,
-                    check_only=opened.check_only,
-                )
-            case "set_view":
-                change = message.set_view
-                return SetView(model=change.model, generation=change.generation, view=view_from_proto(change.view))
             case "apply_staged":
-                named: ApplyStaged = read(ApplyStaged, message.apply_staged)
+                named = read(ApplyStaged, message.apply_staged)
                 if not is_norm(named.norm):
                     raise MalformedCommand(f"norm {named.norm}")
-                return replace(named, step=_step(named.step), blocks=tuple(named.blocks))
+                return replace(named, step=_step(named.step))
             case None:
                 raise MalformedCommand("a ShardCommand of an unknown kind")
             case plain:
@@ -620,16 +593,4 @@ def create_from_proto(command: pb.ShardCommand) -> CreateShard:
         if [step for step, _ in rates] != sorted({step for step, _ in rates}):
             raise MalformedCommand("changes of the learning rate out of order")
         loaded = CheckpointOrigin(_step(command.load.step), rates)
-    return CreateShard(
-        model=message.model,
-        generation=message.generation,
-        spec=spec_from_proto(message.spec),
-        first_block=message.first_block,
-        blocks=message.blocks,
-        placement_epoch=message.placement_epoch,
-        loaded=loaded,
-        part=message.part,
-        parts=message.parts,
-        revised=message.revised,
-        stride=message.stride,
-    )
+    return read(CreateShard, message, spec=spec_from_proto(message.spec), loaded=loaded)

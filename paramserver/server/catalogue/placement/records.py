@@ -18,13 +18,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import field, replace
 from enum import IntEnum
-from typing import TypeAlias
+from typing import Annotated, TypeAlias
 
 from paramserver.common.errors import Reason
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, NodeState
+from paramserver.wire.messages import ProtoName
 
 FIRST_REPLICA: ReplicaId = 1 << 16
 """The first id for replicas that are added later. Initial replicas use their node's number, which is lower."""
@@ -62,7 +63,7 @@ class WantedMove:
 
     group: GroupId
     to_node: NodeId
-    old: ReplicaId = 0
+    old: Annotated[ReplicaId, ProtoName("old_replica")] = 0
     from_node: NodeId = 0
     from_uuid: bytes = b""
     replica_min: ReplicaId = 0
@@ -78,7 +79,7 @@ class Move:
     to_node: NodeId
     to_uuid: bytes
     to_address: str
-    old: ReplicaId
+    old: Annotated[ReplicaId, ProtoName("old_replica")]
     from_node: NodeId
     from_uuid: bytes
     stage: Stage = Stage.CREATE
