@@ -132,10 +132,10 @@ def read(chunks: Iterable[Payload]) -> CatalogueContents:
     records = _records(chunks)
     first = next(records, None)
     if first is None or first.WhichOneof("kind") != "header":
-        raise UnknownFormat("a catalogue's snapshot begins with a header")
+        raise UnknownFormat("the catalogue snapshot does not begin with a header")
     header = first.header
     if header.format not in READABLE:
-        raise UnknownFormat(f"a catalogue's snapshot of format {header.format}; this build reads {READABLE}")
+        raise UnknownFormat(f"the catalogue snapshot has format {header.format}; this release reads {READABLE}")
     nodes: list[NodeRecord] = []
     sessions: list[SessionRecord] = []
     models: list[ModelRecord] = []
@@ -173,7 +173,7 @@ def read(chunks: Iterable[Payload]) -> CatalogueContents:
             case "barrier":
                 barriers[record.barrier.name] = messages.read(PassBarrier, record.barrier)
             case kind:
-                raise UnknownFormat(f"an unexpected record in a catalogue's snapshot: {kind}")
+                raise UnknownFormat(f"the catalogue snapshot has an unexpected record: {kind}")
     placement = Placement(
         nodes={node.node: node for node in nodes},
         moves={move.move: move for move in moves},
@@ -203,7 +203,9 @@ def _records(chunks: Iterable[Payload]) -> Iterator[pb.CatalogueRecord]:
         while len(held) - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(held, start)
             if length > RECORD_BYTES_MAX:
-                raise UnknownFormat(f"a record of {length} bytes, at most {RECORD_BYTES_MAX}")
+                raise UnknownFormat(
+                    f"the catalogue snapshot has a record of {length} bytes; the limit is {RECORD_BYTES_MAX}"
+                )
             end = start + _LENGTH.size + length
             if len(held) < end:
                 break
@@ -211,7 +213,7 @@ def _records(chunks: Iterable[Payload]) -> Iterator[pb.CatalogueRecord]:
             start = end
         del held[:start]
     if held:
-        raise UnknownFormat(f"{len(held)} bytes behind the last record")
+        raise UnknownFormat(f"the catalogue snapshot has {len(held)} bytes after its last record")
 
 
 def _from_session(session: SessionRecord) -> pb.SessionRecord:

@@ -144,7 +144,7 @@ class ModelChanges:
 def no_common_step(model: ModelRecord, field: str, otherwise: str) -> Refusal:
     return Refusal(
         Reason.INVALID,
-        f"{field}: model {model.spec.name!r} is asynchronous, so each rank is at a step of its own",
+        f"{field}: model {model.spec.name!r} is asynchronous, so its ranks have no common step",
         field=field,
         hint=f"omit {field}; {otherwise}",
     )

@@ -224,7 +224,7 @@ class Mover:
         except Refusal as refusal:
             if refusal.reason is not Reason.NOT_READY:
                 raise
-            behind = f"{observed.match.get(move.replica, 0)} of {observed.last_index}"
+            behind = f"{observed.match.get(move.replica, 0)} of {observed.last_index} log entries"
             raise Refusal(Reason.NOT_READY, f"replica {move.replica} holds {behind}: {refusal.message}") from None
         return True
 

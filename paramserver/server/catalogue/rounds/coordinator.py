@@ -158,7 +158,7 @@ class RoundCoordinator:
                 self._readiness.forget(number)
                 return None
         except Exception:  # A bug or an unreachable data group must not end this task, or rounds would stall.
-            log.exception("the roster of model %d was not made", number)
+            log.exception("could not set the roster of model %d", number)
         await asyncio.sleep(RETRY_S)
         return 0
 
