@@ -76,7 +76,7 @@ HAPPENINGS = {
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The verdict of a demo: the title to print if it passed, the rows below that, and the object for --json."""
+    """The result of a demo, with the title to print on success, the rows below the title, and the object for --json."""
 
     title: str
     rows: list[tuple[str, str]]
@@ -90,7 +90,7 @@ class Demo:
     prepare: Callable[[flags.Values, list[str]], Callable[[Reporter], Outcome]]
     """Reads the flags, appends their problems to the list, and returns the function that runs the demo."""
     summarize: Callable[[Any], Summary]
-    """Takes the outcome of that function."""
+    """Converts the demo's outcome into a `Summary`."""
     flag: str = ""
     rejects: tuple[str, ...] = ()
     """The flags that cannot be combined with `flag`."""
@@ -208,7 +208,7 @@ def _summarize_steps(outcome: DemoOutcome) -> Summary:
     return Summary(f"Nothing was lost: {shown}.", rows, verdict.as_json())
 
 
-# --- --rounds
+# --- the elastic training demo (--rounds)
 
 
 def _prepare_rounds(values: flags.Values, _problems: list[str]) -> Callable[[Reporter], Outcome]:
@@ -238,7 +238,7 @@ def _summarize_rounds(outcome: RoundsOutcome) -> Summary:
     return Summary("Workers joined, crashed and left, and nothing was lost.", rows, figures)
 
 
-# --- --tables
+# --- the embedding table demo (--tables)
 
 
 def _prepare_tables(values: flags.Values, _problems: list[str]) -> Callable[[Reporter], Outcome]:
