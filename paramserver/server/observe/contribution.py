@@ -1,6 +1,6 @@
-"""What this node adds to its status for the monitoring page.
+"""Adds the data that the monitoring page needs to this node's status.
 
-Invariant: the size of a response is limited, however many models exist. Must not know: other nodes, how it is drawn.
+The size of the response is limited, regardless of how many models exist.
 """
 
 from __future__ import annotations
@@ -22,14 +22,19 @@ from paramserver.server.shard.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
 
 MODELS_MAX = 200
-"""The most active ones. More than the page shows, because the fragments of a run become one model there."""
+"""The most models that a node reports, in order of recent activity. The page shows fewer, because it merges the
+fragments of a DiLoCo run into one model.
+"""
 USES_MAX = 2000
 VERSIONS_MAX = 5
 GAUGES = ("loop_lag_ms_p99_1m", "memory_bytes", "memory_bytes_bound", "push_streams")
 
 
 class _Local(NamedTuple):
-    """`steps`: of published weights, the newest version plus one; 0 before the first."""
+    """What this node knows about a model.
+
+    For published weights, `steps` is the newest version plus one, or 0 if no version has been published.
+    """
 
     spec: ModelSpec
     open: bool
@@ -37,7 +42,10 @@ class _Local(NamedTuple):
 
 
 class Contribution:
-    """`catalogue`: the models of the metadata group's replica here, if there is one."""
+    """Samples this node's activity and reports it in the node's status.
+
+    `catalogue` returns the models in this node's replica of the metadata group (group 0), if it hosts one.
+    """
 
     def __init__(
         self,
@@ -60,14 +68,17 @@ class Contribution:
         self._incidents = incidents
         self._history = History(now_s)
         self._recovered: dict[int, int] = {}
-        """By group: the last index of its log when the replica was first seen."""
+        """For each group, the last log index when its replica was first seen. The replica is replaying until it has
+        applied that index.
+        """
         self._replaying: set[int] = set()
 
     def sample(self) -> None:
-        """Call about once per second."""
+        """Record the step counts and commit times in the history. Call this about once per second."""
         counts = {model: local.steps for model, local in self._models().items()}
         replayed, self._replaying = self._replaying, set(self._groups_replaying())
-        # A group without a leader replays nothing, and must not hide the steps of other groups' models.
+        # Replayed entries must not count as new steps. Exclude only the models of the groups that are replaying,
+        # because a group without a leader can stay in that state indefinitely.
         groups = replayed | self._replaying
         stale = {shard.info.create.model for group in groups - {0} for shard in self._shards_of(group)}
         if 0 in groups:
@@ -139,7 +150,7 @@ class Contribution:
         return progress
 
     def _uses(self) -> Iterator[pb.ModelUse]:
-        """Newest first."""
+        """Yield the worker count and the published versions of each model, newest model first."""
         parts: dict[str, list[ModelRecord]] = {}
         for one in self._published():
             if (whole := whole_name(one.spec.name)) != one.spec.name:
@@ -156,7 +167,10 @@ class Contribution:
 
 
 def _versions(model: ModelRecord, parts: list[ModelRecord]) -> Iterator[pb.VersionSize]:
-    """The versions that a subscriber can pull, newest first. One that has parts is only a list of their digests."""
+    """Yield the versions that a subscriber can pull, newest first.
+
+    If a version is split into parts, its own record holds only their digests, so its size is the sum of the parts.
+    """
     for at, one in reversed(list(enumerate(model.published))):
         if rests_on(model.published, at) is not None:
             sizes = [each.size for part in parts for each in part.published if each.version == one.version]

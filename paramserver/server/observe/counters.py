@@ -1,7 +1,6 @@
-"""Counters of a server, by name.
+"""A server's named counters.
 
-Invariants: names are written in the code, never taken from input, so there are few; a count only rises. Must not know:
-who reads them.
+Counter names come from the code and never from input, so their number stays small. Counters never decrease.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 
 class Counters:
-    """Used on the host's thread only. `include` adds the counts that another room keeps for itself."""
+    """A set of counters, used only on the event loop. `include` adds counters that another component maintains."""
 
     def __init__(self) -> None:
         self._own: Counter[str] = Counter()

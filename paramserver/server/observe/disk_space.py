@@ -1,7 +1,7 @@
-"""What the data folder takes, and what is left on its disk.
+"""Measures the size of the log and snapshots, and the free space on their disk.
 
-Invariant: a disk that hangs holds up one helper thread, never the event loop nor who asks: they get what was last seen.
-Must not know: what is in the files.
+The measurement runs periodically on a helper thread, and readers get the latest result. A hung disk therefore blocks
+only that thread.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ PERIOD_S = 5.0
 @dataclass(frozen=True, slots=True)
 class Space:
     size: int = 0
-    """Of the file system."""
+    """The size of the file system in bytes."""
     free: int = 0
-    """For this user."""
+    """The bytes that are available to this user."""
     log: int = 0
-    """Of the write-ahead log's files, those kept for reuse too."""
+    """The bytes in the write-ahead log's files, including files that are kept for reuse."""
     snapshots: int = 0
 
 
 class DiskSpace:
     def __init__(self, folder: str, *, log: str, snapshots: str) -> None:
-        """`log`, `snapshots`: folders inside `folder`."""
+        """Measure the data directory `folder`, whose subdirectories are named `log` and `snapshots`."""
         self._folder = Path(folder)
         self._log, self._snapshots = self._folder / log, self._folder / snapshots
         self.seen: Space | None = None
@@ -39,7 +39,7 @@ class DiskSpace:
             await asyncio.sleep(PERIOD_S)
 
     def look(self) -> Space | None:
-        """None: the disk does not say."""
+        """Measure the disk now. Return None if the file system cannot be queried."""
         try:
             disk = os.statvfs(self._folder)
         except OSError:
@@ -53,7 +53,7 @@ class DiskSpace:
 
 
 def _bytes_in(folder: Path) -> int:
-    """Files that go away meanwhile do not count."""
+    """Return the total size of the files under `folder`, skipping files that are deleted during the scan."""
     total = 0
     for root, _, names in os.walk(folder):
         for name in names:

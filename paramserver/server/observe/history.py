@@ -1,7 +1,7 @@
-"""The last five minutes of each model's steps and of commit latency, for the monitoring page.
+"""Keeps the last five minutes of step counts and commit latency for the monitoring page.
 
-Invariants: memory is limited to one point per second, model and WINDOW_S; a log that is replayed after a start does not
-count as steps. Must not know: where the counts come from, how they are drawn.
+It stores at most one point per second for each model. Log entries that are replayed after a restart do not count as
+steps.
 """
 
 from __future__ import annotations
@@ -23,18 +23,19 @@ class Track:
 
     def __init__(self, now_s: float, count: int) -> None:
         self._points = deque([(now_s, count)])
-        """(time, count) when the count was first seen, and at each change. Never empty."""
+        """The (time, count) of the first sample and of each change. There is always at least one point."""
         self.stepped = False
-        """Whether a change was seen. Otherwise the model was idle before the first point too."""
+        """Whether the count has changed since tracking began. If not, `idle_s` is only a lower limit."""
 
     def add(self, previous_s: float, now_s: float, count: int) -> None:
-        """`previous_s`: the time of the previous sample."""
+        """Record the count at `now_s`. `previous_s` is the time of the previous sample."""
         last_s, last = self._points[-1]
         if count == last:
             return
-        if count < last:  # a rollback, or a replica that is being rebuilt
+        if count < last:  # The model was rolled back, or the replica is being rebuilt.
             self._points.clear()
-        elif count > last + 1 and last_s < previous_s:  # fast steps after a pause, not one slow step
+        # Several steps followed a pause. Record the end of the pause, so that they do not look like slow steps.
+        elif count > last + 1 and last_s < previous_s:
             self._points.append((previous_s, last))
         self._points.append((now_s, count))
         self.stepped = True
@@ -45,8 +46,13 @@ class Track:
         return now_s - self._points[-1][0]
 
     def rates(self, now_s: float) -> list[float]:
-        """Steps per second in each interval, oldest first; NaN where unknown. A slow step is spread over its duration,
-        so the rate is unknown while such a step may be in progress."""
+        """Return the steps per second in each interval, oldest first, with NaN where the rate is unknown.
+
+        A slow step is spread over its duration, so the rate is unknown while such a step may be in progress. For
+        example, steps that finish at 0 s and 20 s give a rate of 0.05 between those times. The rate after that is NaN
+        until the next step finishes. It becomes 0 if no step has finished by 60 s, after twice the last step's
+        duration.
+        """
         points = list(self._points)
         last_s, last = points[-1]
         if len(points) == 1 or now_s - last_s > 2 * (last_s - points[-2][0]):
@@ -67,18 +73,20 @@ class Track:
 
 
 class History:
-    """Used on the host's thread only. `now_s`: a monotonic clock."""
+    """The history of all models, used only on the event loop. `now_s` is a monotonic clock."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self.sampled_s = now_s()
         self.tracks: dict[int, Track] = {}
-        """By model."""
+        """The step counts of each model, keyed by model id."""
         self._commits: deque[tuple[float, pb.CommitTimes]] = deque()
 
     def sample(self, counts: Mapping[int, int], commits: pb.CommitTimes, replaying: Set[int] = frozenset()) -> None:
-        """Call about once per second, with the count of each model and the commits since the last call.
-        `replaying`: models whose counts may have risen because the log was replayed."""
+        """Record each model's step count and the commits since the last call. Call this about once per second.
+
+        `replaying` lists the models whose counts may have increased because the log was replayed.
+        """
         previous_s, now_s = self.sampled_s, self._now_s()
         self.sampled_s = now_s
         known = {model: track for model, track in self.tracks.items() if model not in replaying}
@@ -91,7 +99,7 @@ class History:
             self._commits.popleft()
 
     def commits(self) -> list[pb.CommitTimes]:
-        """One per interval, oldest first."""
+        """Return the commit times in each interval, oldest first."""
         intervals = [pb.CommitTimes() for _ in range(INTERVALS)]
         for time_s, commits in self._commits:
             add_commits(intervals[-1 - min(INTERVALS - 1, int((self.sampled_s - time_s) / INTERVAL_S))], commits)

@@ -1,7 +1,6 @@
-"""What changed on this node lately, in words, for whoever looks at it later.
+"""Keeps this node's recent events, such as leader changes, for the monitoring page.
 
-Invariants: the newest KEPT are kept, each a sentence of bounded length; they live as long as the process. Must not
-know: who looks.
+Each event is a short sentence. Only the newest KEPT events are kept, and they are lost when the process exits.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ CHARACTERS_MAX = 400
 
 
 class Incidents:
-    """Used on the host's thread only. `now_s`: a monotonic clock."""
+    """The list of recent events, used only on the event loop. `now_s` is a monotonic clock."""
 
     def __init__(self, node: int, now_s: Callable[[], float]) -> None:
         self._node = node
@@ -29,7 +28,10 @@ class Incidents:
         self._kept.appendleft((self._now_s(), text[:CHARACTERS_MAX]))
 
     def look(self, connected: Set[int], leaderships: Mapping[int, int]) -> None:
-        """About once a second: the nodes that are connected, and how often this node began to lead each group."""
+        """Add an event for each change since the last call. Call this about once per second.
+
+        `connected` holds the connected nodes. `leaderships` counts how often this node has become each group's leader.
+        """
         if self._connected is not None:
             for gone in sorted(self._connected - connected):
                 self.add(f"node {gone} is gone")

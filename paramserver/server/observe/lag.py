@@ -1,7 +1,6 @@
-"""How late the event loop is (C3 control-apart): the one figure that says whether control is served in time.
+"""Measures event loop lag, which shows whether votes and heartbeats are handled in time (C3 control-apart).
 
-A task sleeps for a known time and measures how much longer it took. Invariant: memory is bounded by the window. Must
-not know: what the loop is busy with.
+A task sleeps for a fixed time and records how late it wakes up.
 """
 
 from __future__ import annotations
@@ -18,17 +17,22 @@ log = logging.getLogger(__name__)
 
 INTERVAL_MS = 50
 WINDOW = 1200
-"""Samples kept: one minute."""
+"""The number of samples that are kept, which covers one minute."""
 STEPS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500)
-"""Bounds of the histogram."""
+"""The upper limits of the histogram's buckets."""
 ALARM_MS = 150.0
-"""A lag above this is logged: half an election timeout."""
+"""A lag above this value is logged. It is half an election timeout."""
 
 
 class LoopLag:
-    """Gauges: `loop_lag_ms_max` since the start, and of the last minute `loop_lag_ms_max_1m`, `loop_lag_ms_p50_1m`,
-    `loop_lag_ms_p99_1m` and `loop_lag_ms_mean_1m`. Counts: a histogram since the start, `loop_lag_le_5_ms` for the
-    samples of at most 5 ms and so on, `loop_lag_samples` for all; `loop_lag_total_ms`: all lags together."""
+    """Samples the event loop's lag, and reports it as gauges and counters.
+
+    The gauge `loop_lag_ms_max` covers the time since the server started. The gauges that end in `_1m` cover the last
+    minute.
+
+    The counters form a cumulative histogram. For example, `loop_lag_le_5_ms` counts the samples of at most 5 ms.
+    `loop_lag_samples` counts all samples, and `loop_lag_total_ms` is their sum.
+    """
 
     def __init__(self) -> None:
         self._samples: deque[float] = deque(maxlen=WINDOW)

@@ -1,7 +1,7 @@
-"""What this node does for clients, by group and by model: counters since its start, and rates over the last seconds.
+"""Counts this node's push and pull traffic per group and per model, and computes recent rates per group.
 
-Invariants: a count only rises; rates are of a window that ends at the last sample, at most WINDOW_S long, so that they
-cost a few additions a frame and memory for WINDOW samples. Must not know: who asks, what a group is.
+Counters start with the server and never decrease. Rates come from samples of the counters, so counting a block costs
+only a few additions.
 """
 
 from __future__ import annotations
@@ -13,27 +13,27 @@ from dataclasses import astuple, fields
 from paramserver.consensus.core.dataclass import dataclass
 
 WINDOW_S = 10
-"""Rates are of the last so many seconds, with a sample a second."""
+"""Rates cover this many seconds before the latest sample. One sample is taken per second."""
 MODELS_MAX = 256
-"""Models with counts of their own: those served last."""
+"""Only this many of the most recently served models keep their counters."""
 
 
 @dataclass(slots=True)
 class GroupLoad:
-    """Bytes are of values as they travel, without headers."""
+    """The traffic counters of a group or a model. Byte counts are the encoded payloads, without headers."""
 
     pushes: int = 0
-    """Blocks taken from push streams."""
+    """The blocks received on push streams."""
     pushed_bytes: int = 0
     returned_bytes: int = 0
-    """Of updated blocks that went back on push streams."""
+    """The bytes of updated blocks that were sent back on push streams."""
     pulls: int = 0
-    """Blocks sent to pulls."""
+    """The blocks sent in response to pulls."""
     pulled_bytes: int = 0
 
 
 class StreamLoad:
-    """Of one stream: counts for its group and for its model."""
+    """Adds the traffic of one stream to the counters of both its group and its model."""
 
     __slots__ = ("_counts",)
 
@@ -57,7 +57,7 @@ class StreamLoad:
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """Each a second."""
+    """The fields of `GroupLoad` as rates per second."""
 
     pushes: float = 0.0
     pushed_bytes: float = 0.0
@@ -71,26 +71,26 @@ _NOTHING = Rates()
 
 
 class Load:
-    """Used on the host's thread only."""
+    """All traffic counters of this node, used only on the event loop."""
 
     def __init__(self) -> None:
         self._groups: dict[int, GroupLoad] = {}
         self._models: OrderedDict[int, GroupLoad] = OrderedDict()
         self._done: dict[int, int] = {}
-        """By model: blocks in and out until the last sample."""
+        """The number of blocks that each model had pushed and pulled at the last sample."""
         self.push_streams: Counter[int] = Counter()
-        """Open ones by model."""
+        """The number of open push streams of each model."""
         self._samples: deque[tuple[float, Mapping[int, tuple[int, ...]]]] = deque(maxlen=WINDOW_S + 1)
 
     def of(self, group: int) -> GroupLoad:
-        """Of a group that is hosted here: there are as many as there are groups."""
+        """Return a group's counters. Call this only for groups that this node hosts, because they are never removed."""
         found = self._groups.get(group)
         if found is None:
             found = self._groups[group] = GroupLoad()
         return found
 
     def stream(self, group: int, model: int) -> StreamLoad:
-        """Of a group that is hosted here."""
+        """Return the counters for a new stream. This node must host the group."""
         found = self._models.get(model)
         if found is None:
             found = self._models[model] = GroupLoad()
@@ -102,12 +102,15 @@ class Load:
 
     @property
     def models(self) -> Mapping[int, GroupLoad]:
-        """By model, of all groups here together."""
+        """The counters of each model, summed over this node's groups."""
         return self._models
 
     def sample(self, now_s: float) -> None:
-        """About once a second. Models that were served since are kept before others, also where their streams are old:
-        each published version is a new one."""
+        """Take a sample for the rates. Call this about once per second.
+
+        This also marks the models with new traffic as recently served. Each published version is a new model, so a
+        series of versions would otherwise evict a busy model whose streams were opened long ago.
+        """
         done = {model: load.pushes + load.pulls for model, load in self._models.items()}
         for model, blocks in done.items():
             if blocks != self._done.get(model):

@@ -1,8 +1,9 @@
-"""What Prometheus and whoever speaks its text format read of this node: the series, their names and labels.
+"""Builds this node's metrics in the Prometheus text format.
 
-Names follow OpenTelemetry: base units as a suffix, what a thing is in labels. Invariants: the number of series is
-bounded by what this node hosts, by MODELS_MAX and by RANK_SERIES_MAX, never by what clients send; between two families
-the event loop goes on with its own work. Must not know: HTTP.
+Names follow OpenTelemetry's conventions: the suffix is a base unit, and labels identify the measured object.
+
+The number of series depends on what this node hosts, and is limited by MODELS_MAX and RANK_SERIES_MAX. Clients cannot
+increase it beyond those limits. A scrape yields to the event loop after each metric family.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 MODELS_MAX = 100
-"""Models with series of their own: the newest that are hosted here."""
+"""The most models that get their own series. The newest models on this node are chosen."""
 RANK_SERIES_MAX = 512
-"""Ranks with series of their own, of all models: each costs a scrape some microseconds."""
+"""The most ranks, over all models, that get their own series. Each adds a few microseconds to a scrape."""
 GAUGES = {
     "memory_bytes_bound": ("memory_limit_bytes", "Current upper limit of this node's memory use."),
     "connections": ("client_connections", "Open client connections."),
@@ -41,10 +42,21 @@ OUTCOMES = ("taken", "duplicate", "repeated")
 
 
 class Metrics:
-    """`status`: what the node says of itself, in brief; `counters` and `gauges`: the rest of it. `shards`: the models'
-    parts that are hosted here. `leaderships`: how often this node became a group's leader. `catalogue`: the models as
-    group 0's replica here has them. `groups`, `nodes`: of the entire cluster, so that alerts can notice absent ones.
-    Raises `ImportError` without the package prometheus_client."""
+    """Collects the metrics for a scrape.
+
+    Args:
+        status: Returns this node's status.
+        counters: Returns the counters, which a brief status omits.
+        gauges: Returns the gauges, which a brief status omits.
+        shards: Returns the model shards that this node hosts.
+        leaderships: How often this node has become each group's leader.
+        catalogue: Returns the models in this node's replica of the metadata group (group 0).
+        groups: All groups of the cluster, so that alerts can detect a missing group.
+        nodes: All nodes of the cluster, so that alerts can detect a missing node.
+
+    Raises:
+        ImportError: The package prometheus_client is not installed.
+    """
 
     def __init__(
         self,
@@ -103,7 +115,7 @@ class Metrics:
         )
 
     def _models(self) -> Iterator[Metric]:
-        """By name: that is what people know, and one name has one model at a time."""
+        """Yield the per-model metrics. They are labelled with the model's name, which is unique at any given time."""
         names: dict[int, str] = {}
         streams: dict[tuple[str, str], int] = {}
         steps: dict[str, int] = {}
@@ -111,7 +123,8 @@ class Metrics:
             create = shard.info.create
             name, done = create.spec.name, shard.published[-1].version
             if create.spec.mode is Mode.PUBLISHED and not may_be_published(name):
-                continue  # it holds a published version: series for each would never end
+                # This internal model holds one published version. A series per version would grow without limit.
+                continue
             if create.model in names or len(names) < MODELS_MAX:
                 names[create.model] = name
                 steps[name] = min(steps.get(name, done), done)
@@ -275,11 +288,11 @@ def _groups(groups: Iterable[pb.GroupState], leaderships: Mapping[int, int], eve
     yield _counter("group_leader_changes", text, ["group"], changes)
 
 
-# --- families
+# --- metric families
 
 
 class _One:
-    """A registry of one family."""
+    """A Prometheus registry that contains a single metric family."""
 
     def __init__(self, family: Metric) -> None:
         self._family = family

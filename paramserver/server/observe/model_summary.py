@@ -1,7 +1,6 @@
-"""The models on the monitoring page, merged from the statuses of all nodes.
+"""Merges the statuses of all nodes into the list of models on the monitoring page.
 
-Invariant: a value that no node reported is None, as with servers of an earlier release. Must not know: how statuses
-are collected, how models are drawn.
+A value is None if no node reported it, which happens with servers of an earlier release.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ Rates = list[float | None]
 
 
 def summaries(statuses: Sequence[pb.NodeStatus]) -> list[Summary]:
-    """Models with workers first, then those with recent steps, and otherwise the newest first."""
+    """Return a summary of each model. Models with workers come first, then those with recent steps, then the newest."""
     replicas: dict[int, list[pb.ModelProgress]] = {}
     for progress in (one for status in statuses for one in status.progress):
         replicas.setdefault(progress.model, []).append(progress)
@@ -33,7 +32,8 @@ def summaries(statuses: Sequence[pb.NodeStatus]) -> list[Summary]:
     tables = totals(state for status in statuses for state in status.groups)
     for one in models:
         one["tables"] = [asdict(table) for table in tables if table.model == one["model"]]
-    # Servers of an earlier release report no mode, and list the parts of published weights.
+    # Servers of an earlier release report no mode, and list each part of published weights as a model. Hide those
+    # parts.
     models = [one for one in models if one["mode"] or whole_name(one["name"]) == one["name"]]
     return sorted(_with_runs(models, uses), key=lambda one: (not one["active"], not one["rates"], -one["model"]))[
         :MODELS_MAX
@@ -48,7 +48,7 @@ def _summary(replicas: list[pb.ModelProgress], use: pb.ModelUse | None) -> Summa
     first, steps = replicas[0], max(one.steps for one in replicas)
     mode = next((pb.Mode.Name(one.mode).lower() for one in replicas if one.mode), None)
     straggler = max(replicas, key=lambda one: one.late_seconds)
-    # A replica that caught up later saw the last step later than it happened.
+    # A lagging replica applies the last step late, so the longest idle time is the most accurate.
     timed = [one for one in replicas if one.steps == steps and one.HasField("idle_seconds")]
     witness = max(timed, key=lambda one: one.idle_seconds, default=None)
     recent = witness is not None and witness.stepped and witness.idle_seconds < WINDOW_S
@@ -76,14 +76,14 @@ def _summary(replicas: list[pb.ModelProgress], use: pb.ModelUse | None) -> Summa
 
 
 def _combined(series: Iterable[Rates], combine: Callable[[list[float]], float]) -> Rates:
-    """One value per interval, from the series that have one."""
+    """Combine several series into one value per interval, ignoring the values that are None."""
     columns = zip(*(one for one in series if len(one) == INTERVALS), strict=True)
     known = ([rate for rate in column if rate is not None] for column in columns)
     return [float(f"{combine(rates):.4g}") if rates else None for rates in known]
 
 
 def _with_runs(models: list[Summary], uses: Mapping[int, pb.ModelUse]) -> list[Summary]:
-    """The fragments of a DiLoCo run become one model."""
+    """Merge the fragments of each DiLoCo run into one summary."""
     runs: dict[str, list[Summary]] = {}
     for one in models:
         runs.setdefault(uses.get(one["model"], pb.ModelUse()).run, []).append(one)

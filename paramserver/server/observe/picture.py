@@ -1,7 +1,7 @@
-"""The cluster as one picture: the statuses of all nodes, put together.
+"""Merges the statuses of all nodes into the cluster overview (the "picture") that the monitoring page shows.
 
-Invariants: others are asked at most once a second, however many people look, and not at all when nobody does; a node
-that is silent costs ASK_TIMEOUT_S and is shown as silent. Must not know: how it is drawn.
+Other nodes are queried only on demand, and about once per second at most, regardless of the number of viewers. A node
+that does not respond within ASK_TIMEOUT_S gets the state "silent".
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 ASK_TIMEOUT_S = 1.0
 FRESH_S = 0.9
-"""So old a picture is shown again."""
+"""How long an overview is cached."""
 INCIDENTS_SHOWN = 50
 SAME_S = 5.0
-"""Nodes that say the same within this time mean the same thing."""
+"""Events with the same text within this many seconds are shown as one event."""
 
 
 class Picture:
-    """`status`: this node's own."""
+    """Builds and caches the cluster overview. `status` returns this node's own status."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Picture:
         self._drawn_s = 0.0
 
     async def now(self) -> dict[str, Any]:
-        """At most FRESH_S old; whoever asks meanwhile gets the same."""
+        """Return the overview. All callers within FRESH_S share the same result."""
         if self._drawn is None or (self._drawn.done() and self._now_s() - self._drawn_s > FRESH_S):
             self._drawn = asyncio.create_task(self._draw(), name="picture")
             self._drawn_s = self._now_s()
@@ -107,7 +107,7 @@ class Picture:
 
 
 def _groups(states: Sequence[pb.GroupState], layout: Iterable[int]) -> list[dict[str, Any]]:
-    """As the leader of the highest term sees each; leader 0: none that serves answered."""
+    """Describe each group as its newest leader reports it. `leader` is 0 if no active leader responded."""
     leaders: dict[int, pb.GroupState] = {}
     for state in states:
         if state.role == "leader" and state.serving:
@@ -125,7 +125,7 @@ def _groups(states: Sequence[pb.GroupState], layout: Iterable[int]) -> list[dict
 
 
 def _commits(answers: Iterable[pb.NodeStatus]) -> list[dict[str, float] | None]:
-    """The commit latency of all leaders in each interval, oldest first; None where nothing was committed."""
+    """Return the commit latency over all leaders per interval, oldest first. An interval without commits is None."""
     intervals = [pb.CommitTimes() for _ in range(INTERVALS)]
     for answer in answers:
         for total, more in zip(intervals, answer.commits, strict=False):
@@ -137,7 +137,7 @@ def _commits(answers: Iterable[pb.NodeStatus]) -> list[dict[str, float] | None]:
 
 
 def _incidents(answers: Iterable[pb.NodeStatus]) -> list[dict[str, Any]]:
-    """The newest first; what several nodes noticed, once."""
+    """Return the events of all nodes, newest first. An event that several nodes reported appears once."""
     shown: list[dict[str, Any]] = []
     for one in sorted((one for answer in answers for one in answer.incidents), key=lambda one: one.ago_seconds):
         if not any(each["text"] == one.text and one.ago_seconds - each["ago_s"] < SAME_S for each in shown):

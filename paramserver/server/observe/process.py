@@ -1,4 +1,4 @@
-"""What a process is and takes of its machine: a server needs no package for it."""
+"""Reports a process's memory use, its open file descriptors and the installed version, without needing psutil."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def resident_bytes(pid: int) -> int:
 
 
 def descriptors(pid: int) -> int:
-    """Open files, connections and pipes; 0 when the process is gone."""
+    """Return the number of open files, sockets and pipes, or 0 if the process has exited."""
     try:
         return len(RESERVE.briefly(lambda: os.listdir(f"/proc/{pid}/fd")))
     except OSError:
@@ -27,7 +27,7 @@ def descriptors(pid: int) -> int:
 
 
 def version() -> str:
-    """Of the package that is installed."""
+    """Return the version of the installed paramserver package."""
     try:
         return importlib.metadata.version("paramserver")
     except importlib.metadata.PackageNotFoundError:

@@ -1,7 +1,9 @@
-"""Whether this node is ready: it takes part, sees a leader that a majority follows, and has caught up.
+"""Decides whether this node is ready, for the `/readyz` probe.
 
-Caught up means: what the leaders had committed when they were asked is applied here. Invariants: the answer comes
-within about two seconds, whatever the others do; asking changes nothing. Must not know: who asks.
+A node is ready if it is a member of the cluster, each of its groups has an active leader, and it has caught up. It has
+caught up once it has applied everything that the leaders had committed when the check queried them.
+
+A check changes nothing. It finishes within about two seconds, even if other nodes do not respond.
 """
 
 from __future__ import annotations
@@ -18,12 +20,15 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 ASK_TIMEOUT_S = 1.0
 CATCH_UP_S = 1.0
-"""How long a question waits for what was committed to be applied here."""
+"""How long a check waits for this node to apply the committed entries."""
 POLL_S = 0.01
 
 
 class Readiness:
-    """`status`: this node's own. `unready`: why it does not serve yet, or no more; empty while it does."""
+    """The readiness check.
+
+    `status` returns this node's own status. `unready` returns why the node is not serving, or an empty string if it is.
+    """
 
     def __init__(
         self,
@@ -38,7 +43,7 @@ class Readiness:
         self._unready = unready
 
     async def problems(self) -> list[str]:
-        """A line each; none: it is ready."""
+        """Return the reasons why this node is not ready, or an empty list if it is ready."""
         me = await self._status(pb.StatusRequest(brief=True))
         if me.state != "serving":
             return [f"node {me.node} {'waits to be admitted' if me.state == 'waiting' else 'was removed'}"]
@@ -53,7 +58,7 @@ class Readiness:
         return problems or await self._behind(committed)
 
     async def _committed(self, me: pb.NodeStatus) -> dict[GroupId, int]:
-        """By group, as its leader says."""
+        """Return the commit index of each group whose active leader responds."""
         others = {one.leader_node for one in me.groups} - {0, me.node}
         answers = [me, *await asyncio.gather(*map(self._ask, others))]
         return {

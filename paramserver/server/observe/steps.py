@@ -1,6 +1,6 @@
-"""How long steps take, and whom they wait for, as this node's leaders see it.
+"""Measures commit latency and stragglers, as the leaders on this node observe them.
 
-Invariants: a count only rises; memory is bounded by MODELS_MAX and RANKS_MAX. Must not know: what a step computes.
+Counters never decrease. MODELS_MAX and RANKS_MAX limit the memory use.
 """
 
 from __future__ import annotations
@@ -17,41 +17,41 @@ from paramserver.server.shard.spectator import StepObserver
 from paramserver.v1 import paramserver_pb2 as pb
 
 MODELS_MAX = 256
-"""Those whose ranks are told apart: the ones that stepped last."""
+"""Only this many of the most recently active models keep per-rank statistics."""
 RANKS_MAX = 64
-"""Higher ranks are counted as one."""
+"""All ranks from this number upwards share one entry in the straggler statistics."""
 COMMIT_STEPS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-"""Bounds of the histogram."""
+"""The upper limits of the commit latency histogram's buckets."""
 
 
 @dataclass(slots=True)
 class RankWaits:
     late_s: float = 0.0
-    """From the first rank's contribution to a step until this rank's, added up."""
+    """How long after the first rank's gradient this rank's gradient arrived, summed over all steps."""
     last: int = 0
-    """Steps that were complete with this rank's contribution."""
+    """The number of steps in which this rank's gradient arrived last."""
 
 
 @dataclass(slots=True)
 class ModelWaits:
     since_s: float = 0.0
-    """When the first contribution to the present step came."""
+    """The time at which the first gradient of the current step arrived."""
     ranks: dict[int, RankWaits] = field(default_factory=dict)
 
 
 class StepFigures(StepObserver):
-    """Used on the host's thread only. `now_s`: a monotonic clock."""
+    """The step statistics of this node, used only on the event loop. `now_s` is a monotonic clock."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self.models: OrderedDict[int, ModelWaits] = OrderedDict()
         self.staleness: OrderedDict[int, dict[int, tuple[int, int]]] = OrderedDict()
-        """By asynchronous model and rank: the number of pushes, and the sum of their staleness."""
+        """For each asynchronous model and rank, the number of pushes and the sum of their staleness."""
         self._commits = [0] * (len(COMMIT_STEPS_S) + 1)
         self.commits_s = 0.0
-        """All commits together."""
+        """The total duration of all commits."""
         self._taken = (0, 0.0)
-        """Number and total time of the commits at the last `take_commits`."""
+        """The number and total duration of the commits when `take_commits` was last called."""
         self._longest_s = 0.0
 
     def contributed(self, model: int, rank: int, *, first: bool, last: bool) -> None:
@@ -90,11 +90,11 @@ class StepFigures(StepObserver):
         return ended
 
     def take_commits(self) -> pb.CommitTimes:
-        """The commits since the last call."""
+        """Return the statistics of the commits since the last call."""
         (count, seconds), self._taken = self._taken, (sum(self._commits), self.commits_s)
         longest_s, self._longest_s = self._longest_s, 0.0
         return pb.CommitTimes(count=self._taken[0] - count, seconds=self.commits_s - seconds, longest_seconds=longest_s)
 
     def commits(self) -> list[tuple[str, float]]:
-        """(bound in seconds, commits that took at most that), as a histogram has it."""
+        """Return the cumulative histogram as pairs of (limit in seconds, number of commits within that limit)."""
         return list(zip([*map(str, COMMIT_STEPS_S), "+Inf"], map(float, accumulate(self._commits)), strict=True))

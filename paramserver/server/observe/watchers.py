@@ -1,6 +1,6 @@
-"""What this node shows over HTTP to people and programs that watch it (`--metrics-listen`): a page, series, probes.
+"""Serves the monitoring page, the Prometheus metrics and the health probes at the `--metrics-listen` address.
 
-Owns the paths. Invariant: everything here only reads. Must not know: how figures are made.
+All endpoints are read-only.
 """
 
 from __future__ import annotations
@@ -31,9 +31,15 @@ PAGE = "page.html"
 
 
 class Watchers:
-    """`status`, `unready`: as in `Readiness`; `names`: of hosts, by which browsers may call a node; the others as in
-    `Metrics`. Raises `OSError` when the address cannot be
-    bound, `ImportError` without the package prometheus_client."""
+    """The HTTP server for monitoring.
+
+    `names` holds the host names under which browsers may open the page. `status` and `unready` are passed to
+    `Readiness`, and `Metrics` describes the other arguments.
+
+    Raises:
+        OSError: The address cannot be bound.
+        ImportError: The package prometheus_client is not installed.
+    """
 
     def __init__(
         self,
@@ -105,7 +111,7 @@ class Watchers:
         return Answer(await self._metrics.text(), content_type=CONTENT_TYPE)
 
     async def _lives(self) -> Answer:
-        """Whoever gets this knows that the event loop runs."""
+        """Respond to the liveness probe. Any response proves that the event loop is running."""
         return said(200, "alive")
 
     async def _ready(self) -> Answer:
@@ -114,8 +120,10 @@ class Watchers:
 
 
 def policy(page: bytes) -> str:
-    """Lets a browser run the page's own script and style, ask this node, and nothing else: a name that were taken for
-    markup after all would do nothing."""
+    """Return the page's Content-Security-Policy, which allows only its own script and style, and requests to this node.
+
+    A model name could therefore not run a script even if it were interpreted as markup by mistake.
+    """
 
     def of(tag: bytes) -> str:
         inside = re.findall(b"<%b>(.*?)</%b>" % (tag, tag), page, re.DOTALL)
