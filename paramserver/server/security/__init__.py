@@ -1,1 +1,7 @@
-"""Who is at the other end, and what they may do."""
+"""Authenticates a server's clients and peers, and decides what they may do.
+
+- `gate` checks the caller's role before every gRPC call.
+- `tokens` verifies access tokens, and `clock` provides the cluster time at which they expire.
+- `credentials` configures TLS for gRPC, and `sockets` does so for the other connections.
+- `handshakes` logs why a gRPC handshake failed, and `expiry` warns about certificates that will expire soon.
+"""

@@ -1,8 +1,12 @@
-"""The cluster time: the median of the nodes' wall clocks. Access tokens expire by it.
+"""Computes the cluster time, the median of the nodes' wall clocks, which decides when access tokens expire.
 
-Each node polls the clocks of the others and advances their readings with its own monotonic clock, so the reading of a
-node that is down still counts. Invariant: the clocks of a minority cannot move the cluster time outside the range of
-the other clocks. On the event loop. Must not know: tokens.
+Each node polls the clocks of the others and advances their readings with its own monotonic clock. The reading of a node
+that is down therefore still counts.
+
+A minority of wrong clocks cannot move the cluster time outside the range of the correct clocks. For example, if three
+nodes read 12:00:00, 12:00:01 and 18:00:00, the cluster time is 12:00:01.
+
+This module runs on the event loop.
 """
 
 from __future__ import annotations
@@ -19,32 +23,37 @@ import grpc
 import grpc.aio
 
 READ_CLOCK = "/paramserver.v1.Security/ReadClock"
-"""Takes an empty request, and returns the node's Unix time as `READING`."""
+"""The gRPC method that takes an empty request and returns the node's Unix time in the `READING` format."""
 READING = struct.Struct("!d")
 POLL_S = 5.0
 FIRST_POLL_S = 0.2
-"""The interval until a majority has responded."""
+"""The polling interval until a majority of the nodes has responded."""
 TIMEOUT_S = 2.0
 SKEW_S_MAX = 60.0
-"""A larger difference from the cluster time raises an alarm."""
+"""A node raises an alarm if its clock differs from the cluster time by more than this."""
 
 
 def local_s() -> float:
-    return time.time()  # looked up for each call, because fault injection replaces it
+    return time.time()  # Look the function up on each call, because fault injection replaces it.
 
 
 class ClusterClock:
-    """Without `follow`, this is the local clock."""
+    """The cluster time. It equals the local clock until `follow` is called."""
 
     def __init__(self, local: Callable[[], float] = local_s, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._local = local
         self._monotonic = monotonic
         self._peers: Callable[[], Collection[str]] = tuple
         self._offsets: dict[str, float | None] = {}
-        """Address -> that node's clock minus our monotonic clock. None: an older version, which does not report it."""
+        """For each address, that node's clock minus this node's monotonic clock. The value is None if the node runs an
+        older release that does not report its clock.
+        """
 
     def now_s(self) -> float:
-        """Unix time. Of two clocks the earlier one counts, so a token expires only when a majority agrees."""
+        """Return the cluster time as Unix time.
+
+        With an even number of clocks this is the lower median, so a token expires only when a majority agrees.
+        """
         return median_low([self._local(), *self._readings()])
 
     @property
@@ -55,7 +64,7 @@ class ClusterClock:
 
     def alarms(self) -> Iterator[str]:
         local, others = self._local(), self._readings()
-        # Of two clocks either may be wrong, so both nodes report the difference.
+        # With only two clocks, either may be wrong, so both nodes report the difference.
         skew_s = local - (others[0] if len(others) == 1 else median_low([local, *others]))
         if abs(skew_s) > SKEW_S_MAX:
             yield (
@@ -65,7 +74,7 @@ class ClusterClock:
             )
 
     def reading(self) -> bytes:
-        """The response to `READ_CLOCK`."""
+        """Return the response to `READ_CLOCK`."""
         return READING.pack(self._local())
 
     def follow(

@@ -1,4 +1,4 @@
-"""The certificates of a server's gRPC port. Must not know: what is served there."""
+"""Creates the TLS credentials of a server's gRPC port."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from paramserver.net.tls import CertificateFiles, Certificates
 
 
 def credentials(certificates: Certificates, address: str = "") -> grpc.ServerCredentials:
-    """Each handshake shows the newest certificate, and asks for the client's. `address`: this node's, which renewed
-    certificates have to stay valid for. Raises `BadCertificates`."""
+    """Return credentials for mutual TLS that present the newest certificate in each handshake.
+
+    `address` is this node's address, for which a renewed certificate must also be valid. Raises `BadCertificates` if
+    the current certificate is unsuitable for this node.
+    """
     certificates.require_node(address.rpartition(":")[0].strip("[]").removesuffix(".") or None)
     shown = certificates.current()
 
     def newest() -> Any:
-        """None: as before."""
+        """Return the new configuration if the certificates have changed, or None to keep the current one."""
         nonlocal shown
         before, shown = shown, certificates.current()
         return None if shown is before else _configuration(shown)

@@ -1,4 +1,4 @@
-"""Says in time that a certificate ends. Must not know: who is told, how it is made again."""
+"""Raises alarms before this node's certificate or its CA expires."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from functools import lru_cache
 from paramserver.net.tls import Certificates
 
 LAST_PART = 0.1
-"""Of a certificate's life: what is renewed by itself never gets there."""
+"""The alarm begins when this fraction of a certificate's lifetime remains. Automatic renewal happens earlier than that.
+"""
 
 
 def alarms(certificates: Certificates | None, now_s: Callable[[], float] = time.time) -> Iterator[str]:
-    """About the one that this node shows now, and the CA. None: plain text."""
+    """Yield the alarms about this node's current certificate and its issuers. `certificates` is None without TLS."""
     if certificates is None:
         return
     shown = certificates.current()
@@ -34,7 +35,7 @@ def alarms(certificates: Certificates | None, now_s: Callable[[], float] = time.
 
 
 def _near(life: tuple[float, float], now_s: float) -> str | None:
-    """The end, in the last part of that life."""
+    """Return the expiry time as text, or None if more than LAST_PART of the validity period `life` remains."""
     begin_s, end_s = life
     if now_s <= end_s - LAST_PART * (end_s - begin_s):
         return None
@@ -43,7 +44,7 @@ def _near(life: tuple[float, float], now_s: float) -> str | None:
 
 @lru_cache(maxsize=4)
 def _lives(cert: bytes, ca: bytes) -> list[tuple[float, float]]:
-    """The validity periods of the certificate and of its issuers, in Unix time."""
+    """Return the validity periods of the certificate and of its issuers, in Unix time."""
     from paramserver.net.tls_chain import chain
 
     return [(one.not_valid_before_utc.timestamp(), one.not_valid_after_utc.timestamp()) for one in chain(cert, ca)]

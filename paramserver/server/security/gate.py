@@ -1,9 +1,9 @@
-"""Stands before every gRPC method of a server that has certificates: who may call it.
+"""Authorizes every gRPC call to a server that uses TLS.
 
-Owns the table of what each role may do, and the audit log. Invariants: a method that the table does not name is for
-admins; only nodes speak consensus, and give orders to nodes; each refused call, and each that changes the cluster,
-leaves a line. Must not know: what methods do. Which models a caller may touch, the services ask
-(`tokens.check_model`).
+`ALLOWED` lists the methods that each role may call, and an unlisted method requires the admin role. Only nodes may call
+the consensus and internal methods. The audit log records every rejected call and every call to an admin method.
+
+This module does not check which models a caller may access. Each service does that with `tokens.check_model`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ from paramserver.server.security.tokens import CALLER, Caller, Tokens, audit
 CHANGE_TOKENS = ("/paramserver.v1.Admin/Tokens", "/paramserver.v1.Admin/Restore")
 OF_NODES = ("/consensus.v1.Peer/", "/paramserver.v1.Internal/", READ_CLOCK)
 CLEANS_UP = "/paramserver.v1.Catalogue/DeleteModel"
-"""Workers call it to remove models that never got any values. The service rejects their other deletions."""
+"""Workers may call this admin method to delete models that were never initialized. The service rejects their other
+deletions.
+"""
 ALLOWED = {
     TokenRole.READER: (
         "Catalogue/DescribeCluster",
@@ -69,7 +71,7 @@ ALLOWED = {
     ),
     TokenRole.ADMIN: ("Catalogue/DeleteModel", "Admin/Reshape", "Admin/Tokens", "Admin/Backup", "Admin/Restore"),
 }
-"""What each role may call besides what those before it may."""
+"""The methods that each role may call. A role may also call the methods of the roles listed before it."""
 LEAST = {f"/paramserver.v1.{name}": role for role, names in ALLOWED.items() for name in names}
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
@@ -79,12 +81,15 @@ MAKERS: dict[tuple[bool, bool], Callable[..., Handler]] = {
     (False, True): grpc.unary_stream_rpc_method_handler,
     (True, True): grpc.stream_stream_rpc_method_handler,
 }
-"""By whether requests and answers are streams."""
+"""gRPC's handler factories, keyed by (the request is a stream, the response is a stream)."""
 
 
 class Gate(grpc.aio.ServerInterceptor):
-    """`secured`: the server's connections are under TLS; otherwise everybody may do everything. `tell` logs a line
-    unless it has just done so."""
+    """The gRPC interceptor that authorizes calls.
+
+    `secured` is whether the server uses TLS. Without TLS, every call is allowed. `tell` logs a message unless the same
+    message was logged recently.
+    """
 
     def __init__(self, tokens: Tokens, *, secured: bool, tell: Callable[[str], None]) -> None:
         self._tokens = tokens
@@ -110,7 +115,8 @@ class Gate(grpc.aio.ServerInterceptor):
                 caller = self._admitted(method, context)
             except Refusal as refusal:
                 return await self._refuse(method, context, refusal)
-            if caller is None or method in CHANGE_TOKENS:  # which would end by its own change
+            # A call that changes the tokens is not tied to its own token, because its change could otherwise cancel it.
+            if caller is None or method in CHANGE_TOKENS:
                 return await serve(request, context)
             CALLER.set(caller)
             try:
@@ -125,14 +131,15 @@ class Gate(grpc.aio.ServerInterceptor):
         return MAKERS[handler.request_streaming, handler.response_streaming](call)
 
     def _admitted(self, method: str, context: Any) -> Caller | None:
-        """None: a node, which may do everything. Raises `Refusal`."""
+        """Return the caller, or None for a node, which may call every method. Raises `Refusal` to deny the call."""
         shown = context.auth_context()
         host = connection_of(context.peer())[0]
         of_nodes = method.startswith(OF_NODES)
         needed = LEAST.get(method, TokenRole.ADMIN)
         certificate = f"certificate {shown.get('x509_common_name', [b'?'])[0].decode(errors='replace')!r}"
         if is_node(shown.get("x509_pem_cert", [b""])[0]):
-            if needed is TokenRole.ADMIN and not of_nodes:  # a person's: nodes do not call these
+            # Nodes never call admin methods, so a person is using a node's certificate.
+            if needed is TokenRole.ADMIN and not of_nodes:
                 audit.info("%s (node) from %s calls %s", certificate, host, method)
             return None
         if of_nodes:

@@ -1,9 +1,11 @@
-"""Says why gRPC ended a handshake: a line of ours for each reason, not one of gRPC's for each attempt.
+"""Explains failed gRPC TLS handshakes in the server's log, once per cause instead of once per attempt.
 
-gRPC tells it nobody but its log, at the level INFO, which it writes to C's `stderr`. So that stream leads through a
-pipe here; warnings and errors, or whatever GRPC_VERBOSITY asked for, go on to standard error as they are. Standard
-error itself, which Python uses, stays what it was.
-Invariant: gRPC never waits for a reader. Must not know: who may call what.
+gRPC reports the cause only in its own log at level INFO, which it writes to the C library's `stderr` stream. This
+module redirects that stream into a pipe and scans the lines. It forwards gRPC's warnings and errors unchanged to
+standard error, and also the other lines if GRPC_VERBOSITY requests them. File descriptor 2, which Python uses, is not
+affected.
+
+Writes to the pipe do not block, so gRPC never waits for the reader.
 """
 
 from __future__ import annotations
@@ -21,24 +23,27 @@ FAILED = re.compile(r"Handshake failed with error \w+: error:\w+:[^:]*:[^:]*:(\w
 VERBOSITY = "GRPC_VERBOSITY"
 CHATTY = ("DEBUG", "INFO")
 UNBUFFERED = 2
-"""C's _IONBF."""
+"""The value of `_IONBF` in C."""
 
 
 def follow(tell: Callable[[str], object]) -> None:
-    """From now on; call it before anything of gRPC is made. `tell` is called on a thread of its own. Without glibc
-    gRPC's lines stay what they are."""
+    """Start passing explanations of failed handshakes to `tell`, which is called on a background thread.
+
+    Call this before creating any gRPC object. It does nothing on systems without glibc.
+    """
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "gnu_get_libc_version"):
         return
     wanted = os.environ.get(VERBOSITY, "")
     if wanted not in CHATTY:
-        os.environ.pop(VERBOSITY, None)  # INFO by its name would be warned of
+        os.environ.pop(VERBOSITY, None)  # INFO is the default level, and gRPC prints a warning if it is set explicitly.
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     libc.fdopen.restype = ctypes.c_void_p
     stream = ctypes.c_void_p(libc.fdopen(writing, b"w"))
     libc.setvbuf(stream, None, UNBUFFERED, 0)
-    faulthandler.enable()  # what the interpreter says when it dies would not get through the pipe any more
+    # The interpreter's own crash message would be lost in the pipe, because the reader dies with the process.
+    faulthandler.enable()
     ctypes.c_void_p.in_dll(libc, "stderr").value = stream.value
     threading.Thread(target=_read, args=(reading, tell, wanted in CHATTY), name="lines of gRPC", daemon=True).start()
 
@@ -54,7 +59,7 @@ def _read(reading: int, tell: Callable[[str], object], all_lines: bool) -> None:
 
 
 def explained(line: str) -> str:
-    """Empty: it is about something else."""
+    """Return an explanation if this line of gRPC's log reports a failed handshake, and otherwise an empty string."""
     found = FAILED.search(line)
     if found is None:
         return ""

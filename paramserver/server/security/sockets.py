@@ -1,7 +1,7 @@
-"""Secures the sockets of a server: those between nodes, and workers' lanes.
+"""Applies mutual TLS to a server's connections to other nodes and to the data connections (lanes) of workers.
 
-Invariants: under TLS both ends show a certificate, and between nodes it is a node's; each way in which a host is
-refused is logged once in TOLD_S. Must not know: what is sent.
+Both ends present a certificate, and a connection between nodes requires node certificates. Each distinct failure is
+logged at most once every TOLD_S seconds.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from paramserver.net import flow, tls, tls_problems, tls_socket
 log = logging.getLogger("paramserver")
 
 TOLD_S = 60.0
-"""Whoever is refused comes again, many times a second."""
+"""How long a repeated message is suppressed. A rejected client may retry many times per second."""
 TOLD_MAX = 1024
 
 
 class SocketSecurity:
-    """`paramserver.consensus.transport.security.Security`; without `certificates` plain text."""
+    """Implements `paramserver.consensus.transport.security.Security`. Without `certificates`, it uses plain text."""
 
     def __init__(self, certificates: tls.Certificates | None) -> None:
         self.certificates = certificates
@@ -46,7 +46,7 @@ class SocketSecurity:
         return secured
 
     async def accepted_lane(self, connection: socket.socket) -> socket.socket:
-        """Of any client: the key that it shows next says for whom the lane is."""
+        """Secure a lane. Any client certificate is accepted, because the client then identifies itself with a key."""
         if self.certificates is None:
             return connection
         return await self._secured(connection, f"the client at {_other(connection)}", None)
@@ -62,7 +62,7 @@ class SocketSecurity:
         return tls_problems.explain(address, self.certificates)
 
     def tell(self, problem: str) -> None:
-        """Log it, unless that was done a short while ago."""
+        """Log the problem, unless it was logged within the last TOLD_S seconds."""
         now_s = time.monotonic()
         if now_s < self._told.get(problem, 0.0):
             return
@@ -77,14 +77,14 @@ class SocketSecurity:
         try:
             return await tls_socket.secure(connection, loaded.client if host else loaded.server, host)
         except (ssl.SSLEOFError, ConnectionError):
-            raise  # it stopped, or only looked whether somebody listens
+            raise  # The peer stopped, or it only checked whether the port is open.
         except OSError as error:
             self.tell(f"{other} {tls_problems.why(error)}; {tls_problems.HOW}")
             raise
 
 
 def _other(connection: socket.socket) -> str:
-    """The host alone: its port is another each time."""
+    """Return the peer's host. The port is omitted because it differs for each connection."""
     try:
         return str(connection.getpeername()[0])
     except OSError:

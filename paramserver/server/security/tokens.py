@@ -1,8 +1,12 @@
-"""The access tokens of the cluster, as this node was told, and who shows one.
+"""Verifies access tokens, and cancels running calls when their token expires or is revoked.
 
-Owns how a token is written and compared, and the calls that run under each, which end with it. Invariants: a secret is
-kept nowhere and never logged; it is compared in constant time, and guesses are counted; while the cluster has no token
-everybody may do everything, as if there were none. On the event loop. Must not know: what a role may do.
+A token has the form `pst_ID_SECRET`. The leader of the metadata group (group 0) sends each node the current tokens. If
+the cluster has no tokens, calls do not need one.
+
+Secrets are never stored or logged. Their digests are compared in constant time, and failed attempts are rate-limited.
+
+A token can be limited to the models that match a pattern. The pattern also covers the internal models that the library
+creates under a matching name. `gate.py` defines what each role may do. This module runs on the event loop.
 """
 
 from __future__ import annotations
@@ -31,18 +35,15 @@ from paramserver.server.security.clock import ClusterClock
 audit = logging.getLogger("paramserver.audit")
 
 NOBODY = AccessToken("", bytes(32), TokenRole.READER)
-"""Compared with where there is no token of that id, which then takes as long."""
+"""A dummy token to compare with when the id is unknown, so that the check takes the same time."""
 GUESSES_MAX = 10
 GUESSES_S = 60.0
 GUESSERS_MAX = 1024
 _CREATE = "an admin can create a token with: paramserver token create"
 
 
-# Which models a token for a name pattern covers: matching names, and the internal models that the library keeps
-# under those names.
-#
-# Invariant: a suffix alone is not enough. `llama-3.1` belongs to `llama-3` only if it is the kind of model that the
-# library would create under that name. Must not know: tokens, callers.
+# A matching suffix alone does not make a model internal, because its mode must match too. For example, a token for
+# `llama-3` covers `llama-3.1` only if that model trains in rounds, as a DiLoCo fragment of `llama-3` would.
 
 INTERNAL = (
     (re.compile(r"0|[1-9][0-9]*"), Mode.ROUNDS),  # DiLoCo's fragments
@@ -54,7 +55,7 @@ INTERNAL = (
 
 
 def covers(pattern: str, name: str, mode: Mode | None) -> bool:
-    """Whether `pattern` covers the model `name`. `mode` is None if the model does not exist."""
+    """Return whether `pattern` covers the model `name`. `mode` is None if the model does not exist."""
     return any(fnmatchcase(owner, composed(pattern)) for owner in _owners(composed(name), mode))
 
 
@@ -70,7 +71,11 @@ def _owners(name: str, mode: Mode | None) -> Iterator[str]:
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """`name`: for people. `token`: under which the call runs; empty: none. `models`: a pattern; empty: all."""
+    """An authenticated caller.
+
+    `name` identifies the caller in messages. `token` is the id of its access token, or empty if it has none. `models`
+    is the pattern of the models that it may access, or empty for all models.
+    """
 
     name: str
     role: TokenRole
@@ -79,17 +84,17 @@ class Caller:
 
 
 CALLER: ContextVar[Caller | None] = ContextVar("caller", default=None)
-"""Of the call that is being served."""
+"""The caller of the current gRPC call."""
 
 
 def limited() -> bool:
-    """Whether this call may touch only some models."""
+    """Return whether the current caller is limited to the models that match a pattern."""
     caller = CALLER.get()
     return caller is not None and bool(caller.models)
 
 
 def check_model(name: str, mode: Mode | None) -> None:
-    """Raises `Refusal` if this call may not access the model. `mode` is None if the model does not exist."""
+    """Raise `Refusal` if the current caller may not access the model. `mode` is None if the model does not exist."""
     caller = CALLER.get()
     if caller is not None and caller.models and not covers(caller.models, name, mode):
         raise forbidden(
@@ -99,23 +104,25 @@ def check_model(name: str, mode: Mode | None) -> None:
 
 
 def forbidden(problem: str, hint: str = "") -> Refusal:
-    """Log a call that a service rejects after the gate admitted it, and return the refusal to raise."""
+    """Log that a service denied a call that `Gate` had allowed, and return the `Refusal` to raise."""
     refusal = Refusal(Reason.FORBIDDEN, problem, hint=hint)
     audit.warning("refused a call: %s", refusal.message)
     return refusal
 
 
 class FailedAttempts:
-    """Counts wrong secrets, by the host that shows them and the token that they are shown for: after GUESSES_MAX that
-    host is not listened to about that token until GUESSES_S have passed."""
+    """Rate-limits wrong secrets per host and token.
+
+    After GUESSES_MAX wrong secrets, the host cannot use that token until GUESSES_S seconds after its first failure.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._wrong: dict[tuple[str, str], tuple[int, float]] = {}
-        """How many, and when they are forgotten."""
+        """For each (host, token), the number of failures and the time at which that count resets."""
 
     def check(self, host: str, token: str) -> None:
-        """Raises `Refusal`."""
+        """Raise `Refusal` if the host is currently blocked from using this token."""
         count, until_s = self._wrong.get((host, token), (0, 0.0))
         left_s = until_s - self._clock()
         if count >= GUESSES_MAX and left_s > 0:
@@ -133,7 +140,11 @@ class FailedAttempts:
 
 
 class Tokens:
-    """`trust_s`: how long tokens hold without word from group 0's leader, which may have revoked them; 0: for ever."""
+    """This node's copy of the cluster's tokens.
+
+    `trust_s` is how long the copy stays valid without an update from the leader of group 0, which may have revoked a
+    token in the meantime. If it is 0, the copy never becomes invalid.
+    """
 
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, trust_s: float = 0.0, wall: ClusterClock | None = None
@@ -146,22 +157,25 @@ class Tokens:
         self._known: Mapping[str, AccessToken] = {}
         self._guesses = FailedAttempts(clock)
         self._running: defaultdict[str, set[Timeout]] = defaultdict(set)
-        """By token: what ends the calls that run under it."""
+        """The timeouts that cancel the running calls, keyed by token id."""
 
     def told(self, tokens: Iterable[AccessToken], repeats: bool = True) -> None:
-        """All there are. Calls under others end. `repeats`: this is told again every few seconds, unlike by servers of
-        before, whose silence means nothing."""
+        """Replace all known tokens, and cancel the calls whose token is no longer among them.
+
+        `repeats` is whether the leader resends the tokens every few seconds. Leaders of older releases do not, so
+        `trust_s` does not apply to them.
+        """
         self._repeats = repeats
         self._known = {one.token: one for one in tokens}
         self._heard_s = self._clock()
         for token, calls in self._running.items():
             end_s = self._until(token) if self._stands(token) else get_running_loop().time()
             for call in calls:
-                if not call.expired():  # otherwise it is ending already
+                if not call.expired():  # An expired call is already being cancelled.
                     call.reschedule(end_s)
 
     def _until(self, token: str) -> float | None:
-        """When a call under that token ends unless there is word again, on the loop's clock. None: never."""
+        """Return the loop time at which to cancel this token's calls if no update arrives, or None for never."""
         left_s = []
         if token in self._known and (ends_s := self._known[token].ends_s):
             left_s.append(ends_s - self.wall.now_s())
@@ -170,7 +184,7 @@ class Tokens:
         return get_running_loop().time() + max(0.0, min(left_s)) if left_s else None
 
     def why_ended(self, caller: Caller) -> Refusal:
-        """The refusal for a call that `running` has ended."""
+        """Return the `Refusal` for a call that `running` has cancelled."""
         if not self._stands(caller.token):
             cause = "was revoked" if caller.token else "now needs an access token"
             return Refusal(Reason.UNTRUSTED, f"{caller.name} {cause}", hint=_CREATE)
@@ -178,18 +192,18 @@ class Tokens:
             self._check_current(self._known.get(caller.token, NOBODY))
         except Refusal as refusal:
             return refusal
-        # The cluster time was corrected after the end of the call had been scheduled.
+        # The cluster time was corrected after the cancellation had been scheduled, so the token is still valid.
         return Refusal(Reason.NOT_READY, f"{caller.name} has to be checked again", retry_after_ms=50)
 
     def _check_current(self, token: AccessToken) -> None:
-        """Raises `Refusal` if the token has expired, or if this server cannot know whether it is still valid."""
+        """Raise `Refusal` if the token has expired, or if this server cannot know whether it is still valid."""
         if 0 < token.ends_s <= self.wall.now_s():
             check_settled(self.wall)
             raise Refusal(Reason.UNTRUSTED, f"token {token.token} has expired", hint=_CREATE)
         self.check_word()
 
     def check_word(self) -> None:
-        """Raises `Refusal` if nobody has said for too long which tokens hold. Other nodes may know."""
+        """Raise `Refusal` if the tokens have not been updated for `trust_s`. The caller can retry on another node."""
         silent_s = self._clock() - self._heard_s
         if self._trust_s and self._repeats and silent_s >= self._trust_s:
             raise Refusal(
@@ -201,14 +215,14 @@ class Tokens:
 
     @property
     def needed(self) -> bool:
-        """The cluster has some."""
+        """Whether the cluster has tokens, so that every call needs one."""
         return bool(self._known)
 
     def _stands(self, token: str) -> bool:
         return token in self._known if token else not self._known
 
     def holder(self, authorization: str, host: str) -> Caller:
-        """Of "Bearer pst_ID_SECRET", shown from `host`. Raises `Refusal`."""
+        """Return the caller that the header `Bearer pst_ID_SECRET` identifies. Raises `Refusal` if it is invalid."""
         _, _, written = authorization.partition(" ")
         kind, _, rest = written.partition("_")
         token, _, secret = rest.partition("_")
@@ -227,7 +241,7 @@ class Tokens:
 
     @contextlib.contextmanager
     def running(self, caller: Caller, call: Timeout) -> Iterator[None]:
-        """`call` ends when the caller's token does, or is trusted no more."""
+        """Make the timeout `call` fire when the caller's token expires, is revoked or can no longer be verified."""
         self._running[caller.token].add(call)
         if call.when() is None:
             call.reschedule(self._until(caller.token))
@@ -241,7 +255,7 @@ class Tokens:
 
 
 def check_settled(wall: ClusterClock) -> None:
-    """Raises a retryable `Refusal` while the cluster time may rest on a minority of the clocks."""
+    """Raise a retryable `Refusal` until this node has read the clocks of a majority of the nodes."""
     if not wall.settled:
         raise Refusal(
             Reason.NOT_READY,
@@ -251,5 +265,5 @@ def check_settled(wall: ClusterClock) -> None:
 
 
 def first_ended(tokens: Iterable[AccessToken], now_s: float) -> AccessToken | None:
-    """Of those that nobody can use any more. None: there is none."""
+    """Return the token that expired first, or None if no token has expired."""
     return min((one for one in tokens if 0 < one.ends_s <= now_s), key=lambda one: one.ends_s, default=None)
