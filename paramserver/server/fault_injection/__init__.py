@@ -1,6 +1,10 @@
-"""Faults of a server's disk, clock, lanes and interpreter, for tests of the whole system.
+"""Injects faults into a running server, for tests of the whole system.
 
-Only in a server that was started with `--fault-injection`, which is refused unless it binds loopback; no call of the
-network reaches any of it. `disk`, `clock`, `lane_sockets`: the seams with what may be wrong with them. `control`:
-the Unix socket on which a harness says what, and the one object that a server holds.
+This package is active only if the server was started with `--fault-injection`, which requires the server to listen on a
+loopback address. Faults cannot be requested over the network.
+
+- `control` serves the Unix socket on which a test harness requests faults. It also stalls the server on request.
+- `disk` makes the file system slow or full, or makes a sync fail.
+- `clock` makes the wall clock jump and drift.
+- `lane_sockets` breaks or slows the data connections (lanes) of workers.
 """

@@ -1,11 +1,11 @@
-"""A wall clock that jumps and drifts, in this process alone.
+"""Makes the wall clock of this process jump and drift.
 
-Nothing of ours reads the wall clock but the time of log lines; should something begin to, it meets these jumps, for
-`time.time` and `time.time_ns` are replaced. The monotonic clock, by which everything here waits, is never touched, as
-the kernel's is not when somebody sets the clock. gRPC's Python half keeps the real one: it computes deadlines that its
-C half compares with the kernel's clock, which really jumps with it.
+`ClockFaults.install` replaces `time.time` and `time.time_ns`, and nothing changes before it is called. The server uses
+the wall clock for log timestamps and for the expiry of tokens and certificates. Timeouts use the monotonic clock, which
+stays unchanged, as it does when an operator sets the system time.
 
-Invariant: without `install` nothing is replaced. Must not know: who asked for it.
+gRPC's Python code keeps the real clock. It computes deadlines that gRPC's C code compares with the kernel's clock, and
+a real clock change would affect both sides equally.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ _real_ns = time.time_ns
 class ClockFaults:
     def __init__(self) -> None:
         self.jump_s = 0.0
-        """Ahead of the real clock, in all."""
+        """The sum of all injected jumps, in seconds."""
         self.drift = 0.0
-        """Seconds gained (or lost) each second."""
+        """The seconds that the clock gains per second. A negative value makes it slow."""
         self._since_ns = _real_ns()
         self._offset_ns = 0
 
     def set(self, *, jump_s: float | None = None, drift: float | None = None) -> None:
-        """From now on; what drifted before stays."""
+        """Jump by `jump_s` seconds and change the drift rate. The offset that has accumulated so far remains."""
         now = _real_ns()
         self._offset_ns = self._offset(now)
         self._since_ns = now
@@ -41,7 +41,7 @@ class ClockFaults:
             self.drift = drift
 
     def heal(self) -> None:
-        """Back to the real time: one more jump."""
+        """Jump back to the real time and stop drifting."""
         self.jump_s = self.drift = 0.0
         self._offset_ns = 0
 

@@ -1,11 +1,17 @@
-"""The Unix socket on which a harness says what goes wrong in this server.
+"""Serves the Unix socket on which a test harness injects faults into this server.
 
-Each line is a JSON object, each is answered by one, and when the answer comes the fault is in force (a stall begins
-right after its answer): `{"op": "disk", "slow_ms": 1000, "full": true, "sync_errors": 1}` (each may be left out),
-`{"op": "clock", "jump_s": 3600, "drift": 0.1}`, `{"op": "stall", "seconds": 2, "what": "interpreter" | "loop"}`,
-`{"op": "lanes", "how": "cut" | "dead" | "trickle", "direction": "to_server" | "to_worker", "bytes_per_s": 20000}`,
-`{"op": "heal"}`, `{"op": "state"}`. Invariants: only the socket's owner may connect; it has a thread of its own, so
-that it answers while the loop stands still; every request is in the log. Must not know: what a server is made of.
+Each request and each response is a JSON object on one line. A fault is in effect by the time its response arrives,
+except that a stall begins right after its response. These are the requests:
+
+    {"op": "disk", "slow_ms": 1000, "full": true, "sync_errors": 1}    (each setting is optional)
+    {"op": "clock", "jump_s": 3600, "drift": 0.1}
+    {"op": "stall", "seconds": 2, "what": "interpreter" | "loop"}
+    {"op": "lanes", "how": "cut" | "dead" | "trickle", "direction": "to_server" | "to_worker", "bytes_per_s": 20000}
+    {"op": "heal"}
+    {"op": "state"}
+
+Only the socket's owner may connect. The socket has its own threads, so it responds even while the event loop is
+stalled. Every request except `state` is logged.
 """
 
 from __future__ import annotations
@@ -43,7 +49,10 @@ INTERPRETER, LOOP = "interpreter", "loop"
 
 
 class Injection:
-    """Made before the disk is opened. Raises `OSError` when the socket can't be made."""
+    """The faults of one server, and the control socket at `path`.
+
+    Create it before the server opens its data directory. Raises `OSError` if the socket cannot be created.
+    """
 
     def __init__(self, path: str) -> None:
         self.disk = DiskFaults()
@@ -60,11 +69,11 @@ class Injection:
         return FaultyFileSystem(real, self.disk)
 
     def watch(self, loop: asyncio.AbstractEventLoop) -> None:
-        """The loop that a stall may hit."""
+        """Set the event loop that a `loop` stall blocks."""
         self._loop = loop
 
     def alarm(self) -> str:
-        """For people who look at the server's status."""
+        """Return the alarm that lists the active faults in the server's status."""
         state = self.state()
         wrong = [
             f"{name} {state[name]:g}" for name in ("slow_ms", "full", "sync_errors", "jump_s", "drift") if state[name]
@@ -87,7 +96,7 @@ class Injection:
             try:
                 connection, _ = self._listener.accept()
             except OSError:
-                return  # closed
+                return  # The listener was closed.
             threading.Thread(target=self._converse, args=(connection,), name="fault control", daemon=True).start()
 
     def _converse(self, connection: socket.socket) -> None:
@@ -105,7 +114,7 @@ class Injection:
                     if after == "stall":
                         self._stall(**{name: value for name, value in request.items() if name != "op"})
         except OSError:
-            pass  # the harness went
+            pass  # The harness disconnected.
 
     def _obey(self, request: dict[str, Any]) -> dict[str, Any]:
         op, what = request["op"], {name: value for name, value in request.items() if name != "op"}
@@ -160,7 +169,7 @@ class Injection:
             if self._loop is not None:
                 self._loop.call_soon_threadsafe(time.sleep, seconds)
             return
-        # Through PyDLL the interpreter's lock is kept: no thread of Python's runs meanwhile.
+        # A call through PyDLL holds the GIL, so no other Python thread runs during the sleep.
         pause = ctypes.PyDLL(None).usleep
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:
@@ -173,7 +182,7 @@ def _check(name: str, value: Any, least: float, most: float) -> None:
 
 
 def _listen(path: str) -> socket.socket:
-    """One that an earlier life left behind is replaced."""
+    """Listen on a Unix socket at `path`, replacing any socket that an earlier process left there."""
     try:
         if stat.S_ISSOCK(os.lstat(path).st_mode):
             os.unlink(path)

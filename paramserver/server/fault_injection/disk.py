@@ -1,7 +1,7 @@
-"""A file system on which things go wrong, over the real one (`paramserver.consensus.storage.interface.FileSystem`).
+"""Wraps a real `FileSystem` and injects slow writes, a full disk and failed syncs.
 
-Invariants: reading is never disturbed; what is refused has not been written; a failed sync is told once, and what it
-should have made durable stays written, as far as the kernel goes. Must not know: formats, who asked for it.
+Reads are never affected. A rejected write changes nothing. A failed sync is reported once, and the data that it should
+have made durable stays in the kernel's page cache.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ SLOW_MS_MAX = 60_000.0
 
 
 class DiskFaults:
-    """What is wrong now; changed on one thread, looked at on all that write."""
+    """The active disk faults. The control thread changes them, and every thread that writes reads them."""
 
     def __init__(self) -> None:
         self.slow_ms = 0.0
-        """Before each write, preallocation and sync."""
+        """The delay before each write, preallocation and sync."""
         self.full = False
-        """What would allocate space is refused: making files, making them longer."""
+        """Whether creating or extending a file fails with ENOSPC."""
         self.sync_errors = 0
-        """So many syncs of files fail, then no more."""
+        """The number of upcoming file syncs that will fail."""
         self.counts: Counter[str] = Counter()
-        """How often each came true."""
+        """How many times each kind of fault has occurred."""
         self._lock = threading.Lock()
         self._changed = threading.Event()
 
     def set(self, *, slow_ms: float | None = None, full: bool | None = None, sync_errors: int | None = None) -> None:
-        """None: as it is. Who waits for a slow disk goes on."""
+        """Change the settings that are not None, and wake all threads that `slow_ms` is delaying."""
         with self._lock:
             self.slow_ms = self.slow_ms if slow_ms is None else slow_ms
             self.full = self.full if full is None else full
@@ -95,7 +95,7 @@ class FaultyFile:
 
 
 class FaultyFileSystem:
-    """`FileSystem` whose writes meet `faults`."""
+    """A `FileSystem` whose writes are subject to `faults`."""
 
     def __init__(self, filesystem: FileSystem, faults: DiskFaults) -> None:
         self._filesystem = filesystem

@@ -1,8 +1,13 @@
-"""The server's ends of workers' lanes, with what may be wrong with them.
+"""Injects faults into the server's end of lanes, the TCP connections that carry blocks to and from workers.
 
-Invariants: a fault is given to the lanes that have carried a block and are open, never to later ones; a lane counts as
-struck only when the fault met its bytes; after bytes that were lost none arrive, as on TCP. Must not know: what frames
-mean, streams.
+There are three faults, and each applies to one direction:
+
+- `cut` closes the lane in the middle of a block.
+- `dead` silently discards all bytes. As in TCP, nothing arrives after the lost bytes, so healing closes the lane.
+- `trickle` transfers the bytes slowly and in small pieces.
+
+A fault applies to the lanes that are open and have already carried a block, but not to lanes that open later. A lane
+counts as "struck" only once the fault has affected its traffic.
 """
 
 from __future__ import annotations
@@ -22,9 +27,10 @@ Secure: TypeAlias = Callable[[socket.socket], Awaitable[socket.socket]]
 CUT, DEAD, TRICKLE = "cut", "dead", "trickle"
 TO_SERVER, TO_WORKER = "to_server", "to_worker"
 BLOCK_BYTES_MIN = 1024
-"""A lane sends and receives a payload as a buffer of its own. One of this size is taken for a block, not a header."""
+"""Buffers of at least this size are treated as blocks and not as headers. A lane uses a separate buffer for each block.
+"""
 PIECE_BYTES = 251
-"""Of a trickle. Odd, so that pieces end within numbers."""
+"""The size of each piece in a trickle. It is odd, so that pieces end in the middle of a multi-byte value."""
 BYTES_PER_S_MAX = 1e11
 
 
@@ -38,7 +44,7 @@ class _Fault:
 
 
 class LaneFaults:
-    """One fault at a time. Used on any thread."""
+    """Tracks the server's lanes and applies one fault at a time to them. It is thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
@@ -46,7 +52,7 @@ class LaneFaults:
         self._fault: _Fault | None = None
 
     def around(self, secure: Secure | None) -> Secure:
-        """For the listener, in place of `secure`."""
+        """Return a replacement for the listener's `secure` hook that also wraps each accepted socket."""
 
         async def accepted(connection: socket.socket) -> socket.socket:
             return self.wrap(connection if secure is None else await secure(connection))
@@ -60,7 +66,7 @@ class LaneFaults:
         return cast(socket.socket, made)
 
     def set(self, *, how: str, direction: str, bytes_per_s: float = BYTES_PER_S_MAX) -> int:
-        """In place of the fault before. Returns how many lanes have it."""
+        """Replace the current fault, and return the number of lanes to which the new fault applies."""
         with self._lock:
             self.heal()
             self._fault = _Fault(how, direction, bytes_per_s)
@@ -70,7 +76,7 @@ class LaneFaults:
             return len(chosen)
 
     def heal(self) -> None:
-        """Lanes that lost bytes end."""
+        """Remove the current fault, and close the lanes that have lost bytes."""
         with self._lock:
             fault, self._fault = self._fault, None
             if fault is None:
@@ -91,7 +97,7 @@ class LaneFaults:
 
 
 class FaultySocket:
-    """Frames pass by `recv_into` and `sendmsg`; all else is left to the real socket."""
+    """A socket wrapper that injects faults into `recv_into` and `sendmsg`, which lanes use for all frames."""
 
     def __init__(self, real: socket.socket, lock: threading.RLock) -> None:
         self._real = real
@@ -112,11 +118,12 @@ class FaultySocket:
             return count
         if len(into) > PIECE_BYTES and self._trickles(TO_SERVER):
             into = into[:PIECE_BYTES]
-        # Asked after bytes came: a lane is waiting for its next frame when the fault begins.
+        # Check for the fault after the bytes arrive, because the lane may already be blocked here when the fault
+        # begins.
         while (count := self._real.recv_into(into, 0, flags)) and self._strikes(DEAD, TO_SERVER):
             pass
         if self.ended:
-            return 0  # the kernel still hands out what it had
+            return 0  # After a shutdown, the kernel still returns the bytes that it had buffered.
         if block and count == len(into):
             self.carried = True
         return count
@@ -148,7 +155,7 @@ class FaultySocket:
             self._real.close()
 
     def _strikes(self, how: str, direction: str) -> _Fault | None:
-        """The lane's fault, if it is this one; the lane then counts as struck."""
+        """Return the lane's fault if it matches `how` and `direction`, and then count the lane as struck."""
         with self._lock:
             fault = self.fault
             if fault is None or self.ended or (fault.how, fault.direction) != (how, direction):
@@ -157,7 +164,7 @@ class FaultySocket:
             return fault
 
     def _trickles(self, direction: str) -> bool:
-        """If it does, this takes as long as a piece."""
+        """Return whether a trickle applies in this direction. If so, first wait for the transfer time of one piece."""
         fault = self._strikes(TRICKLE, direction)
         if fault is not None:
             fault.healed.wait(PIECE_BYTES / fault.bytes_per_s)
