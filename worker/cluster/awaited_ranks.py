@@ -20,12 +20,13 @@ FIRST_S, INTERVAL_S_MAX = 2.0, 16.0
 LOG_AFTER_S = 30.0
 CALL_S = 2.0
 RANKS_AT_ONCE, STAGGER_S = 16, 25.0
-"""A status lists every rank, so the servers' cost is quadratic if all ranks ask whenever a step is slow. In a model
-with more than 64 ranks, only the lowest few ask after FIRST_S. The others ask STAGGER_S later."""
+"""A status lists every rank, so the servers' work would grow quadratically if all ranks asked about every slow step. In
+a model with more than 64 ranks, only the lowest RANKS_AT_ONCE ranks ask after FIRST_S. The others ask STAGGER_S later.
+"""
 
 
 def first_s(rank: int | None, ranks: int) -> float:
-    """How long the rank waits before it first asks."""
+    """Return how long the rank waits before its first query."""
     return FIRST_S + (STAGGER_S if ranks > RANKS_DEFAULT and (rank or 0) >= RANKS_AT_ONCE else 0)
 
 
@@ -35,11 +36,12 @@ class AwaitedRanks:
         self._network, self._addresses, self._model = network, addresses, model
         self._task: asyncio.Task[None] | None = None
         self.text = ""
-        """Such as "waiting for rank 3 (gpu-1-40211)". It is empty unless the servers have named a rank."""
+        """A description such as "waiting for rank 3 (gpu-1-40211)". It is empty unless the servers have named a rank.
+        """
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """Keep `text` current during a wait on the event loop. A short wait causes no call."""
+        """Keep `text` up to date while the caller waits on the event loop. A short wait sends no query."""
         self.text = ""
         timer = asyncio.get_running_loop().call_later(self._first_s, self._start)
         try:

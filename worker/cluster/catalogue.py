@@ -1,9 +1,11 @@
-"""Calls to group 0: sessions, models, initialization leases, ranks.
+"""The client's calls to the metadata group (group 0), which stores the catalogue of sessions, models and leases.
 
-Invariants: this client sends its commands one after the other, with increasing sequence numbers, and a retry carries
-the number of the first attempt, so that group 0 executes it once (A4 catalogue-deduplication); a call follows group 0's
-leader to other nodes and ends only with an answer, with a final refusal, or when the caller, who has the budget,
-cancels it. Must not know: blocks, streams.
+A command is a call that group 0 writes to its log. The client sends one command at a time, with increasing sequence
+numbers. A retry reuses the original number, so group 0 executes each command once (A4 catalogue-deduplication). For
+example, if the response to command 7 is lost, the client resends command 7 and receives the stored result.
+
+Calls follow the leader of group 0 to other nodes, and have no timeout of their own. They are retried until they
+succeed, fail permanently or are cancelled by the caller.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class ShardLocation:
-    """`group` has `count` blocks from `first` on. `stride` is 0 unless the model is striped."""
+    """The blocks of a model that one group stores: `count` blocks, starting at block `first`.
+
+    In a striped model, the blocks are `stride` apart. Otherwise they are contiguous and `stride` is 0.
+    """
 
     group: int
     first: int
@@ -46,7 +51,7 @@ class ShardLocation:
 
     @property
     def numbers(self) -> range:
-        """The numbers of the blocks."""
+        """The block numbers."""
         return shard_blocks(self.first, self.count, self.stride)
 
 
@@ -60,24 +65,27 @@ class RankHolder:
 
 @dataclass(frozen=True, slots=True, order=True)
 class PublishedVersion:
-    """Weights that readers may pull, in the order in which they replace each other: a rollback or a new layout begins
-    another epoch. digest: xxh3-128 of all `size` bytes. layout: of the tensors' names, shapes and types."""
+    """A version of published weights. Versions sort in the order in which they replace each other.
+
+    `epoch` increases with each rollback and each change of layout. `digest` is the xxh3-128 hash of all `size` bytes.
+    `layout` is a digest of the tensors' names, shapes and types.
+    """
 
     epoch: int
     version: int
     digest: bytes
     layout: bytes
     weights: int
-    """The model that holds the bytes; 0: they are not kept as a whole."""
+    """The id of the model that holds a full copy of the weights, or 0 if no full copy is kept."""
     size: int
     delta: int = 0
-    """The model that holds how they differ from the version before; 0: none does."""
+    """The id of the model that holds the difference from the previous version, or 0 if there is none."""
     delta_size: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """A model as group 0 knows it."""
+    """A model's metadata as group 0 reports it."""
 
     model: int
     generation: int
@@ -88,24 +96,27 @@ class Description:
     open: bool
     ranks: tuple[RankHolder, ...]
     rates: tuple[tuple[int, float], ...] = ()
-    """(step, learning rate) of the latest changes that are final, in the order in which they were made."""
+    """The (first step, learning rate) of the latest confirmed rate changes, in the order in which they were made."""
     published: tuple[PublishedVersion, ...] = ()
-    """Of a published model: the versions that are kept. The last one is the newest."""
+    """The retained versions of a published model, oldest first."""
     rollbacks: int = 0
-    """How often these versions went back, or those of another part of the same whole."""
+    """How often this model, or another part of the same published weights, has been rolled back."""
     newest: tuple[Description, ...] = ()
-    """The models that hold the newest version, where they were asked for, too."""
+    """The models that hold the newest version, if the request asked for them."""
 
     @property
     def parts(self) -> int:
-        """Into how many parts the tables are cut: one per shard, in their order. 0 for a model without tables."""
+        """The number of parts in each table, or 0 for a model without tables. Shard n holds part n."""
         return len(self.shards) if self.spec.tables else 0
 
 
 @dataclass(frozen=True, slots=True)
 class InitClaim:
-    """`granted`: this client is to send the initial values, under `epoch`. Otherwise the model is `open`, or `holder`
-    has the lease for another `lease_ends_ms`."""
+    """The result of claiming the right to initialize a model.
+
+    If `granted` is set, this client must send the initial values under `epoch`. Otherwise, either the model is already
+    initialized (`open`), or the client `holder` has the lease for another `lease_ends_ms` milliseconds.
+    """
 
     granted: bool
     epoch: int
@@ -124,7 +135,7 @@ class RankGrant:
 
 @dataclass(frozen=True, slots=True)
 class PinGrant:
-    """The servers keep version `step` of every block while the lease is renewed."""
+    """A pin, which makes the servers keep version `step` of every block as long as its lease is renewed."""
 
     pin: int
     step: int
@@ -133,7 +144,7 @@ class PinGrant:
 
 @dataclass(frozen=True, slots=True)
 class LoadGrant:
-    """A new model, still without a name, that takes values under `epoch` while the lease is renewed."""
+    """A new model that has no name yet. It accepts loaded values under `epoch` as long as its lease is renewed."""
 
     model: Description
     epoch: int
@@ -142,7 +153,12 @@ class LoadGrant:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelSummary:
-    """One of the cluster's models. `model`: its id, never reused; `ranks_held`: how many of its ranks have a worker."""
+    """A summary of one of the cluster's models.
+
+    Attributes:
+        model: The model's id, which is never reused.
+        ranks_held: The number of ranks that have a worker.
+    """
 
     name: str
     model: int
@@ -156,9 +172,15 @@ class ModelSummary:
 
 @dataclass(frozen=True, slots=True)
 class RoundStatus:
-    """What group 0 answers to who is ready for a round. `view`: of that round its roster, of a later one if it is over,
-    else of one before. `missing`: whom it waits for; in `closes_in_ms` it goes on without them, 0 if too few are
-    ready. `begin_with`: for who was late: the version with which it goes in step with the others; 0: any newer one."""
+    """The response of group 0 to a worker that is ready for a round.
+
+    Attributes:
+        view: The latest list of members. It belongs to an earlier round while the requested round is still waiting for
+            members, and to a later round if the requested round is over.
+        missing: The ranks that are not ready yet.
+        closes_in_ms: The time until the round starts without the missing ranks, or 0 if too few ranks are ready.
+        begin_with: The version at which a late worker rejoins the others, or 0 for any newer version.
+    """
 
     view: RankView
     missing: tuple[int, ...]
@@ -168,7 +190,7 @@ class RoundStatus:
 
 @dataclass(frozen=True, slots=True)
 class RoundMember:
-    """A contribution to a round. `size_bytes`: as it was sent."""
+    """One worker's contribution to a round. `size_bytes` is its size on the wire."""
 
     member: int
     weight: int
@@ -177,9 +199,17 @@ class RoundMember:
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """A round as group 0 decided it. `late`: members that were not ready. `view`: rises with each. A round that lost a
-    member is there twice: `blocks` says which of the model's blocks, as runs of (first, count), had it with these
-    members. None: all of them."""
+    """The record of one round.
+
+    A round that lost a member partway through has two records, one for each set of members.
+
+    Attributes:
+        round: The number of the round.
+        view: A number that increases with each record.
+        members: The workers that contributed.
+        late: The ranks that were not ready in time.
+        blocks: The (first, count) ranges of the blocks that these members updated, or None for all blocks.
+    """
 
     round: int
     view: int
@@ -189,7 +219,7 @@ class Round:
 
 
 class Catalogue:
-    """Group 0 for one client."""
+    """Makes one client's calls to group 0."""
 
     def __init__(self, network: Network, cluster: Cluster, routes: Routes, session: Session, name: str) -> None:
         self._calls = LeaderCalls(network, cluster, routes, GROUP)
@@ -201,28 +231,30 @@ class Catalogue:
         self._opening = asyncio.Lock()
         self.choosing_rank = asyncio.Lock()
         self.chosen_ranks: set[tuple[int, int]] = set()
-        """(model, rank) that calls of this client have chosen and are claiming."""
+        """The (model, rank) pairs that this client is currently claiming."""
         self._spec: tuple[bytes, ModelSpec] | None = None
-        """The spec that was described last, after its bytes."""
+        """A cache of the last decoded spec, as (serialized spec, decoded spec)."""
 
     @property
     def problem(self) -> str:
-        """Why the last attempt of the call in progress failed; empty once one succeeded."""
+        """Why the latest attempt of the current call failed. It is empty after a successful attempt."""
         return self._calls.problem
 
     # --- calls
 
     async def check_exists(self, model: Description) -> None:
-        """Ask group 0 whether a model still exists that some server does not know: that server may only be behind.
-        Raises what `why_gone` returns."""
+        """Raise the error from `why_gone` if the model no longer exists.
+
+        Call this when a server does not know the model, because that server may just be lagging.
+        """
         await self.describe_again(model)
 
     async def describe_again(self, model: Description) -> Description:
-        """The model as it is now. Raises what `why_gone` returns."""
+        """Return the model's current description. Raises the error from `why_gone` if it no longer exists."""
         return await self._of(model, self.describe(model=model.model))
 
     async def why_gone(self, model: Description) -> ParameterServerError:
-        """The error that says why there is no model of that id any more."""
+        """Return an error that explains why the model's id no longer exists."""
         name = model.spec.name
         try:
             now = await self.describe(name)
@@ -247,24 +279,26 @@ class Catalogue:
         return self._description(await self._call(Method.DESCRIBE_MODEL, request))
 
     async def hold(self, weights: int) -> Description:
-        """Describe published weights that are to be read. They stay for two seconds."""
+        """Describe the model that holds a published version, and make the servers retain it for two more seconds."""
         return self._description(
             await self._call(Method.DESCRIBE_MODEL, pb.DescribeModelRequest(model=weights, hold=True))
         )
 
     async def published(self, name: str, newer_than: tuple[int, int], wait_ms: int) -> Description:
-        """A model, once a version above (epoch, version) is published, or after that time. What holds the newest one is
-        described, too, and stays for two seconds."""
+        """Wait up to `wait_ms` for a version above `newer_than`, which is (epoch, version), and describe the model.
+
+        The result also describes the models that hold the newest version, and the servers retain them for two seconds.
+        """
         epoch, version = newer_than
         request = pb.DescribeModelRequest(name=name, epoch=epoch, version=version, wait_ms=wait_ms, hold=True)
         return self._description(await self._call(Method.DESCRIBE_MODEL, request))
 
     async def publish(self, version: Any) -> Description:
-        """`version`: a `PublishVersion` message."""
+        """Publish a version. `version` is a `PublishVersion` message."""
         return self._description(await self._command(Method.PUBLISH, pb.PublishRequest(publish=version)))
 
     async def roll_back(self, model: Description, lease_epoch: int, version: int, rollbacks: int) -> Description:
-        """`rollbacks`: of which the caller knows."""
+        """Roll back to `version`. `rollbacks` is the number of earlier rollbacks that the caller knows about."""
         wish = pb.RollBack(
             model=model.model,
             generation=model.generation,
@@ -275,8 +309,11 @@ class Catalogue:
         return self._description(await self._command(Method.ROLL_BACK, pb.RollBackRequest(roll_back=wish)))
 
     async def discard_parts(self, part: Description, lease_epoch: int) -> None:
-        """Drop what all parts have published beyond the version that readers see. Raises FailedPrecondition if a server
-        is too old: such a leader sees a rollback to a version that cannot exist."""
+        """Discard the versions of all parts that are newer than the version that readers see.
+
+        Raises FailedPrecondition if the leader runs an older release. Such a leader ignores `discard`, and rejects the
+        request as a rollback to an impossible version.
+        """
         wish = pb.RollBack(
             model=part.model, generation=part.generation, lease_epoch=lease_epoch, version=2**64 - 1, discard=True
         )
@@ -287,7 +324,7 @@ class Catalogue:
         return self._description(await self._command(Method.CREATE_MODEL, request))
 
     def _description(self, message: Any) -> Description:
-        """The spec is decoded only if it differs from the last one: with thousands of tensors that takes long."""
+        """Convert a `ModelDescription` message. The spec is cached, because decoding thousands of tensors is slow."""
         raw = message.spec.SerializeToString(deterministic=True)
         if self._spec is None or self._spec[0] != raw:
             self._spec = (raw, spec_from_proto(message.spec))
@@ -317,7 +354,8 @@ class Catalogue:
 
     async def open(self, model: Description, epoch: int) -> Description:
         request = pb.OpenModelRequest(model=model.model, generation=model.generation, epoch=epoch)
-        # NOT_OPEN is final here: a block has no value of this epoch, and trying again will not give it one.
+        # Do not retry NOT_OPEN here. It means that a block has no initial value from this epoch, which a retry cannot
+        # fix.
         opening = self._command(Method.OPEN_MODEL, request, frozenset({Reason.NOT_OPEN}))
         return self._description(await self._of(model, opening))
 
@@ -341,7 +379,7 @@ class Catalogue:
         size_bytes: int,
         wait_ms: int,
     ) -> RoundStatus:
-        """Say that a member has done its local steps of a round. Not a command: it may be said again at any time."""
+        """Report that a member has finished a round's local steps. The call is not logged, and is safe to repeat."""
         request = pb.ReadyRequest(
             session=await self._open_session(),
             secret=self._session.secret,
@@ -358,7 +396,7 @@ class Catalogue:
         return RoundStatus(view_from_proto(answer.view), tuple(answer.missing), answer.closes_in_ms, answer.begin_with)
 
     async def rounds(self, model: Description, after_view: int = 0) -> list[Round]:
-        """The latest rounds, as many as group 0 keeps, of views after that one."""
+        """Return the rounds that group 0 still keeps and whose view is above `after_view`."""
         found: list[Any] = []
         while True:
             request = pb.ListRoundsRequest(model=model.model, after_view=found[-1].view if found else after_view)
@@ -381,7 +419,7 @@ class Catalogue:
                 answer = await self._of(model, self._command(Method.PIN_MODEL, request))
                 return read(PinGrant, answer)
             except FailedPrecondition as error:
-                # Subscribers that copy tables pin briefly and often, so they and saves wait for each other.
+                # Subscribers that copy tables take short pins frequently. Wait for the current pin to be released.
                 if not model.spec.tables or "is being saved" not in error.cause:
                     raise
             await asyncio.sleep(PIN_RETRY_S)
@@ -391,8 +429,11 @@ class Catalogue:
         await self._command(Method.RELEASE_PIN, request)
 
     async def cut(self) -> Any:
-        """Everything at one moment, as a `BackupResponse`. The pins are this client's, and replace those of an earlier
-        cut. Not a command: asked again, it is another cut."""
+        """Take a consistent snapshot (a cut) of the cluster for a backup, and return it as a `BackupResponse`.
+
+        The cut pins a version of each model for this client, and replaces the pins of its previous cut. The call is not
+        deduplicated, so repeating it takes a new cut.
+        """
         request = pb.BackupRequest(session=await self._open_session(), secret=self._session.secret)
         return await self._call(Method.BACKUP, request)
 
@@ -408,7 +449,7 @@ class Catalogue:
         return LoadGrant(self._description(answer.model), answer.epoch, answer.lease_ms)
 
     async def give_up_load(self, model: Description) -> None:
-        """Delete a model that is being loaded. If it is open by now, it stays."""
+        """Delete a model that is being loaded, unless the load has already completed."""
         request = pb.DeleteModelRequest(model=model.model, generation=model.generation, loading=True)
         await self._command(Method.DELETE_MODEL, request)
 
@@ -430,8 +471,10 @@ class Catalogue:
     async def renew(
         self, model: Description, *, rank: int = 0, lease_epoch: int = 0, initialization_epoch: int = 0, pin: int = 0
     ) -> tuple[int, RankView]:
-        """Returns the lease in ms, and the current view. Not a command: renewals are not logged, so they need no
-        sequence number and wait for no command before them."""
+        """Renew a lease, and return its duration in milliseconds and the model's current view (its rank holders).
+
+        Renewals are not logged, so they need no sequence number and do not queue behind commands.
+        """
         request = pb.RenewLeaseRequest(
             session=await self._open_session(),
             secret=self._session.secret,
@@ -458,7 +501,7 @@ class Catalogue:
                 except Refusal as refusal:
                     if refusal.reason is not Reason.UNKNOWN_SESSION:
                         raise to_error(refusal) from None
-                    # Group 0 dropped the session to make room; this client holds nothing under it any more.
+                    # Group 0 evicted the session to make room. The session holds nothing any more, so open it again.
                     self._session_id = 0
 
     async def _open_session(self) -> int:
@@ -497,7 +540,7 @@ def _rounds(records: Sequence[Any], spec: ModelSpec) -> list[Round]:
 
 
 def _checked(spec: ModelSpec) -> Any:
-    """As a message. Raises ResourceExhausted for one that is too long, which gRPC would refuse without saying why."""
+    """Convert the spec to a message. Raises ResourceExhausted if it is too large, since gRPC's error is unclear."""
     message = spec_to_proto(spec)
     try:
         check_spec_size(message)
@@ -507,7 +550,7 @@ def _checked(spec: ModelSpec) -> Any:
 
 
 def rates_of(message: Any) -> tuple[tuple[int, float], ...]:
-    """(first step, learning rate) of the changes whose step is final. `message`: a `ModelDescription`."""
+    """Return the (first step, learning rate) of each confirmed rate change in a `ModelDescription` message."""
     return tuple((one.step, one.learning_rate) for one in message.rates if one.stage > 1)
 
 

@@ -1,4 +1,7 @@
-"""Finds and deletes the companions of a model (`paramserver/model/companions.py`)."""
+"""Finds and deletes a model's companions, the internal models that hold its mean gradients and shared state.
+
+A companion that holds shared state is called a store. `paramserver/model/companions.py` defines the companions' names.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +17,11 @@ from paramserver.worker.errors import NotFound
 from paramserver.worker.types.spec import Spec
 
 TENSOR = "bytes"
-"""The only tensor of a store."""
+"""The name of a store's only tensor."""
 
 
 def store_spec(size: int, ranks: int) -> Spec:
-    """The spec of a store for `size` bytes. A small one also has several blocks, so that the ranks can share them."""
+    """Return the spec of a store for `size` bytes. Even a small store has several blocks to divide among the ranks."""
     return Spec(
         {TENSOR: (size // 4,)},
         Replace(),
@@ -31,26 +34,26 @@ def store_spec(size: int, ranks: int) -> Spec:
 
 
 def owner_of(model: Description) -> int | None:
-    """The id of the model whose companion this is, if it is one."""
+    """Return the id of the model that owns this companion, or None if `model` is not a companion."""
     found = companion(model.spec.name) if isinstance(model.spec.optimizer, Replace) else None
     return None if found is None else found.model
 
 
 def companions_in(models: Iterable[ModelSummary], name: str) -> list[Companion]:
-    """The companions of all models that have had this name."""
+    """Return the companions of all models that have had this name."""
     found = (companion(one.name) for one in models if optimizer_fields(one.optimizer)["kind"] == Replace.kind)
     return [one for one in found if one is not None and composed(one.owner) == composed(name)]
 
 
 def stores_in(models: Iterable[ModelSummary], model: Description) -> list[Companion]:
-    """The model's stores of shared state, newest first."""
+    """Return the model's stores of shared state, newest first."""
     found = companions_in((one for one in models if one.open), model.spec.name)
     stores = (one for one in found if one.model == model.model and one.first is not None)
     return sorted(stores, key=lambda one: one.first or 0, reverse=True)
 
 
 async def delete_companions(catalogue: Catalogue, model: Description, *, keep_own: bool) -> None:
-    """Delete the companions of the earlier models of this name, and unless `keep_own` those of the model."""
+    """Delete the companions of earlier models with this name. Also delete the model's own, unless `keep_own` is set."""
     if model.spec.mode is not Mode.FIXED:
         return
     for one in companions_in(await catalogue.models(), model.spec.name):

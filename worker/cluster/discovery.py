@@ -1,10 +1,10 @@
-"""The nodes and groups of the cluster, and a stream from every node on which leaders announce themselves (C7
-announced-leaders).
+"""Discovers the cluster's nodes and groups, and listens for leader announcements (C7 announced-leaders).
 
-Owns discovery and the tasks that watch these streams. Invariants: every announcement reaches the routes as soon as it
-arrives; a stream that broke is opened again, after a jittered wait, for as long as its node belongs to the cluster and
-the client is open; a node's description of nodes and members is used unless a newer one is known; what a server of
-another cluster says is ignored. Must not know: models.
+`Discovery` gets the first description of the cluster. `WatchStreams` then keeps a stream open to every node, and passes
+each announcement to `Routes` immediately. It reopens a broken stream after a jittered delay, until the node leaves the
+cluster or the client closes.
+
+The client uses the newest description that any node has sent, and ignores servers that belong to another cluster.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 DESCRIBE_TIMEOUT_S = 1.0
 DESCRIBE_TIMEOUT_MOST_S = 8.0
-"""Of one attempt to have one server describe the cluster. Doubled after each round that no server answered, because a
-slow link may need more than the first."""
+"""The timeout of a request for the cluster's description starts at DESCRIBE_TIMEOUT_S. It doubles up to this limit each
+time that all servers time out, because a slow link may need longer.
+"""
 LEARN_ATTEMPTS = 5
 WATCH_BACKOFF = BackoffOptions(first_ms=10, most_ms=250)
 
@@ -42,8 +43,13 @@ class NodeAddress:
 
 @dataclass(slots=True)
 class Cluster:
-    """The newest description of the cluster. `groups`: group -> nodes with a replica. `directory`: version of the
-    description. `zones`: address -> zone, as the server there said."""
+    """The newest known description of the cluster.
+
+    Attributes:
+        groups: The nodes that host a replica of each group.
+        directory: The version of the description.
+        zones: The zone that the server at each address has reported.
+    """
 
     identity: bytes
     nodes: dict[int, NodeAddress]
@@ -51,14 +57,14 @@ class Cluster:
     directory: int = 0
     zones: dict[str, str] = field(default_factory=dict)
     folders: frozenset[bytes] = frozenset()
-    """Ids of the nodes' data folders. A cluster that was created anew on the same addresses has others."""
+    """The ids of the nodes' data directories. They differ if the cluster is recreated on the same addresses."""
 
     def metadata(self) -> Metadata:
-        """What calls to this cluster carry, so that a server of another one refuses them."""
+        """Return the gRPC metadata that identifies this cluster, so that other clusters' servers reject the call."""
         return ClusterIdentity(self.identity, self.folders).metadata()
 
     def learn(self, description: pb.ClusterDescription) -> bool:
-        """Take a server's description. Returns False if it is of another cluster, or a newer one is known."""
+        """Adopt a server's description. Return False if it is outdated, has no nodes or describes another cluster."""
         told = identity_of(description)
         if description.directory < self.directory or told.cluster != self.identity:
             return False
@@ -76,35 +82,39 @@ class Cluster:
         return True
 
     def set_zone(self, address: str, zone: str) -> None:
-        """The server at `address` named its zone. An invalid name counts as none."""
+        """Record the zone that the server at `address` reported. An empty or invalid name removes the entry."""
         if zone and not list(zone_problems("zone", zone)):
             self.zones[address] = zone
         else:
             self.zones.pop(address, None)
 
     def addresses(self, group: int) -> tuple[str, ...]:
-        """Addresses of the nodes with a replica of the group, or of all nodes if these are not known."""
+        """Return the addresses of the group's replicas, or of all nodes if the group's members are unknown."""
         members = [self.nodes[node].address for node in self.groups.get(group, ()) if node in self.nodes]
         return tuple(members) or tuple(node.address for node in self.nodes.values())
 
 
 class Discovery:
-    """Asks the servers that the user named until one describes the cluster."""
+    """Queries the servers that the user listed until one of them describes the cluster."""
 
     def __init__(self, network: Network, servers: Sequence[str], *, patience_s: float = DESCRIBE_TIMEOUT_S) -> None:
-        """`patience_s`: how long the first attempt waits for a server."""
+        """`patience_s` is the timeout of the first attempt."""
         self._network = network
         self._servers = servers
         self._patience_s = min(patience_s, DESCRIBE_TIMEOUT_S)
         self.problems: dict[str, str] = {}
-        """By address: why the last attempt there failed."""
+        """Why the last attempt failed, for each address."""
         self._final: set[str] = set()
-        """Addresses whose refusal is final: asking again would give the same."""
+        """The addresses that failed with a permanent error."""
         self._hint = "are these addresses of paramserver?"
 
     async def run(self, routes: Routes) -> Cluster:
-        """Return the cluster. Has no time limit of its own: the caller cancels it. Raises Unavailable when every
-        address refused for good, and Refusal when the servers belong to different clusters."""
+        """Return the cluster's description. This call has no timeout, so the caller must cancel it.
+
+        Raises:
+            Unavailable: Every address failed with a permanent error.
+            Refusal: The servers belong to different clusters.
+        """
         backoff = Backoff(BackoffOptions(first_ms=20, most_ms=500))
         while True:
             began_s = asyncio.get_running_loop().time()
@@ -119,8 +129,11 @@ class Discovery:
             await asyncio.sleep(backoff.next_s())
 
     async def _ask_all(self) -> pb.ClusterDescription | None:
-        """Ask every server, and return one answer. Servers that the answers name as members are not waited for; others
-        are, because they may belong to another cluster."""
+        """Query all servers concurrently, and return one description, or None if no server responded.
+
+        Once a response lists a server as a member, there is no need to wait for that server. Any other server must be
+        awaited, because it may belong to a different cluster.
+        """
         asking = {asyncio.create_task(self._ask(address)): address for address in self._servers}
         answers: dict[str, pb.ClusterDescription] = {}
         try:
@@ -161,7 +174,7 @@ def _cluster(description: pb.ClusterDescription, routes: Routes) -> Cluster:
     for group in description.groups:
         if group.leader_node in cluster.nodes:
             address = cluster.nodes[group.leader_node].address
-            # Another node says so, not the leader itself. It serves until the leader announces itself.
+            # This may be second-hand information. Use it until the leader announces itself.
             routes.learn(group=group.group, term=group.term, address=address, node=group.leader_node)
     return cluster
 
@@ -171,7 +184,7 @@ def _members(description: pb.ClusterDescription) -> list[pb.NodeDescription]:
 
 
 class WatchStreams:
-    """The announcement streams of a client, one from each node."""
+    """A client's announcement streams, one per node."""
 
     def __init__(self, network: Network, cluster: Cluster, routes: Routes, name: str) -> None:
         self._network = network
@@ -180,14 +193,14 @@ class WatchStreams:
         self._name = name
         self._tasks: dict[NodeAddress, asyncio.Task[None]] = {}
         self._others: dict[asyncio.Task[None], None] = {}
-        """Requests for a description, and cancelled watches, that have not ended yet; in order."""
+        """An ordered set of unfinished tasks for `close` to await: description requests and cancelled streams."""
         self._broken: dict[int, str] = {}
         self._asking = asyncio.Lock()
         self._lost = asyncio.Event()
-        """Set, and replaced, when the stream of a node that has announced something breaks."""
+        """This event is set and then replaced when a stream breaks after it has delivered an announcement."""
 
     def start(self) -> None:
-        """Watch every node of the cluster as it is now, and no others. May be called again when that changed."""
+        """Open a stream to each current node, and close those to former nodes. Call this when the nodes change."""
         known = dict.fromkeys(self._cluster.nodes.values())
         for node in known:
             if node not in self._tasks:
@@ -199,7 +212,7 @@ class WatchStreams:
             self._broken.pop(node.node, None)
 
     def unreachable(self) -> dict[int, str]:
-        """Node -> why, for the nodes without a connection."""
+        """Return the nodes that have no connection, with the reason for each."""
         return {
             node: self._broken.get(node, "no connection")
             for node, known in sorted(self._cluster.nodes.items())
@@ -238,15 +251,19 @@ class WatchStreams:
                 if refusal.reason is Reason.WRONG_CLUSTER:
                     problem = f"it belongs to another cluster: {problem}"
             self._broken[node.node] = shown(problem)
-            self._cluster.set_zone(node.address, "")  # on the next stream it names its zone again, if it has one
+            # The node reports its zone again on the next stream, if it has one.
+            self._cluster.set_zone(node.address, "")
             if announced:
                 self._lost.set()
                 self._lost = asyncio.Event()
             await self._pause(backoff, later_ms)
 
     async def _pause(self, backoff: Backoff, later_ms: int) -> None:
-        """Wait before the next attempt. The loss of another node ends the wait, because this node may have restarted
-        meanwhile and become the next leader. A wait that the server requested is never shortened."""
+        """Wait before reconnecting to a node.
+
+        Losing the stream to another node ends the wait early, because this node may have restarted and may become the
+        next leader. A wait that the server requested is never shortened.
+        """
         if later_ms:
             await asyncio.sleep(backoff.next_s(later_ms))
             return
@@ -260,8 +277,10 @@ class WatchStreams:
         task.add_done_callback(lambda done: self._others.pop(done, None))
 
     async def _learn(self, node: NodeAddress, version: int) -> None:
-        """Nodes or members changed, as `node` announced: have it describe the cluster. A few attempts are enough, for
-        it announces the change again whenever its stream is reopened."""
+        """Fetch the cluster's description from `node`, which has announced that the nodes or group members changed.
+
+        A few attempts are enough, because the node repeats the announcement whenever its stream is reopened.
+        """
         backoff = Backoff(WATCH_BACKOFF)
         async with self._asking:
             for _ in range(LEARN_ATTEMPTS):

@@ -1,6 +1,6 @@
-"""Checks that this process may open enough files and sockets for a client.
+"""Checks that this process can open enough files and sockets for a client.
 
-gRPC aborts the whole process if it can open none, so this is checked before gRPC starts. Must not know: clients.
+The check runs before gRPC starts, because gRPC aborts the process if it cannot open a file descriptor.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import os
 from paramserver.worker.errors import ResourceExhausted
 
 FREE_MIN = 9
-"""What the first client of a process needs before it connects to anything."""
+"""The number of file descriptors that the first client in a process needs before it opens any connection."""
 _begun = False
 
 
 def check_descriptors() -> None:
-    """Call it before each client is made; it checks before the first one. Raises ResourceExhausted."""
+    """Raise ResourceExhausted if too few file descriptors are free. After one success, later calls do nothing."""
     global _begun
     held: list[int] = []
     try:

@@ -1,4 +1,4 @@
-"""Unary calls to the leader of one group, retried at whichever replica leads until they are answered or cancelled."""
+"""Makes unary calls to a group's leader, and retries them across leader changes until they finish or are cancelled."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from paramserver.worker.transport.refusals import transient
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 ATTEMPT_TIMEOUT_S = 5.0
-"""Of one attempt at one server, where claims and opens wait until every data group has followed."""
+"""The timeout of one attempt. It allows for calls that wait for every data group, such as claiming a rank."""
 CUT_ATTEMPT_TIMEOUT_S = 30.0
-"""A cut waits until the groups have a pin of every model, which takes some milliseconds each."""
+"""The timeout of one attempt at a backup call, which needs a few milliseconds per model to pin its version."""
 BACKOFF = BackoffOptions(first_ms=10, most_ms=250)
 
 T = TypeVar("T")
@@ -33,10 +33,12 @@ class LeaderCalls:
         self._routes = routes
         self._group = group
         self.problem = ""
-        """Why the last attempt of the call in progress failed; empty once one succeeded."""
+        """Why the latest attempt of the current call failed. It is empty after a successful attempt."""
 
     async def call(self, method: Method, request: Any, final: frozenset[Reason] = frozenset()) -> Any:
-        """Try until there is an answer, or a Refusal that is final by itself or because its reason is in `final`."""
+        """Retry the call until it returns a response. Raises a `Refusal` that is permanent or whose reason is in
+        `final`.
+        """
         backoff = Backoff(BACKOFF, budget=self._routes.retries)
         timeout_s = CUT_ATTEMPT_TIMEOUT_S if method is Method.BACKUP else ATTEMPT_TIMEOUT_S
         turn = 0
@@ -51,7 +53,8 @@ class LeaderCalls:
                 if refusal.reason in final or not transient(refusal):
                     raise
                 if not (self.problem and refusal.reason is Reason.NOT_LEADER and refusal.leader_address):
-                    self.problem = refusal.message  # what the leader said explains more than the way back to it
+                    # A redirect to the leader does not replace an earlier error, which is more informative.
+                    self.problem = refusal.message
                 self._routes.suspect(route)
                 if refusal.reason is Reason.NOT_LEADER and self._routes.hint(
                     group=self._group, term=refusal.term, address=refusal.leader_address
@@ -65,13 +68,13 @@ class LeaderCalls:
                 return answer
 
     def _anyone(self, turn: int) -> Route:
-        """A member of the group to ask when no leader is known. One that does not lead names the leader."""
+        """Return a route to the group's next member. A member that is not the leader responds with a redirect."""
         addresses = self._cluster.addresses(self._group)
         known = self._routes.get(self._group)
         return Route(self._group, 0 if known is None else known.term, addresses[turn % len(addresses)])
 
     async def _unless_moved(self, route: Route, call: Awaitable[T]) -> T:
-        """The call's answer. Raises _Moved when the group gets another leader meanwhile."""
+        """Return the call's result. Raises `_Moved` if the group gets a leader with a higher term first."""
         calling: asyncio.Future[T] = asyncio.ensure_future(call)
         moving = asyncio.ensure_future(self._later_term(route))
         both: list[asyncio.Future[Any]] = [calling, moving]

@@ -1,8 +1,11 @@
-"""The client's side of locks and barriers, on the client's event loop.
+"""The client's side of locks and barriers. It runs on the client's event loop.
 
-A holder counts its lease from when it *sent* the last successful renewal, and the leader from when it received it. The
-holder therefore gives up the lock before the servers can grant it again (L2 holder-knows-first). Must not know:
-threads, timeouts of the user's calls.
+A holder measures its lease from when it *sent* the last successful renewal, and the leader measures it from when it
+received that renewal. The holder therefore gives up the lock before the servers can grant it again (L2
+holder-knows-first).
+
+For example, a renewal of a 10 s lease is sent at 0 s and arrives at 0.2 s. The holder relies on the lock until 9.5 s
+(see TRUSTED), and the leader does not grant it to another client before 10.2 s.
 """
 
 from __future__ import annotations
@@ -28,12 +31,15 @@ log = logging.getLogger("paramserver")
 
 RENEWALS_PER_LEASE = 4
 TRUSTED = 0.95
-"""The part of a lease that a holder relies on. The rest allows for clocks that run at different rates."""
+"""The fraction of a lease that a holder relies on. The remainder allows for clocks that run at different rates."""
 SLOW_RENEWALS_MAX = 5
-"""After so many renewals in a row that were too slow to hold the lock, a waiter gives up instead of blocking others."""
+"""A waiter gives up after this many consecutive renewals that are too slow to hold the lock, so that it does not block
+other waiters.
+"""
 POLL_MS = 1000
 RELEASE_S = 30.0
-"""How long a claim that was given up keeps trying to tell the servers. After that its lease has to expire."""
+"""How long an abandoned claim keeps trying to notify the servers. After that, the servers wait for its lease to expire.
+"""
 
 
 async def _ask(catalogue: Catalogue, method: Method, request: Any) -> Any:
@@ -52,12 +58,13 @@ async def list_locks(catalogue: Catalogue) -> pb.ListLocksResponse:
 
 
 class Claim:
-    """One acquisition of a lock, from joining the queue to the release. `lease_ms` 0 is the servers' default.
+    """One acquisition of a lock, from joining the queue until the release.
 
-    If another client still holds the lock after `patience_s`, the claim ends with `busy` set and `DeadlineExceeded`.
+    A `lease_ms` of 0 selects the servers' default. If another client still holds the lock after `patience_s`, the claim
+    sets `busy` and fails with `DeadlineExceeded`.
 
-    One task does all the work, so a caller that gives up at any moment leaves nothing in the queue. Any thread may read
-    the attributes and `remaining_s`.
+    A background task does all the work and cleans up, so the caller can give up at any time without leaving an entry in
+    the queue. Any thread may read the attributes and call `remaining_s`.
     """
 
     def __init__(self, catalogue: Catalogue, name: str, lease_ms: int, *, patience_s: float = math.inf) -> None:
@@ -78,12 +85,12 @@ class Claim:
         self.busy = False
         self.lease_s = 0.0
         self.queued_behind = ""
-        """Describes the holder, while this claim waits."""
+        """A description of the current holder while this claim is waiting."""
         self.lost = ""
         """Why the lock was lost."""
 
     def remaining_s(self) -> float:
-        """How long the lock is certainly held without another renewal. 0: it is not held."""
+        """Return how long the lock is guaranteed to be held without another renewal, or 0 if it is not held."""
         if self.task is None or self._abandoned or self.lost or self.task.done():
             return 0.0
         return max(0.0, self._until_s - self.task.get_loop().time())
@@ -92,7 +99,7 @@ class Claim:
         return self._catalogue.problem or self.queued_behind
 
     async def granted(self) -> None:
-        """Wait for the lock. A cancelled call keeps the place in the queue, until `abandon`."""
+        """Wait for the lock. If this call is cancelled, the claim stays in the queue until `abandon` is called."""
         if self.task is None:
             self.task = asyncio.create_task(self._run(), name=f"lock {self._name}")
         await self._decided.wait()
@@ -102,7 +109,7 @@ class Claim:
             raise Cancelled(f"acquiring lock {self._name!r} was cancelled", "the client was closed while it waited")
 
     def abandon(self) -> None:
-        """Give up the lock or the place in its queue. `task` ends when the servers know."""
+        """Give up the lock or the place in its queue. `task` finishes once the servers have been notified."""
         self._abandoned = True
         if self._keeping is not None:
             self._keeping.cancel()
@@ -156,7 +163,7 @@ class Claim:
         return DeadlineExceeded(f"lock {self._name!r} is not free", why=self.queued_behind)
 
     def _too_slow(self) -> None:
-        """A renewal kept this claim from taking the lock, or from keeping its place in the queue."""
+        """Record a renewal that was too slow to take the lock or to keep the place in the queue."""
         lease = f"the lease of {self.lease_s:g} s" if self.lease_s else "the lease"
         self.queued_behind = f"a renewal takes more than half of {lease}"
         self._slow_renewals += 1
@@ -179,7 +186,8 @@ class Claim:
             if response.place == 1:
                 if fast:
                     break
-                self._too_slow()  # The lease would end before the next renewal returns, so it renews first.
+                # The lease could expire before the next renewal returns, so renew again before taking the lock.
+                self._too_slow()
                 continue
             self._slow_renewals = 0 if fast else self._slow_renewals
             self.queued_behind = f"held by {response.holder}; this client is waiter {response.place - 1}"
@@ -219,7 +227,7 @@ class Claim:
 
 
 class Party:
-    """One call of a barrier. `party`: random bytes that identify it."""
+    """One participant's wait at a barrier. `party` holds random bytes that identify the participant."""
 
     def __init__(self, catalogue: Catalogue, name: str, *, parties: int, step: int, party: bytes) -> None:
         self._catalogue = catalogue
@@ -230,7 +238,7 @@ class Party:
         return self._catalogue.problem or self._waiting
 
     async def wait(self) -> bool:
-        """Returns False if the barrier had passed before this call."""
+        """Wait until all parties have arrived. Return False if the barrier had already opened before this call."""
         request = self._request
         while not (response := await _ask(self._catalogue, Method.ARRIVE, request)).passed:
             request.roll, request.wait_ms = response.roll, POLL_MS

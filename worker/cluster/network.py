@@ -1,9 +1,10 @@
-"""The network for calls to one cluster: each names the cluster, and servers that belong to another one are avoided.
+"""Wraps the client's network so that calls reach only the servers of one cluster.
 
-An address may come to belong to another cluster while a client is open. Invariants: every call names the cluster; a
-server that turned out to belong to another one is not called for a while and counts as unreachable, so that other
-replicas are asked; a call ends with WRONG_CLUSTER only when that has happened to every server of the cluster. Must not
-know: who leads, what is asked.
+While a client is open, a server of another cluster may take over one of the addresses. Every call therefore carries the
+cluster's identity, and such a "foreign" server rejects it with WRONG_CLUSTER.
+
+A foreign server counts as unreachable for a while, so that callers try other replicas. Callers see WRONG_CLUSTER only
+if all the cluster's addresses have become foreign.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.transport.network import Method, Network, PushMethod, PushStream
 
 LOOK_AGAIN_MS = 3000
-"""How long after a server refused as one of another cluster its announcement stream is tried again."""
+"""The delay before the client retries the announcement stream of a foreign server."""
 FOREIGN_S = 2 * LOOK_AGAIN_MS / 1000
-"""How long nothing else is asked of such a server. By then that stream has shown what it is."""
+"""How long a foreign server gets no other calls. By then, its announcement stream has checked it again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +32,7 @@ class _Foreign:
 
 
 class ClusterNetwork:
-    """A `paramserver.worker.transport.network.Network` on top of another one, whose calls it has name the cluster."""
+    """Implements `paramserver.worker.transport.network.Network` on top of another network, for one cluster."""
 
     def __init__(self, network: Network, cluster: Cluster) -> None:
         self._network = network
@@ -62,7 +63,9 @@ class ClusterNetwork:
             await frames.aclose()
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
-        """Not refused for a server of another cluster: this stream shows when it belongs to ours again."""
+        """Yield the server's announcements. This is allowed for a foreign server, to detect when it rejoins the
+        cluster.
+        """
         news = self._network.announcements(address, request)
         try:
             async for one in news:
@@ -97,15 +100,16 @@ class ClusterNetwork:
             raise self._elsewhere(address, found.refusal)
 
     def _judged(self, address: str, refusal: Refusal) -> Refusal:
-        """The refusal that the caller gets. Remembers a server that belongs to another cluster."""
+        """Return the `Refusal` to raise to the caller, and mark the server as foreign if it reported WRONG_CLUSTER."""
         if refusal.reason is not Reason.WRONG_CLUSTER:
             return refusal
         self._foreign[address] = _Foreign(asyncio.get_running_loop().time() + FOREIGN_S, refusal)
         return self._elsewhere(address, refusal)
 
     def _elsewhere(self, address: str, refusal: Refusal) -> Refusal:
-        """A refusal that has the caller try another server; if none is left that may be of our cluster, the server's
-        own."""
+        """Return a retryable `Refusal` so that the caller tries another server. If all are foreign, return the
+        original.
+        """
         own = [node.address for node in self._cluster.nodes.values() if self._foreign_at(node.address) is None]
         if not own:
             return refusal
@@ -113,7 +117,7 @@ class ClusterNetwork:
 
 
 class _Stream:
-    """A push stream whose final refusal goes through `ClusterNetwork`. Frames are sent directly."""
+    """A push stream that passes the errors of `receive` through `ClusterNetwork`. Frames are sent directly."""
 
     def __init__(self, stream: PushStream, network: ClusterNetwork, address: str) -> None:
         self._stream = stream

@@ -1,9 +1,10 @@
-"""Holds the rank of this worker: claims it, renews its lease, and claims it again if the lease ended and no other
-worker took the rank.
+"""Claims a worker's rank, renews its lease, and reclaims the rank if the lease expires and the rank is still free.
 
-Invariants: a hello carries the lease epoch and view of the last claim, or newer ones if a server named them; a rank
-that another worker holds is never taken from it. Data groups work without group 0, so when a renewal finds no leader
-there it is only repeated. Must not know: streams, steps.
+Each claim gets a higher lease epoch. The view is the numbered record of which lease holds each rank. A push stream's
+first message (its hello) carries the epoch of the latest claim and the newest known view.
+
+A worker never takes a rank that another worker holds. If the metadata group (group 0) has no leader, renewals are
+simply retried, because the data groups keep working without it.
 """
 
 from __future__ import annotations
@@ -24,22 +25,26 @@ from paramserver.worker.errors import (
 from paramserver.worker.transport.retry import JITTER, Backoff, BackoffOptions
 
 RENEWALS_A_LEASE = 4
-"""A renewal is sent each quarter of a lease, so three in a row may be lost."""
+"""The number of renewals per lease duration. The lease survives three consecutive lost renewals."""
 RENEW_MS_MAX = 10_000
 BACKOFF = BackoffOptions(first_ms=50, most_ms=1000)
 CLAIMS_MAX = 100
 CLAIMS_IN_ORDER = 4
-"""A worker first tries the lowest free rank this often, so that a few workers get consecutive ranks. After that it
-chooses randomly among ever more ranks. Otherwise, n workers that start together would need n * n / 2 claims."""
+"""For this many attempts, a worker tries the lowest free rank, so that a small job gets consecutive ranks.
+
+It then chooses randomly among the first 16 free ranks, then among the first 256, and so on. Otherwise, n workers that
+start together would need n * n / 2 claims.
+"""
 
 T = TypeVar("T")
 
 
 async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[int], Awaitable[T]]) -> T:
-    """Claim a rank that nobody holds, if possible one that nobody ever held: a worker that stands still may come back
-    to its own. Raises ResourceExhausted when there is none.
+    """Claim a free rank. Raises ResourceExhausted if there is none.
 
-    The servers let a session take over its own rank, so calls of one client must avoid each other's choices."""
+    A rank that has never been held is preferred, because a stalled worker may return to its own rank. The servers let a
+    session take over its own rank, so concurrent calls of one client must choose different ranks.
+    """
     for attempt in range(1, CLAIMS_MAX + 1):
         async with catalogue.choosing_rank:
             chosen = set(catalogue.chosen_ranks)  # The description may not yet show these as held.
@@ -57,15 +62,18 @@ async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[
         try:
             return await claim(rank)
         except RankTaken:
-            continue  # somebody else was quicker
+            continue  # Another worker claimed the rank first.
         finally:
             catalogue.chosen_ranks.discard((model.model, rank))
     raise ResourceExhausted("no rank was free", "try again")
 
 
 class RankLease:
-    """Call `claim()` first, then `start()`. On the event loop `changed` is called after the rank was claimed again, and
-    `lost` with the error when another worker has it or the model is gone."""
+    """The lease of one rank. Call `claim()` first, and then `start()`.
+
+    Both callbacks run on the event loop. `changed` is called after the rank has been reclaimed. `lost` is called with
+    the error if another worker has taken the rank or the model has been deleted.
+    """
 
     def __init__(
         self,
@@ -84,8 +92,10 @@ class RankLease:
         self._grant: RankGrant | None = None
         self._view = 0
         self.step = 0
-        """The lowest version of all blocks when the rank was claimed last. Where ranks come and go, steps may have been
-        made without this one; from then on they wait for it."""
+        """The lowest version of any block at the time of the latest claim.
+
+        In elastic training, the model may have advanced without this rank. From this step on, it waits for the rank.
+        """
         self._claiming = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
@@ -98,15 +108,19 @@ class RankLease:
         return self._view
 
     async def claim(self) -> int:
-        """Take the rank. Returns the lowest version of all blocks: the step to go on with (S7 restarted-rank). Raises
-        RankTaken."""
+        """Claim the rank, and return the step at which to continue (S7 restarted-rank).
+
+        That step is the lowest version of any block. Raises RankTaken if another session holds the rank.
+        """
         async with self._claiming:
             return await self._claim()
 
     async def reclaim(self, lease_epoch: int) -> None:
-        """The lease of that epoch has ended, as a server says: take the rank again. Raises RankTaken if it was claimed
-        since, even in this session: two processes with one session file would otherwise take it from each other for
-        ever."""
+        """Claim the rank again after a server has reported that the lease with `lease_epoch` expired.
+
+        Raises RankTaken if the rank is held under a later claim, even by the same session. Otherwise, two processes
+        that share a session file would take the rank from each other forever.
+        """
         async with self._claiming:
             if self.lease_epoch != lease_epoch:
                 return
@@ -122,7 +136,7 @@ class RankLease:
             self._changed()
 
     async def claim_again(self) -> None:
-        """Take the rank under a new lease epoch. The view changes, so all leaders drop their sums (S8 views)."""
+        """Claim the rank under a new lease epoch. This changes the view, so all leaders drop their sums (S8 views)."""
         async with self._claiming:
             await self._claim()
             self._changed()
@@ -135,7 +149,7 @@ class RankLease:
         return grant.lowest_version
 
     def learn_view(self, number: int) -> bool:
-        """A server named its view of the model. Returns whether it is newer than the one known here."""
+        """Record a view number that a server reported. Return whether it is newer than the known view."""
         if number <= self._view:
             return False
         self._view = number
@@ -151,7 +165,7 @@ class RankLease:
                 await self._task
 
     async def release(self) -> None:
-        """Free the rank for other workers at once."""
+        """Release the rank, so that another worker can claim it immediately."""
         if self._grant is not None:
             await self._catalogue.release_rank(self._model, self.rank, self._grant.lease_epoch)
 
@@ -167,7 +181,7 @@ class RankLease:
                 except (RankTaken, NotFound):
                     raise
                 except FailedPrecondition:
-                    # The lease ended while this process or the cluster was stopped. Take the rank again if it is free.
+                    # The lease expired while this process or the cluster was stopped. Reclaim the rank if it is free.
                     await self.reclaim(epoch)
                 except ParameterServerError:
                     await asyncio.sleep(backoff.next_s())

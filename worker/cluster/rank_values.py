@@ -1,5 +1,8 @@
-"""Calls for the small values of a model's ranks: gathers and tracked state. They go to the leader of the group that
-holds the model's first block, and are retried until they are answered or cancelled."""
+"""Gathers and stores small per-rank values, for `gather()` and `track()`.
+
+The calls go to the leader of the group that holds the model's first block. They are retried until they finish or are
+cancelled.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +39,12 @@ class RankValueCalls:
         self._missing: list[int] = []
 
     def why(self) -> str:
-        """What the call in progress waits for."""
+        """Return what the current call is waiting for."""
         missing = listed(self._missing, ", ")
         return self._calls.problem or (missing and f"no value from rank {missing}, which must make the same call")
 
     async def gather(self, lease: RankLease, position: int, key: str, value: bytes) -> dict[int, bytes]:
-        """Add this rank's value, and return those of all ranks. `position`: how many steps the rank has pushed."""
+        """Add this rank's value, and return the values of all ranks. `position` counts the rank's pushed steps."""
         add = pb.AddGathered(**self._target, rank=lease.rank, position=position, key=key, value=value)
         request = pb.GatherRequest(**self._address, add=add, wait_ms=GATHER_WAIT_MS)
         self._missing = []
@@ -51,35 +54,40 @@ class RankValueCalls:
         return dict(zip(answer.gathered.ranks, answer.gathered.values, strict=True))
 
     async def put(self, lease: RankLease | None, record: Record) -> None:
-        """Store a record durably. `lease` None: the model is being loaded from a checkpoint."""
+        """Store a record durably. `lease` is None while the model is being loaded from a checkpoint."""
         put = pb.PutState(**self._target, rank=record.rank, step=record.step, key=record.key, value=record.value)
         request = pb.PutStateRequest(**self._address, put=put)
         await self._as_rank(lease, Method.PUT_STATE, request, request.put)
 
     async def get(self, step: int, key: str = "", rank: int = 0) -> tuple[Record | None, list[Record]]:
-        """The newest record of that key and rank up to `step`. Without a key: the same of every key and rank, without
-        values."""
+        """Return (record, index) as of `step`.
+
+        With a `key`, the record is the newest one for that key and rank. Without a key, the index lists the newest
+        record of every key and rank, with the values omitted.
+        """
         request = pb.GetStateRequest(**self._address, **self._target, key=key, rank=rank, step=step)
-        request.without_index = bool(key)  # its size grows with the number of ranks
+        # The index grows with the number of ranks, so request it only when it is needed.
+        request.without_index = bool(key)
         answer = await self._as_rank(None, Method.GET_STATE, request, None)
         record = Record.from_proto(answer.record) if answer.HasField("record") else None
         return record, [Record.from_proto(one) for one in answer.index]
 
     async def all(self, steps: tuple[int, ...]) -> tuple[Record, ...]:
-        """The newest record of every key and rank, up to that rank's step."""
+        """Return the newest record of every key and rank, as of that rank's entry in `steps`."""
         _, index = await self.get(max(steps))
         found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in index if one.key != RUN_KEY]
         return tuple(record for record in found if record is not None)
 
     async def _as_rank(self, lease: RankLease | None, method: Method, request: Any, command: Any) -> Any:
-        """Make the call, with the current lease epoch in `command`, which is a part of the request."""
+        """Make the call after setting the current lease epoch in `command`, which is a field of `request`."""
         while True:
             if lease is not None:
                 command.lease_epoch = lease.lease_epoch
             try:
                 return await self._calls.call(method, request)
             except Refusal as refusal:
-                # In rounds, a lease counts only while its member is on the roster, which a new claim does not change.
+                # In rounds mode, a lease is accepted only while its rank is a member of the round. Reclaiming would not
+                # change that.
                 if refusal.reason is Reason.STALE_LEASE and lease and self._model.spec.mode is not Mode.ROUNDS:
                     await lease.reclaim(command.lease_epoch)
                     continue

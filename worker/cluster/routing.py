@@ -1,9 +1,13 @@
-"""The leader of each group, as far as this client knows.
+"""Caches the leader of each group for one client, and logs the warnings that leaders send.
 
-Owns one route a group, learned from announcements, from hints in refusals, and from the description of the cluster; and
-the client's budget of retries. Invariants: the term of a group's route never decreases, and a higher one is followed at
-once; a route that failed is `suspect` until a newer one is learned or it works again. It is never dropped, because
-perhaps only its connection failed. Must not know: channels, steps. Used on the client's event loop only.
+A route is the address and term of a group's leader. The client learns routes from leader announcements, from redirects
+in errors, and from the cluster's description. A route's term never decreases, and a route with a higher term replaces
+it immediately.
+
+A route that fails is marked `suspect` until it works again or is replaced. It is never dropped, because the failure may
+have affected only the connection.
+
+This module runs on the client's event loop.
 """
 
 from __future__ import annotations
@@ -17,19 +21,17 @@ from dataclasses import dataclass, replace
 from paramserver.worker.transport.retry import RetryBudget
 
 GROUPS_MAX = 65_536
-"""Routes that are kept. Announcements of further groups are ignored; no cluster has that many."""
+"""The most routes that are kept. Announcements for further groups are ignored, but no real cluster has this many."""
 
-
-# Logs the warnings that servers attach to a step, such as that a table is full.
 
 REPEAT_S = 600.0
-"""Every data group repeats a warning in every step. It is logged again after this time."""
+"""The interval at which the same warning is logged again. Every data group repeats its warnings in every step."""
 
 log = logging.getLogger("paramserver")
 
 
 class ServerWarnings:
-    """For one client, on its event loop."""
+    """Logs the warnings that servers attach to a step, such as a full table, and suppresses repeats."""
 
     def __init__(self) -> None:
         self._logged_s: dict[str, float] = {}
@@ -45,8 +47,10 @@ class ServerWarnings:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """`address` leads `group` in `term`. `node`: 0 if only the address is known. `suspect`: the last attempt there
-    failed."""
+    """The address of a group's leader in `term`.
+
+    `node` is 0 if only the address is known. `suspect` is set if the last attempt to use this route failed.
+    """
 
     group: int
     term: int
@@ -60,9 +64,9 @@ class Routes:
 
     def __init__(self) -> None:
         self.retries = RetryBudget()
-        """Shared by everything that retries a request to a leader."""
+        """The budget that all of the client's retries share."""
         self.warnings = ServerWarnings()
-        """Shared by all streams to leaders."""
+        """The warning log that all of the client's streams share."""
         self._routes: dict[int, Route] = {}
         self._changed: dict[int, asyncio.Event] = {}
 
@@ -73,8 +77,11 @@ class Routes:
         return dict(self._routes)
 
     def learn(self, *, group: int, term: int, address: str, node: int = 0) -> bool:
-        """Take an announcement; returns whether the route changed. One of an older term is ignored. One of the same
-        term clears `suspect`: the leader has announced itself again, on a new stream."""
+        """Record a leader's announcement, and return whether the route changed.
+
+        An announcement with an older term is ignored. One with the same term clears `suspect`, because it means that
+        the leader has announced itself again on a new stream.
+        """
         known = self._routes.get(group)
         if not address or (known is None and len(self._routes) >= GROUPS_MAX):
             return False
@@ -88,26 +95,29 @@ class Routes:
         return True
 
     def hint(self, *, group: int, term: int, address: str) -> bool:
-        """Take the leader that a refusal named; returns whether the route changed. Another node said so, not the leader
-        itself, so it counts only in a later term: two nodes that name each other cannot send a worker in circles."""
+        """Record the leader that another node named in a redirect, and return whether the route changed.
+
+        A redirect is second-hand, so it is accepted only with a higher term. For example, if the route is node A in
+        term 5, a redirect to node B in term 5 is ignored. Two nodes that name each other therefore cannot cause a loop.
+        """
         known = self._routes.get(group)
         if known is not None and term <= known.term:
             return False
         return self.learn(group=group, term=term, address=address)
 
     def suspect(self, route: Route) -> None:
-        """An attempt at this route failed. Ignored if a newer route is known."""
+        """Mark the route as suspect after a failed attempt, unless it has already been replaced."""
         if self._routes.get(route.group) == route:
             self._routes[route.group] = replace(route, suspect=True)
 
     def trust(self, route: Route) -> None:
-        """The leader answered: the route is no longer suspect."""
+        """Clear the route's `suspect` mark after the leader has responded."""
         known = self._routes.get(route.group)
         if known is not None and known.suspect and (known.term, known.address) == (route.term, route.address):
             self._routes[route.group] = replace(known, suspect=False)
 
     async def wait_for_news(self, group: int, timeout_s: float | None = None) -> bool:
-        """Wait until the group's route changes. Returns False if it does not within `timeout_s`."""
+        """Wait until the group's route changes. Return False if it does not change within `timeout_s`."""
         event = self._changed.setdefault(group, asyncio.Event())
         try:
             async with asyncio.timeout(timeout_s):
@@ -117,7 +127,7 @@ class Routes:
         return True
 
     async def wait_until_moved(self, route: Route) -> Route:
-        """Wait until the group has another leader, or a later term, than `route` says; returns the new route."""
+        """Wait until the group's leader or term differs from `route`, and return the new route."""
         while True:
             known = self._routes.get(route.group)
             if known is not None and (known.term, known.address) != (route.term, route.address):

@@ -1,4 +1,4 @@
-"""Finds the models behind a name: one model, or the fragments of a DiLoCo run."""
+"""Resolves a name to its models: either one model, or the fragments into which a DiLoCo run splits its weights."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from paramserver.worker.errors import FailedPrecondition, NotFound
 
 
 async def fragments_of(catalogue: Catalogue, run: str) -> list[Description]:
-    """The fragments of the run in order, or none. The caller has found no model with the run's own name."""
+    """Return the run's fragments in order, or an empty list. Call this only if no model has the name `run`."""
     found: list[Description] = []
-    with contextlib.suppress(NotFound, FailedPrecondition):  # the tokens of older servers do not cover fragments
+    # Older servers deny access to fragments if the access token is limited to the run's name.
+    with contextlib.suppress(NotFound, FailedPrecondition):
         while len(name := fragment_name(run, len(found))) <= NAME_CHARACTERS_MAX:
             found.append(await catalogue.describe(name))
             if found[-1].spec.mode is not Mode.ROUNDS:
@@ -23,7 +24,7 @@ async def fragments_of(catalogue: Catalogue, run: str) -> list[Description]:
 
 
 async def models_behind(catalogue: Catalogue, name: str) -> list[Description]:
-    """Raises NotFound."""
+    """Return the model with this name, or else the fragments of the run. Raises NotFound if neither exists."""
     try:
         return [await catalogue.describe(name)]
     except NotFound:

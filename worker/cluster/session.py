@@ -1,10 +1,15 @@
-"""The session file: with it a worker that crashed is the same client to the servers when it starts again.
+"""Stores a client's identity in a session file, so that the servers recognize a worker after it restarts.
 
-Owns a small JSON file (mode 0600) with the client id, the session's secret and a counter of starts, and a lock beside
-it. Invariants: only one process uses a session file at a time, because two would keep taking the rank from each other;
-the file is replaced as a whole, and synced, before its content is used, so the counter of starts, which is the high
-half of sequence numbers, never repeats; a file of another cluster is refused, and so is one from before this cluster
-was created anew. Must not know: servers.
+The file is JSON with mode 0600. It holds the client id, the session's secret and the number of starts.
+
+A separate lock file ensures that only one process uses the session at a time. Two processes would keep taking the rank
+from each other.
+
+The number of starts forms the high 32 bits of the client's sequence numbers. For example, the first command after the
+third start has the number (3 << 32) + 1. The file is replaced atomically and synced before the session is used, so
+sequence numbers never repeat, even after a crash.
+
+A session file is rejected if it belongs to another cluster, or if its cluster has been recreated since it was written.
 """
 
 from __future__ import annotations
@@ -38,19 +43,22 @@ FILE_BYTES_MAX = 4096
 CLIENT_BYTES = 16
 SECRET_BYTES = 32
 FOLDERS_MAX = 64
-"""Ids of data folders that are kept in a file."""
+"""The most data directory ids that a file stores."""
 RANKS_MAX = 32
-"""A file keeps the ranks of the models that were opened last."""
+"""A file stores the rank for this many of the most recently opened models."""
 _CHOOSE = "choose another place: --session FILE"
 _REMOVE = "remove it; the rank is free again when its lease has ended"
 STARTS_MAX = 1 << 31
-"""Sequence numbers are starts << 32 | count: they fit in 63 bits."""
+"""This limit keeps sequence numbers, which are `starts << 32 | count`, within 63 bits."""
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """Credentials of a client. `client` and `secret` are random; `starts` counts the processes that have used them.
-    `model` and `rank` are for people who read the file: what the session was used for last."""
+    """A client's credentials.
+
+    `client` and `secret` are random. `starts` counts the processes that have used them. `model` and `rank` show a
+    person who reads the file what the session was last used for.
+    """
 
     cluster: str
     client: bytes
@@ -59,25 +67,25 @@ class Session:
     model: str = ""
     rank: int | None = None
     folders: tuple[str, ...] = ()
-    """Ids of the cluster's data folders, as far as they are known. A cluster that was created anew has others."""
+    """The known ids of the cluster's data directories. They differ if the cluster is recreated."""
     ranks: tuple[tuple[str, int], ...] = ()
-    """The rank in each model, after the digest of its name, which keeps the file short. The newest comes last."""
+    """Pairs of (digest of the model's name, rank), with the newest last. Digests keep the file small."""
 
     @property
     def secret_digest(self) -> bytes:
-        """What servers keep: sha-256 of the secret."""
+        """The SHA-256 digest of the secret. Servers store only this digest."""
         return hashlib.sha256(self.secret).digest()
 
     @property
     def first_sequence(self) -> int:
         return self.starts << 32
 
-    def __repr__(self) -> str:  # a secret does not belong in logs and tracebacks
+    def __repr__(self) -> str:  # Omit the secret, so that it never appears in logs or tracebacks.
         return f"Session(client={self.client.hex()}, starts={self.starts}, model={self.model!r}, rank={self.rank})"
 
 
 def new(cluster: str, folders: Collection[bytes] = ()) -> Session:
-    """A new session, which ends with its process unless it is written to a file."""
+    """Create a session. It ends with this process unless it is written to a file."""
     client, secret = secrets.token_bytes(CLIENT_BYTES), secrets.token_bytes(SECRET_BYTES)
     return Session(cluster, client, secret, starts=1, folders=_written(folders))
 
@@ -91,9 +99,9 @@ def _digest(model: str) -> str:
 
 
 def default_path(cluster: str, model: str, rank: int) -> Path:
-    """Where `paramserver worker` keeps its session: one file a cluster, model and rank, in the user's state folder."""
+    """Return the default session file of `paramserver worker` for this cluster, model and rank."""
     state = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
-    # Characters that a file name may not have are replaced. The digest tells names apart that are then equal.
+    # Replace characters that are unsafe in file names. The digest distinguishes names that become equal as a result.
     safe = re.sub(r"[^A-Za-z0-9_-]", "_", model)[:40]
     digest = hashlib.sha256(model.encode()).hexdigest()[:8]
     return Path(state).expanduser() / "paramserver" / f"{cluster[:12]}-{safe}-{digest}-rank{rank}.session"
@@ -103,7 +111,7 @@ _open: weakref.WeakSet[SessionFile] = weakref.WeakSet()
 
 
 class SessionFile:
-    """An open, locked session file. `close()` unlocks it. Several threads may use it."""
+    """An open and locked session file. It is thread-safe, and `close()` unlocks it."""
 
     def __init__(self, path: Path, session: Session, lock: int) -> None:
         self.path = path
@@ -121,8 +129,15 @@ class SessionFile:
         *,
         renew: bool = False,
     ) -> SessionFile:
-        """Continue the session in `path`, or begin one there. `folders`: ids of the nodes' data folders. `renew`: begin
-        a new session if the cluster was created anew since. Raises SessionFileError."""
+        """Resume the session in `path`, or create one there.
+
+        Args:
+            folders: The ids of the nodes' data directories.
+            renew: Whether to start a new session, instead of failing, if the cluster has been recreated.
+
+        Raises:
+            SessionFileError: The file is in use, is invalid or belongs to another cluster.
+        """
         place = checked_place(path)
         lock = _take_lock(place)
         try:
@@ -138,11 +153,13 @@ class SessionFile:
         return cls(place, session, lock)
 
     def rank_in(self, model: str) -> int | None:
-        """The rank that was last noted for this model, by this process or an earlier one."""
+        """Return the rank that this process or an earlier one last stored for the model, or None."""
         return dict(self.session.ranks).get(_digest(model))
 
     def note(self, model: str, rank: int) -> None:
-        """Store the session's rank in a model. After `close()`, the file may belong to another process."""
+        """Store the session's rank in a model. This does nothing after `close()`, when another process may own the
+        file.
+        """
         with self._writing:
             session = replace(self.session, model=model, rank=rank, ranks=_with_rank(self.session.ranks, model, rank))
             if self._lock is not None and session != self.session:
@@ -152,7 +169,7 @@ class SessionFile:
     def close(self) -> None:
         with self._writing:
             if self._lock is not None:
-                os.close(self._lock)  # which unlocks it
+                os.close(self._lock)  # Closing the descriptor releases the lock.
                 self._lock = None
 
 
@@ -162,7 +179,7 @@ def _with_rank(ranks: tuple[tuple[str, int], ...], model: str, rank: int) -> tup
 
 
 def noted_rank(path: Path, model: str) -> int | None:
-    """The rank in this model that the file notes, if any. Another process may be using the file."""
+    """Return the rank that the file stores for the model, or None. This works while another process holds the lock."""
     with contextlib.suppress(SessionFileError):
         if (found := _read(path)) is not None:
             return dict(_of_cluster(found, str(found.get("cluster")), path).ranks).get(_digest(model))
@@ -170,7 +187,7 @@ def noted_rank(path: Path, model: str) -> int | None:
 
 
 def checked_place(place: str | os.PathLike[str]) -> Path:
-    """Where a session file can be, as far as that shows without making one. Raises SessionFileError."""
+    """Expand and return the path, without creating anything. Raises SessionFileError if the path is unusable."""
     path = Path(os.path.expanduser(place))
     try:
         if path.is_dir():
@@ -190,7 +207,7 @@ def _take_lock(path: Path) -> int:
     lock_path = sibling(path, suffix=".lock")
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        # The lock is on a file of its own: the session file is replaced on each start, and the lock would go with it.
+        # Lock a separate file. The session file is replaced on each start, which would discard a lock on it.
         lock = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError as error:
         raise SessionFileError(f"session file {path}: {error.strerror}", _CHOOSE) from None
@@ -259,7 +276,7 @@ def _of_cluster(found: dict[str, Any], cluster: str, path: Path) -> Session:
         )
     except (KeyError, TypeError, ValueError):
         raise _damaged(path) from None
-    if session.rank is not None:  # Earlier releases store only this one.
+    if session.rank is not None:  # Earlier releases store only `model` and `rank`, and not `ranks`.
         session = replace(session, ranks=_with_rank(session.ranks, session.model, session.rank))
     lengths = (len(session.client), len(session.secret))
     if lengths != (CLIENT_BYTES, SECRET_BYTES) or not 0 < session.starts < STARTS_MAX:
@@ -273,7 +290,7 @@ def _of_cluster(found: dict[str, Any], cluster: str, path: Path) -> Session:
 
 
 def _taken_up(session: Session, folders: Collection[bytes], path: Path, renew: bool) -> Session | None:
-    """The session, for one more start. None: the cluster was created anew since, and a new session is to begin."""
+    """Return the session with `starts` incremented, or None if the cluster was recreated and `renew` is set."""
     known = _written(folders)
     if not known or not session.folders or {folder.hex() for folder in folders} & set(session.folders):
         return replace(session, starts=session.starts + 1, folders=known or session.folders)
