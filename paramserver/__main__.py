@@ -1,4 +1,4 @@
-"""`python -m paramserver`: the same as the command `paramserver`."""
+"""Runs the `paramserver` command as `python -m paramserver`."""
 
 import sys
 

@@ -2,7 +2,7 @@
 
 A pickle names each class by the module that defined it. For example, the `training_args.bin` of a Transformers
 checkpoint names `paramserver.worker.transformers`, although users import the class from `paramserver.transformers`.
-`Finder` makes those former modules importable. Python asks it last, so it never hides a real module.
+`Finder` makes those former modules importable. Python consults it last, so it never hides a real module.
 """
 
 from importlib import import_module
@@ -29,7 +29,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "worker.tensors": ("worker.types.tensors",),
     "worker.transformers": ("transformers",),
 }
-"""For each former module with classes that users store, the modules that hold these classes now."""
+"""Maps each former module whose classes users pickle to the modules that define those classes now."""
 
 
 class Finder:

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 
 CHARACTERS_MAX = 4000
-"""Of a cause or a hint: some quote what they were given, which may be anything."""
+"""The length limit of a cause or a hint. Some messages quote the caller's input, which can have any length."""
 
 
 class ParameterServerError(Exception):
@@ -72,7 +72,7 @@ class InvalidArgument(ParameterServerError):
 class NonFinite(InvalidArgument):
     """A gradient contains NaN or infinity, and the model's policy is to reject it.
 
-    If this rank detected the value itself, it sent nothing of the step.
+    If this rank detected the value itself, it sent no part of the step's gradient.
 
     Attributes:
         tensor: The name of the tensor.
@@ -86,7 +86,7 @@ class NonFinite(InvalidArgument):
 
 
 class NormTooLarge(InvalidArgument):
-    """A gradient's norm exceeds `reject_norm`. Nothing of the step was sent.
+    """A gradient's norm exceeds `reject_norm`. No part of the gradient was sent.
 
     Attributes:
         norm: The norm of the gradient.
@@ -158,7 +158,7 @@ class Gone(FailedPrecondition):
 
 
 class LockLost(FailedPrecondition):
-    """The lease of a lock ended before the lock was released, so another client may hold it with a higher token."""
+    """A lock's lease expired before the lock was released. Another client may hold it with a higher fencing token."""
 
 
 class StepPassed(FailedPrecondition):
@@ -197,7 +197,7 @@ class DeviceOutOfMemory(DeviceFailed):
 class OutcomeUnknown(ParameterServerError):
     """A step was abandoned before the servers acknowledged every block, so it may or may not have been applied.
 
-    Open the model again and compute `Model.step`.
+    Open the model again, and continue from the step that `Model.step` reports.
 
     Attributes:
         step: The abandoned step.
@@ -259,7 +259,7 @@ class CheckpointError(ParameterServerError):
 
 
 class ProtocolError(ParameterServerError):
-    """A server sent a response that no server of this version sends."""
+    """A server sent a response that is invalid in this version of the protocol."""
 
     code = "INTERNAL"
 

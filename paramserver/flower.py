@@ -1,4 +1,7 @@
-"""Flower: `Durable` makes a strategy survive the loss of its ServerApp. It needs the extra `flower`."""
+"""The Flower integration. `Durable` lets a strategy survive the loss of its ServerApp.
+
+It needs `pip install 'paramserver[flower]'`.
+"""
 
 try:
     from paramserver.worker.adapters.flower.durable import Durable as Durable

@@ -1,8 +1,13 @@
-"""A small HTTP server on the event loop: it answers GET, and POST where there is something to post to.
+"""A small asyncio HTTP server that serves GET requests, and POST requests on paths that have a handler for them.
 
-Invariants: it takes at most `connections_max` connections, REQUEST_BYTES_MAX of a request's head, and `body_bytes_max`
-of its body, for BODIES_MAX requests at a time; whoever asks slowly, or reads slowly, is ended after TIMEOUT_S; a
-refusal is read by who sent too much, too. Must not know: what is served.
+The server limits what clients can consume:
+
+- It accepts at most `connections_max` connections.
+- It reads at most REQUEST_BYTES_MAX bytes of request line and headers, and `body_bytes_max` bytes of body.
+- It handles at most BODIES_MAX requests with a body at a time.
+- It disconnects a client that takes longer than TIMEOUT_S to send a request or to read a response.
+
+A client whose request is too large still receives the error response (see LINGER_S).
 """
 
 from __future__ import annotations
@@ -26,19 +31,24 @@ log = logging.getLogger(__name__)
 CONNECTIONS_MAX = 64
 BACKLOG = 128
 ACCEPT_PAUSE_S = 1.0
-"""After a connection could not be taken."""
+"""How long the server stops accepting connections after `accept` fails."""
 REQUEST_BYTES_MAX = 16 << 10
 BODIES_MAX = 32
-"""Requests with a body that are read and answered at a time. Others wait, and nothing of them is read."""
+"""The most POST requests that are handled at a time. Further requests wait, and their bodies are not read yet."""
 TIMEOUT_S = 10.0
-"""For a request to arrive, and for an answer to be taken."""
+"""The time limit for receiving a request, and for sending a response."""
 IDLE_S = 75.0
-"""How long a connection on which something is posted may wait for its next request: longer than clients keep one, as a
-request on a connection that is being closed would be lost."""
+"""How long a keep-alive connection may wait for its next request.
+
+This is longer than clients keep idle connections, because a request is lost if the server closes the connection just as
+the client sends it.
+"""
 LAST_S = 0.5
-"""At the end: for requests that are on their way on connections that are open."""
+"""How long a shutdown waits for requests that are in transit on open connections."""
 LINGER_S = 2.0
-"""For a client that still sends what was refused. If its connection were closed, it would not read why."""
+"""How long the server keeps discarding the rest of a rejected request. If it closed the connection while the client was
+still sending, the client would not receive the error response.
+"""
 TEXT = "text/plain; charset=utf-8"
 JSON = "application/json"
 REASONS = {
@@ -70,9 +80,9 @@ def said(status: int, line: str, **headers: str) -> Answer:
 
 Page = Callable[[], Awaitable[Answer]]
 Taker = Callable[[bytes], Awaitable[Answer]]
-"""Answers a body that was posted."""
+"""A POST handler. It receives the request body and returns the response."""
 client_left: ContextVar[Callable[[], bool] | None] = ContextVar("client_left", default=None)
-"""Inside a `Taker`: a function that any thread may call to learn whether the client has closed the connection."""
+"""Inside a `Taker`, this holds a thread-safe function that returns whether the client has closed the connection."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,23 +90,29 @@ class _Request:
     method: str
     path: str
     length: int | None
-    """Of the body in bytes; None: it was not said."""
+    """The length of the body in bytes, or None if the client did not declare it."""
     waits: bool
-    """The client sends the body once it is told to go on."""
+    """Whether the client waits for `100 Continue` before it sends the body."""
     last: bool
-    """The client wants the connection closed."""
+    """Whether the client wants the connection closed after this request."""
     host: str
-    """By which name the client calls this server."""
+    """The Host header."""
     origin: str
-    """Of the page whose script asks, as browsers say it; empty: no script."""
+    """The Origin header, which a browser sets for requests from scripts. It is empty if absent."""
     wants_json: bool
-    """The client prefers errors as JSON."""
+    """Whether the client prefers errors as JSON."""
 
 
 class HttpServer:
-    """`pages`: path -> what answers it; `takers`: path -> what answers a body that is posted there. `browsed`: pages
-    that a browser may ask for only by an address or one of `names`, and no other site's script: such a site could have
-    given its own name this server's address."""
+    """Serves a fixed set of paths. Call `bind` and then `start`.
+
+    Args:
+        pages: The GET handler of each path.
+        takers: The POST handler of each path.
+        browsed: The paths to protect against DNS rebinding and cross-origin scripts. Requests for them must address the
+            server by an IP address, a host name without dots, or one of `names`.
+        names: The host names of this server.
+    """
 
     def __init__(
         self,
@@ -119,11 +135,11 @@ class HttpServer:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._open: set[asyncio.Task[None]] = set()
         self._idle: set[asyncio.Task[None]] = set()
-        """Of these connections no request is being answered."""
+        """The tasks of the connections that are waiting for a request."""
         self._ending = False
 
     def bind(self, address: str) -> None:
-        """Raises `OSError`."""
+        """Listen on `address`. Raises `OSError` on failure."""
         for place in addresses.places(address):
             self._sockets.append(addresses.listening(place, BACKLOG))
 
@@ -138,7 +154,7 @@ class HttpServer:
             task.cancel()
 
     async def finish(self) -> None:
-        """Take no more connections, and return when all requests are answered."""
+        """Stop accepting connections, and return when all requests have been answered."""
         self._ending = True
         self._close_door()
         if self._open:
@@ -160,7 +176,11 @@ class HttpServer:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        """Not asyncio's own, which logs thousands of tracebacks a second while there is no file descriptor."""
+        """Accept one connection.
+
+        asyncio's own accept loop is not used, because it logs thousands of tracebacks per second when the process has
+        run out of file descriptors.
+        """
         loop = asyncio.get_running_loop()
         try:
             connection, _ = listening.accept()
@@ -190,7 +210,7 @@ class HttpServer:
             writer.close()
             await writer.wait_closed()
         except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
-            pass  # it is gone, or not worth waiting for
+            pass  # The client disconnected or timed out, or the server is closing.
         finally:
             with contextlib.suppress(OSError):
                 writer.transport.abort()
@@ -198,7 +218,7 @@ class HttpServer:
     async def _exchange(
         self, task: asyncio.Task[None], reader: asyncio.StreamReader, writer: asyncio.StreamWriter, wait_s: float
     ) -> bool:
-        """One request and its answer. Returns whether another may follow on this connection."""
+        """Read one request and send its response. Return whether the connection stays open for another request."""
         self._idle.add(task)
         try:
             async with asyncio.timeout(wait_s):
@@ -221,7 +241,7 @@ class HttpServer:
                 if request.wants_json and answer.status >= 400 and answer.content_type == TEXT:
                     error = json.dumps({"error": answer.body.decode().strip()})
                     answer = replace(answer, body=error.encode(), content_type=JSON)
-        # Where nothing is posted only watchers ask, and seldom: their connections are closed at once.
+        # A server without POST handlers receives only occasional monitoring requests, so it does not use keep-alive.
         more = bool(self._takers) and request is not None and not (unread or request.last or self._ending)
         head_only = request is not None and request.method == "HEAD"
         async with asyncio.timeout(TIMEOUT_S):
@@ -238,7 +258,7 @@ class HttpServer:
     async def _answer(
         self, request: _Request, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[Answer, bool]:
-        """The answer, and whether a part of the request was left unread."""
+        """Return the response, and whether part of the request was left unread."""
         path, unread = request.path, request.length != 0
         if path in self._browsed and (problem := _foreign(request, self._names)):
             return said(403, problem), unread
@@ -270,7 +290,7 @@ class HttpServer:
 
 
 def _foreign(request: _Request, names: Container[str]) -> str:
-    """Why a browser is not to see the answer; empty: it may."""
+    """Return why the request may come from another web site, or an empty string if it is allowed."""
     name = re.sub(r":\d*$", "", request.host).strip("[]")
     if "." in name and name not in names and not _is_address(name):
         return f"{name} is no name of this node; open it by its address, or by a name that --members has"
@@ -322,7 +342,11 @@ def _parsed(text: bytes) -> _Request | Answer:
 
 
 def _wants_json(headers: Mapping[str, str]) -> bool:
-    """Whether Accept names JSON and does not prefer plain text, or accepts anything while the request is JSON."""
+    """Return whether errors should be sent as JSON.
+
+    The client must list JSON in its Accept header, or accept any type while sending JSON itself. In both cases, it must
+    not give plain text a higher priority.
+    """
     weights: dict[str, float] = {}
     for one in headers.get("accept", "*/*").lower().split(","):
         found = re.search(r";\s*q=([01](?:\.[0-9]*)?)", one)

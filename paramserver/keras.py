@@ -1,4 +1,7 @@
-"""Keras 3: `DiLoCo` is a callback of `fit`. It needs the extra `keras` and one of Keras's backends."""
+"""The Keras 3 integration. `DiLoCo` is a callback for `fit`.
+
+It needs `pip install 'paramserver[keras]'` and one of the Keras backends.
+"""
 
 try:
     from paramserver.worker.adapters.keras import DiLoCo as DiLoCo

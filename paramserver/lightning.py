@@ -1,4 +1,4 @@
-"""`ParamServerStrategy` for Lightning's `Trainer`; needs `pip install 'paramserver[lightning]'`."""
+"""`ParamServerStrategy` for Lightning's `Trainer`. It needs `pip install 'paramserver[lightning]'`."""
 
 try:
     from paramserver.worker.adapters.lightning.strategy import ParamServerStrategy as ParamServerStrategy

@@ -1,7 +1,7 @@
-"""How lines of a log look: `2026-12-18T21:46:43.727Z INFO paramserver: ...`, the same in every process of ours.
+"""The log format of all paramserver processes: `2026-12-18T21:46:43.727Z INFO paramserver: ...`.
 
-Invariants: times are UTC, so that lines of machines in several zones can be sorted; a message is one line, whatever
-names and errors are in it. Must not import anything heavy.
+Times are in UTC, so that logs from machines in different time zones can be merged. Each message is escaped so that it
+stays on one line. This module must not import anything that is slow to load.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ class LogFormatter(logging.Formatter):
         return super().formatMessage(record)
 
     def formatException(self, error: object) -> str:
-        """Indented: no line of it can be taken for one of the log."""
+        """Format a traceback with every line indented, so that no line can be mistaken for a log record."""
         text = super().formatException(error)  # type: ignore[arg-type]
         return "\n".join(f"  {escape(line, None)}" for line in text.splitlines())
 
 
 def log_to_stderr() -> None:
-    """Of this process, from INFO on."""
+    """Send this process's log records of level INFO and above to standard error."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(LogFormatter())
     logging.basicConfig(level=logging.INFO, handlers=[handler])
 
 
 def end_process(error: BaseException) -> NoReturn:
-    """As the runtime ends it; the line that says why begins with the time, too."""
+    """Exit after a fatal error as the consensus runtime does, but begin the error line with a timestamp."""
     from paramserver.consensus.runtime import threads
 
     sys.stderr.write(f"{now()} ")
@@ -48,5 +48,5 @@ def end_process(error: BaseException) -> NoReturn:
 
 
 def now() -> str:
-    """The time as a log line begins with it, for lines that are printed."""
+    """Return the current time in the log's format, for lines that are printed instead of logged."""
     return LogFormatter().formatTime(logging.makeLogRecord({}))

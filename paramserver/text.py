@@ -1,7 +1,7 @@
-"""Text for terminals and logs.
+"""Escapes and measures text for terminals and logs.
 
-Invariant: whatever came from outside (names, addresses, messages of servers) passes `escape` before it is printed, so
-it can neither move the cursor nor pretend to be another line. Must not import anything heavy.
+All external text, such as names, addresses and server messages, must pass through `escape` before it is printed. It
+then cannot move the cursor or forge another line. This module must not import anything that is slow to load.
 """
 
 from __future__ import annotations
@@ -9,12 +9,14 @@ from __future__ import annotations
 import unicodedata
 
 WIDTH_MAX = 200
-"""Characters of one escaped value; longer ones are cut with an ellipsis."""
+"""The default length limit of an escaped value. Longer values are truncated with an ellipsis."""
 
 
 def escape(value: object, width_max: int | None = WIDTH_MAX) -> str:
-    """Printable form of `value`: control characters, line breaks and bidirectional marks as \\x.., \\u.... . Cut at
-    `width_max` characters, unless that is None."""
+    """Return a printable form of `value`, truncated to `width_max` characters unless that is None.
+
+    Control characters, line breaks and bidirectional marks are replaced with hexadecimal escape sequences.
+    """
     text = str(value)
     if not text.isprintable():
         text = "".join(letter if letter.isprintable() else _code(letter) for letter in text)
@@ -29,12 +31,14 @@ def _code(letter: str) -> str:
 
 
 def columns(text: str) -> int:
-    """How many columns of a terminal `text` takes: Chinese letters and emoji take two, combining marks none."""
+    """Return the width of `text` in terminal columns. Chinese characters and emoji count as 2, and combining marks as
+    0.
+    """
     return len(text) if text.isascii() else sum(map(_columns, text))
 
 
 def _columns(letter: str) -> int:
-    # The vowels and finals of Korean syllables that are written in parts join the consonant before them.
+    # In a decomposed Korean syllable, the vowel and the final consonant share the cell of the initial consonant.
     if unicodedata.category(letter) in ("Mn", "Me") or "\u1160" <= letter <= "\u11ff":
         return 0
     return 2 if unicodedata.east_asian_width(letter) in "WF" else 1

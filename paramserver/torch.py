@@ -1,5 +1,7 @@
-"""Training code in PyTorch: `DistributedOptimizer` in place of one of `torch.optim`, or `DiLoCo` around it; needs
-`pip install 'paramserver[torch]'`."""
+"""The PyTorch integration. It needs `pip install 'paramserver[torch]'`.
+
+`DistributedOptimizer` replaces a `torch.optim` optimizer, and `DiLoCo` wraps one.
+"""
 
 try:
     from paramserver.worker.adapters.pytorch.diloco import DiLoCo as DiLoCo

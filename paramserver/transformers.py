@@ -1,5 +1,8 @@
-"""For Hugging Face Transformers: a fault-tolerant `Trainer`, its `TrainingArguments`, and `fault_tolerant` for their
-subclasses; needs `pip install 'paramserver[transformers]'`."""
+"""The Hugging Face Transformers integration. It needs `pip install 'paramserver[transformers]'`.
+
+It provides a fault-tolerant `Trainer` and its `TrainingArguments`. Use `fault_tolerant` for subclasses of the original
+classes.
+"""
 
 try:
     from paramserver.worker.adapters.transformers.arguments import TrainingArguments as TrainingArguments

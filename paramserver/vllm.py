@@ -11,9 +11,11 @@ __all__ = ["update"]
 
 BACKEND = "paramserver"
 TIMEOUT_S = 300.0
-"""For clients that have no timeout. It is the default of vLLM's HTTP client."""
+"""The timeout to assume if the client has none. It is the default of vLLM's HTTP client."""
 PULL_SHARE = 0.9
-"""Workers give up before the client does, so that the caller learns the outcome."""
+"""The fraction of the client's timeout that workers may spend pulling. They time out first, so that the caller learns
+the outcome.
+"""
 
 
 def register() -> None:
@@ -22,7 +24,8 @@ def register() -> None:
         from vllm.distributed.weight_transfer import WeightTransferEngineFactory
 
         WeightTransferEngineFactory.register_engine(BACKEND, "paramserver.worker.adapters.vllm", "Engine")
-    except Exception as error:  # already registered, or a vLLM without this interface, which must still start
+    # The backend is already registered, or this vLLM lacks the interface. vLLM must start in both cases.
+    except Exception as error:
         logging.getLogger("paramserver").debug("the vLLM backend was not registered: %r", error)
 
 
@@ -54,9 +57,11 @@ def update(client: Any, version: int, *, timeout: float | None = None) -> None:
         client.update_weights({"version": version, "timeout": timeout})
     except BaseException:
         with contextlib.suppress(Exception):
-            client.finish_weight_update()  # workers that did not fail reject the next update while this one is open
+            # Workers that did not fail would reject the next update while this one is open.
+            client.finish_weight_update()
         if intact:
-            with contextlib.suppress(Exception):  # vLLM 0.35 reports "not ready" until an update succeeds
+            # vLLM 0.35 reports "not ready" until an update succeeds, so run an empty update.
+            with contextlib.suppress(Exception):
                 client.start_weight_update()
                 client.finish_weight_update()
         raise
