@@ -187,7 +187,7 @@ class HttpServer:
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return
         except OSError as error:
-            log.error("cannot take a connection for HTTP: %s", error)
+            log.error("cannot accept an HTTP connection: %s", error)
             loop.remove_reader(listening)
             loop.call_later(ACCEPT_PAUSE_S, self._accept_again, listening)
             return
@@ -231,7 +231,7 @@ class HttpServer:
             async with asyncio.timeout(TIMEOUT_S):
                 parsed = _parsed(first + await reader.readuntil(b"\r\n\r\n"))
         except asyncio.LimitOverrunError:
-            answer = said(400, f"a request has at most {REQUEST_BYTES_MAX} bytes here")
+            answer = said(400, f"the request line and headers may have at most {REQUEST_BYTES_MAX} bytes")
         else:
             if isinstance(parsed, Answer):
                 answer = parsed
@@ -265,9 +265,10 @@ class HttpServer:
         page, taker = self._pages.get(path), self._takers.get(path)
         if taker is not None and request.method == "POST":
             if request.length is None:
-                return said(411, "expected a Content-Length; a body in chunks is not taken"), unread
+                return said(411, "expected a Content-Length; a body in chunks is not supported"), unread
             if request.length > self._body_bytes_max:
-                return said(413, f"{request.length} bytes; at most {self._body_bytes_max} are taken"), unread
+                problem = f"the body has {request.length} bytes; at most {self._body_bytes_max} are allowed"
+                return said(413, problem), unread
             async with self._bodies:
                 if request.waits:
                     writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -275,27 +276,25 @@ class HttpServer:
                     async with asyncio.timeout(TIMEOUT_S):
                         body = await reader.readexactly(request.length)
                 except TimeoutError:
-                    return said(
-                        408, f"{request.length} bytes were announced; they did not come in {TIMEOUT_S:g} s"
-                    ), True
+                    return said(408, f"the body of {request.length} bytes did not arrive within {TIMEOUT_S:g} s"), True
                 return await _made(path, partial(taker, body)), False
         if page is not None and request.method in ("GET", "HEAD"):
             async with asyncio.timeout(TIMEOUT_S):
                 return await _made(path, page), unread
         if page is None and taker is None and (self._takers or request.method in ("GET", "HEAD")):
-            return said(404, f"there is {', '.join((*self._takers, *self._pages))}"), unread
+            return said(404, f"unknown path; the paths are {', '.join((*self._takers, *self._pages))}"), unread
         if taker is not None:
-            return said(405, "only POST is answered here", Allow="POST"), unread
-        return said(405, "only GET is answered here", Allow="GET, HEAD"), unread
+            return said(405, "this path supports only POST", Allow="POST"), unread
+        return said(405, "this path supports only GET and HEAD", Allow="GET, HEAD"), unread
 
 
 def _foreign(request: _Request, names: Container[str]) -> str:
     """Return why the request may come from another web site, or an empty string if it is allowed."""
     name = re.sub(r":\d*$", "", request.host).strip("[]")
     if "." in name and name not in names and not _is_address(name):
-        return f"{name} is no name of this node; open it by its address, or by a name that --members has"
+        return f"{name} is not a known name of this node; use its IP address or a name listed in --members"
     if request.origin and request.origin.partition("://")[2] != request.host:
-        return "this answers its own page, and no other site's"
+        return "cross-origin requests are not allowed"
     return ""
 
 
@@ -311,15 +310,15 @@ async def _made(path: str, answer: Page) -> Answer:
     try:
         return await answer()
     except Exception:
-        log.exception("cannot answer %s", path)
-        return said(500, "a defect of the server; its log says more")
+        log.exception("the handler for %s failed", path)
+        return said(500, "internal server error; see the server's log")
 
 
 def _parsed(text: bytes) -> _Request | Answer:
     first, *lines = text.decode("latin-1").removesuffix("\r\n\r\n").split("\r\n")
     words = first.split(" ")
     if len(words) != 3 or not words[2].startswith("HTTP/1."):
-        return said(400, "expected a request of HTTP/1.1")
+        return said(400, "expected an HTTP/1.1 request")
     headers: dict[str, str] = {}
     for line in lines:
         name, _, value = line.partition(":")
@@ -333,7 +332,7 @@ def _parsed(text: bytes) -> _Request | Answer:
         length = None
     elif (told := headers.get("content-length")) is not None:
         if not told.isascii() or not told.isdigit() or len(told) > 18:
-            return said(400, "Content-Length is no number of bytes")
+            return said(400, "Content-Length is not a valid number of bytes")
         length = int(told)
     last = protocol == "HTTP/1.0" or "close" in headers.get("connection", "").lower()
     waits = headers.get("expect", "").lower() == "100-continue"

@@ -135,7 +135,7 @@ def asked(cluster: Cluster, node: int) -> NodeSnapshot | None:
 def test_status_and_log_say_that_faults_can_be_injected(training: Cluster) -> None:
     shown = training.command("status", f"--timeout={PATIENT_S}")
     assert re.search(
-        r"! node 2: fault injection is on: this server is for tests only; now: nothing is wrong", shown.stdout
+        r"! node 2: fault injection is on: this server is for tests only; active faults: none", shown.stdout
     )
     assert "fault injection is on" in training.servers[2].output()
 

@@ -170,7 +170,7 @@ def answers(cluster: Cluster, node: int) -> bool:
 
 def test_bad_requests_get_a_quick_refusal(cluster: Cluster) -> None:
     assert get(cluster, 1, "/metrics", "POST")[0] == 405
-    assert get(cluster, 1, "/nowhere") == (404, "there is /, /state, /metrics, /healthz, /readyz\n")
+    assert get(cluster, 1, "/nowhere") == (404, "unknown path; the paths are /, /state, /metrics, /healthz, /readyz\n")
     host, _, port = cluster.metrics_addresses[1].rpartition(":")
     assert get(cluster, 1, "/../../etc/passwd")[0] == 404
     for path, status in (("/", 403), ("/state", 403), ("/healthz", 200)):
@@ -200,7 +200,7 @@ def test_health_and_readiness_follow_the_quorum(cluster: Cluster) -> None:
     code, said = health(cluster, "--wait", "60")
     assert (code, "no response from" in said) == (0, True), said
     cluster.kill(2)
-    await_readiness(cluster, 503, r"group \d has no leader that serves")
+    await_readiness(cluster, 503, r"group \d has no active leader")
     assert get(cluster, 1, "/healthz") == (200, "alive\n")
     assert health(cluster, "--quiet") == (1, "")
     cluster.kill(1)

@@ -261,7 +261,7 @@ class Catalogue:
         except NotFound:
             return NotFound(f"model {name!r} was deleted", "create it again, or load a checkpoint")
         if now.generation > model.generation:
-            cause = f"model {name!r} is of generation {now.generation}, not {model.generation}"
+            cause = f"model {name!r} is now at generation {now.generation}, not {model.generation}"
             return FailedPrecondition(cause, "it was loaded from a checkpoint meanwhile: open it again")
         return NotFound(f"model {name!r} was deleted, and there is another one of that name", "open it again")
 

@@ -106,7 +106,7 @@ class Discovery:
         """Why the last attempt failed, for each address."""
         self._final: set[str] = set()
         """The addresses that failed with a permanent error."""
-        self._hint = "are these addresses of paramserver?"
+        self._hint = "check that these are the addresses of paramserver nodes"
 
     async def run(self, routes: Routes) -> Cluster:
         """Return the cluster's description. This call has no timeout, so the caller must cancel it.
@@ -125,7 +125,7 @@ class Discovery:
                 self._patience_s = min(2 * self._patience_s, DESCRIBE_TIMEOUT_MOST_S)
             if self._final.issuperset(self._servers):
                 reasons = listed(f"{server}: {problem}" for server, problem in sorted(self.problems.items()))
-                raise Unavailable(f"no server describes a cluster ({reasons})", self._hint)
+                raise Unavailable(f"no server returned a cluster description ({reasons})", self._hint)
             await asyncio.sleep(backoff.next_s())
 
     async def _ask_all(self) -> pb.ClusterDescription | None:
@@ -163,7 +163,7 @@ class Discovery:
             (self._final.discard if transient(refusal) else self._final.add)(address)
             return None
         if not found.nodes:
-            self.problems[address] = "it describes a cluster without nodes"
+            self.problems[address] = "it returned a cluster description without nodes"
             return None
         return found
 

@@ -26,7 +26,7 @@ def check_descriptors() -> None:
         raise ResourceExhausted(
             f"this process can open {len(held)} more files and sockets, and a client needs {FREE_MIN}: "
             f"{error.strerror or error}",
-            "close some, or raise its limit (ulimit -n)",
+            "close some files, or raise the limit (ulimit -n)",
         ) from None
     finally:
         for descriptor in held:

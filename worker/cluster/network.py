@@ -113,7 +113,7 @@ class ClusterNetwork:
         own = [node.address for node in self._cluster.nodes.values() if self._foreign_at(node.address) is None]
         if not own:
             return refusal
-        return Refusal(Reason.NOT_READY, f"{address} is left alone: {refusal.message}")
+        return Refusal(Reason.NOT_READY, f"{address} is temporarily skipped: {refusal.message}")
 
 
 class _Stream:

@@ -65,7 +65,7 @@ async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[
             continue  # Another worker claimed the rank first.
         finally:
             catalogue.chosen_ranks.discard((model.model, rank))
-    raise ResourceExhausted("no rank was free", "try again")
+    raise ResourceExhausted(f"other workers claimed each of the {CLAIMS_MAX} ranks that this worker tried", "try again")
 
 
 class RankLease:

@@ -46,8 +46,8 @@ FOLDERS_MAX = 64
 """The most data directory ids that a file stores."""
 RANKS_MAX = 32
 """A file stores the rank for this many of the most recently opened models."""
-_CHOOSE = "choose another place: --session FILE"
-_REMOVE = "remove it; the rank is free again when its lease has ended"
+_CHOOSE = "choose another path: --session FILE"
+_REMOVE = "remove it; the rank becomes free when its lease expires"
 STARTS_MAX = 1 << 31
 """This limit keeps sequence numbers, which are `starts << 32 | count`, within 63 bits."""
 
@@ -191,13 +191,13 @@ def checked_place(place: str | os.PathLike[str]) -> Path:
     path = Path(os.path.expanduser(place))
     try:
         if path.is_dir():
-            raise SessionFileError(f"session file {path}: is a folder, and a file is expected", "name a file in it")
+            raise SessionFileError(f"session file {path}: is a directory, not a file", "specify a file inside it")
         if path.is_symlink():
             raise SessionFileError(f"session file {path}: is a symbolic link", "name the file itself")
         if path.exists() and not path.is_file():
-            raise SessionFileError(f"session file {path}: is no ordinary file", _CHOOSE)
+            raise SessionFileError(f"session file {path}: is not a regular file", _CHOOSE)
         if path.parent.is_file():
-            raise SessionFileError(f"session file {path}: {path.parent} is a file, and a folder is expected", _CHOOSE)
+            raise SessionFileError(f"session file {path}: {path.parent} is a file, not a directory", _CHOOSE)
     except OSError as error:
         raise SessionFileError(f"session file {path}: {error.strerror}", _CHOOSE) from None
     return path
@@ -217,7 +217,7 @@ def _take_lock(path: Path) -> int:
         os.close(lock)
         if error.errno not in (errno.EAGAIN, errno.EACCES):
             raise SessionFileError(
-                f"session file {path}: {error.strerror}", "it needs a place with file locks"
+                f"session file {path}: {error.strerror}", "use a file system that supports file locks"
             ) from None
         if any(one.path == path and one._lock is not None for one in list(_open)):
             raise SessionFileError(
@@ -261,7 +261,8 @@ def _read(path: Path) -> dict[str, Any] | None:
 def _of_cluster(found: dict[str, Any], cluster: str, path: Path) -> Session:
     if found.get("format") != FORMAT:
         raise SessionFileError(
-            f"session file {path} has format {found.get('format')!r}, expected {FORMAT}", "written by another version?"
+            f"session file {path} has format {found.get('format')!r}, expected {FORMAT}",
+            "use the release that wrote it, or remove it",
         )
     try:
         session = Session(
@@ -283,7 +284,7 @@ def _of_cluster(found: dict[str, Any], cluster: str, path: Path) -> Session:
         raise _damaged(path)
     if session.cluster != cluster:
         raise SessionFileError(
-            f"session file {path} belongs to cluster {session.cluster[:12]}, these servers are {cluster[:12]}",
+            f"session file {path} belongs to cluster {session.cluster[:12]}, not to cluster {cluster[:12]}",
             "a new cluster needs a new session file; remove this one if the old cluster is gone",
         )
     return session
@@ -296,9 +297,9 @@ def _taken_up(session: Session, folders: Collection[bytes], path: Path, renew: b
         return replace(session, starts=session.starts + 1, folders=known or session.folders)
     cause = f"cluster {session.cluster[:12]} was recreated since session file {path} was written"
     if not renew:
-        hint = "the models and ranks of before are gone; remove the file to use the cluster as it is now"
+        hint = "its former models and ranks no longer exist; remove the file to use the new cluster"
         raise SessionFileError(cause, hint)
-    log.warning("%s: the models and ranks of before are gone, and a new session begins", cause)
+    log.warning("%s: its former models and ranks no longer exist, so a new session starts", cause)
     return None
 
 

@@ -62,7 +62,7 @@ class Injection:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._listener = _listen(path)
         self.clock.install()
-        log.warning("fault injection is on, by %s: this server is for tests only", path)
+        log.warning("fault injection is on (control socket %s): this server is for tests only", path)
         threading.Thread(target=self._serve, name="fault injection", daemon=True).start()
 
     def filesystem(self, real: FileSystem) -> FileSystem:
@@ -80,7 +80,7 @@ class Injection:
         ]
         if state["lanes"]:
             wrong.append(f"lanes {state['lanes']}")
-        return f"fault injection is on: this server is for tests only; now: {', '.join(wrong) or 'nothing is wrong'}"
+        return f"fault injection is on: this server is for tests only; active faults: {', '.join(wrong) or 'none'}"
 
     def close(self) -> None:
         self._listener.close()

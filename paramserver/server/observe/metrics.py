@@ -158,7 +158,7 @@ class Metrics:
     def _staleness(self, names: Mapping[int, str]) -> Iterator[Metric]:
         from prometheus_client.core import SummaryMetricFamily
 
-        text = "Updates by other ranks between the weights that this rank read and the update that its push made."
+        text = "Updates by other ranks between this rank's read of the weights and its push."
         missed = SummaryMetricFamily("paramserver_rank_staleness", text, labels=["model", "rank"])
         lags: dict[tuple[str, str], int] = {}
         for shard in self._shards():
@@ -238,14 +238,14 @@ def _tables(groups: Iterable[pb.GroupState]) -> Iterator[Metric]:
 
     yield _gauge("table_rows", "Rows in this group's part of the table.", of("rows"), labels)
     yield _gauge("table_memory_bytes", "Memory that this replica uses for the part.", of("memory_bytes"), labels)
-    yield _gauge("table_full", "1 if the part is full and has turned keys away.", of("full"), labels)
+    yield _gauge("table_full", "1 if this group's part is full and has rejected new keys.", of("full"), labels)
     limits = {key[:2]: one.max_rows for key, one in parts.items()}
     yield _gauge("table_max_rows", "The max_rows of the whole table.", limits, labels[:2])
     yield _counter("table_admissions", "Rows that were created or loaded.", labels, of("admitted"))
     yield _counter("table_evictions", "Rows that expired.", labels, of("evicted"))
     causes = {"full": "rejected", "admit_after": "filtered"}
     dropped = {(*key, cause): count for cause, field in causes.items() for key, count in of(field).items()}
-    yield _counter("table_dropped_gradients", "Gradients of keys that got no row.", [*labels, "reason"], dropped)
+    yield _counter("table_dropped_gradients", "Gradients dropped for keys without a row.", [*labels, "reason"], dropped)
 
 
 def _rounds(models: Iterable[ModelRecord]) -> Iterator[Metric]:
@@ -281,7 +281,7 @@ def _groups(groups: Iterable[pb.GroupState], leaderships: Mapping[int, int], eve
     yield _gauge("group_state_bytes", "Memory used by the replica's state.", sizes, ["group"])
     yield _gauge("group_log_entries", "Log entries not yet compacted into a snapshot.", entries, ["group"])
     yield _gauge("group_unapplied_entries", "Committed entries not yet applied on this node.", applied, ["group"])
-    text = "Log entries that the replica on the given node is behind this leader."
+    text = "Log entries by which the replica on the given node lags behind this leader."
     yield _gauge("replica_lag_entries", text, replicas, ["group", "node"])
     changes = {str(group): count for group, count in leaderships.items()}
     text = "Times this node became the group's leader. Sum over nodes to count leader changes."

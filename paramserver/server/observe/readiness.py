@@ -46,15 +46,17 @@ class Readiness:
         """Return the reasons why this node is not ready, or an empty list if it is ready."""
         me = await self._status(pb.StatusRequest(brief=True))
         if me.state != "serving":
-            return [f"node {me.node} {'waits to be admitted' if me.state == 'waiting' else 'was removed'}"]
+            return [f"node {me.node} {'is waiting to be admitted' if me.state == 'waiting' else 'was removed'}"]
         if unready := self._unready():
             return [f"node {me.node} {unready}"]
-        problems = [f"group {one.group} does not run here: {one.problem}" for one in me.groups if one.problem]
-        problems += [f"group {one.group} is filled anew" for one in me.groups if one.forgetful or one.distrusted]
+        problems = [f"group {one.group} is not running on this node: {one.problem}" for one in me.groups if one.problem]
+        problems += [
+            f"group {one.group} is being resynchronized" for one in me.groups if one.forgetful or one.distrusted
+        ]
         if problems:
             return problems
         committed = await self._committed(me)
-        problems = [f"group {one.group} has no leader that serves" for one in me.groups if one.group not in committed]
+        problems = [f"group {one.group} has no active leader" for one in me.groups if one.group not in committed]
         return problems or await self._behind(committed)
 
     async def _committed(self, me: pb.NodeStatus) -> dict[GroupId, int]:
@@ -83,7 +85,7 @@ class Readiness:
                 return []
             await asyncio.sleep(POLL_S)
             behind = self._lacking(committed)
-        return [f"group {group} has {count} entries to catch up" for group, count in behind]
+        return [f"group {group} is {count} entries behind its leader" for group, count in behind]
 
     def _lacking(self, committed: dict[GroupId, int]) -> list[tuple[GroupId, int]]:
         return [

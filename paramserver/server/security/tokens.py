@@ -193,7 +193,7 @@ class Tokens:
         except Refusal as refusal:
             return refusal
         # The cluster time was corrected after the cancellation had been scheduled, so the token is still valid.
-        return Refusal(Reason.NOT_READY, f"{caller.name} has to be checked again", retry_after_ms=50)
+        return Refusal(Reason.NOT_READY, f"{caller.name} must be verified again; retry the call", retry_after_ms=50)
 
     def _check_current(self, token: AccessToken) -> None:
         """Raise `Refusal` if the token has expired, or if this server cannot know whether it is still valid."""

@@ -183,7 +183,7 @@ def test_the_harness_turns_faults_on_and_off(injection: Injection, tmp_path: Pat
     faults.heal()
     state = faults.state()
     assert (state.slow_ms, state.full, state.sync_errors, state.jump_s, state.drift) == (0, False, 0, 0, 0)
-    assert "for tests only; now: nothing is wrong" in injection.alarm()
+    assert "for tests only; active faults: none" in injection.alarm()
 
 
 def test_a_stall_stops_the_interpreter_or_the_loop_alone(injection: Injection, tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         (POST + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n", 411, "chunks"),
         (POST + b"Content-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n", 411, "chunks"),
         (POST + b"Content-Length: 3\r\nContent-Length: 4\r\n\r\nabcd", 400, "one Content-Length"),
-        (POST + b"Content-Length: -3\r\n\r\n", 400, "no number of bytes"),
+        (POST + b"Content-Length: -3\r\n\r\n", 400, "not a valid number of bytes"),
         (POST + b"Content-Length: 1001\r\n\r\n" + b"a" * 1001, 413, "1001 bytes; at most 1000"),
         (b"GET /count HTTP/1.1\r\n\r\n", 405, "only POST"),
         (b"POST /healthz HTTP/1.1\r\nContent-Length: 0\r\n\r\n", 405, "only GET"),
@@ -164,7 +164,7 @@ def test_without_file_descriptors_it_says_so_once_and_goes_on(
             writer.close()
 
     run(work)
-    assert caplog.messages == ["cannot take a connection for HTTP: [Errno 24] Too many open files"]
+    assert caplog.messages == ["cannot accept an HTTP connection: [Errno 24] Too many open files"]
 
 
 @pytest.mark.parametrize(

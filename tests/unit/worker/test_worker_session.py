@@ -186,7 +186,12 @@ def test_a_cluster_begun_anew_is_noticed(tmp_path: Path, caplog: pytest.LogCaptu
 
 @pytest.mark.parametrize(
     ("name", "told"),
-    [(".", "is a folder"), ("folder", "is a folder"), ("file/x", "file is a file"), ("/dev/null", "no ordinary file")],
+    [
+        (".", "is a directory"),
+        ("folder", "is a directory"),
+        ("file/x", "file is a file"),
+        ("/dev/null", "not a regular file"),
+    ],
 )
 def test_what_can_be_no_session_file_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, told: str
