@@ -197,11 +197,11 @@ class TlsSocket:
             return False
         return True
 
-    def says(self) -> bytes:
+    def take_handshake_bytes(self) -> bytes:
         """Return the handshake bytes that must be sent to the peer."""
         return self._outgoing.read()
 
-    def hears(self, data: bytes) -> None:
+    def feed_handshake_bytes(self, data: bytes) -> None:
         """Pass handshake bytes from the peer to OpenSSL. Empty `data` means that the peer closed the connection."""
         if data:
             self._incoming.write(data)
@@ -211,7 +211,7 @@ class TlsSocket:
     def give_up(self) -> None:
         """Send any pending TLS alert to the peer, and close the connection."""
         with contextlib.suppress(OSError):
-            self._connection.send(self.says(), socket.MSG_DONTWAIT)
+            self._connection.send(self.take_handshake_bytes(), socket.MSG_DONTWAIT)
         self._connection.close()
 
 
@@ -247,9 +247,9 @@ async def secure(connection: socket.socket, context: ssl.SSLContext, host: str |
     secured = TlsSocket(connection, context, host)
     try:
         while not secured.handshake():
-            await loop.sock_sendall(connection, secured.says())
-            secured.hears(await loop.sock_recv(connection, RECORD_BYTES))
-        await loop.sock_sendall(connection, secured.says())
+            await loop.sock_sendall(connection, secured.take_handshake_bytes())
+            secured.feed_handshake_bytes(await loop.sock_recv(connection, RECORD_BYTES))
+        await loop.sock_sendall(connection, secured.take_handshake_bytes())
         return cast(socket.socket, secured)
     except BaseException:
         secured.give_up()
@@ -261,9 +261,9 @@ def secure_blocking(connection: socket.socket, context: ssl.SSLContext, host: st
     secured = TlsSocket(connection, context, host)
     try:
         while not secured.handshake():
-            connection.sendall(secured.says())
-            secured.hears(connection.recv(RECORD_BYTES))
-        connection.sendall(secured.says())
+            connection.sendall(secured.take_handshake_bytes())
+            secured.feed_handshake_bytes(connection.recv(RECORD_BYTES))
+        connection.sendall(secured.take_handshake_bytes())
         return cast(socket.socket, secured)
     except BaseException:
         secured.give_up()

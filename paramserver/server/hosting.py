@@ -202,7 +202,7 @@ class Hosting:
     ) -> tuple[NodeRecord, ...]:
         """Pass the directory to `Groups`, and return the nodes with their current addresses."""
         moved = bool(self._groups.moved)
-        self._groups.told(version, nodes, members)
+        self._groups.adopt_directory(version, nodes, members)
         if moved and not self._groups.moved:
             await self._blocking(self._taken_up)
         return tuple(self._groups.nodes.values())

@@ -234,7 +234,7 @@ class Node:
         )
         self._groups, self._hosting = self._parts.groups, self._parts.hosting
         self._groups.moved = dict(disk.moved)
-        introductions.on_address = self._groups.says
+        introductions.on_address = self._groups.adopt_reported_address
         introductions.in_use = self._in_use
         self._alarms = Alarms(
             config=config,

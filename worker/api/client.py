@@ -49,7 +49,7 @@ from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.calls import SPAWN_HINT, Calls, forked_after_connecting
 from paramserver.worker.concurrency.event_loop import outcome
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.concurrency.user_threads import apart
+from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.concurrency.within import within
 from paramserver.worker.environment import certificates_to_show, from_environment, transport_from_environment
 from paramserver.worker.errors import (
@@ -204,7 +204,7 @@ class Client(ClientLocks, ModelAdmin):
     async def _open(self, session_file: SessionPlace) -> None:
         budget = Budget(self.timeout, "connect")
         if session_file is not None and not callable(session_file):
-            await apart(partial(sessions.checked_place, session_file))
+            await run_in_thread(partial(sessions.checked_place, session_file))
         try:
             await within(budget, self._discover(), lambda: "")
         except DeadlineExceeded:
@@ -220,7 +220,7 @@ class Client(ClientLocks, ModelAdmin):
             session = sessions.new(cluster, self._cluster.folders)
         else:
             place, folders = session_file, self._cluster.folders
-            self._file = await apart(
+            self._file = await run_in_thread(
                 lambda: sessions.SessionFile.open(
                     place(cluster) if callable(place) else place, cluster, folders, renew=callable(place)
                 )

@@ -28,7 +28,7 @@ from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import SEPARATOR, part_name
 from paramserver.worker.cluster.catalogue import Catalogue, Description
-from paramserver.worker.concurrency.user_threads import apart
+from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
 from paramserver.worker.push.initial_values import Initial, Initializer, Replaced
 from paramserver.worker.types.spec import Spec
@@ -74,7 +74,7 @@ class ModelCreator:
         try:
             judged(Layout(asked))
             if initial is not None and not callable(initial):
-                await apart(lambda: _check(asked, initial))
+                await run_in_thread(lambda: _check(asked, initial))
         except InvalidArgument as problem:
             await self._refuse_unless_open(name, problem)
         while True:

@@ -75,7 +75,7 @@ class Handle:
     def check(self) -> None:
         self.calls.check()
         if self.closed:
-            interpreter_exit.rest()
+            interpreter_exit.block_if_exiting()
             raise Closed(f"model {self.name!r} is closed", "open it again with Client.model()")
 
     def set_learning_rate(self, value: float, from_step: int | None, timeout: float | None) -> Future[int]:

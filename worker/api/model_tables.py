@@ -12,7 +12,7 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model_handle import Handle
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.concurrency.user_threads import apart
+from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.tables.arrays import check_names, keys_of, like
@@ -173,7 +173,7 @@ class Tables(Mapping[str, Table]):
 
         async def work() -> T:
             found = await call.read()
-            return pick(await apart(lambda: call.expanded(found)))
+            return pick(await run_in_thread(lambda: call.expanded(found)))
 
         return self._model.calls.start(work(), timeout, call.what, self._model.engine.why)
 

@@ -26,7 +26,7 @@ from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
-from paramserver.worker.concurrency.tasks import beside, first_of
+from paramserver.worker.concurrency.tasks import first_of, with_background
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, ParameterServerError
 from paramserver.worker.pull.puller import Puller
 from paramserver.worker.pull.replicas import ReplicaChooser
@@ -155,7 +155,7 @@ class Saver:
         async with self.released(model, pin):
             self.step = pin.step
             pulling = self._pull(model, pin, progress, exact=exact)
-            blocks = await beside(pulling, self.keep(model, pin))
+            blocks = await with_background(pulling, self.keep(model, pin))
             known = await rates()
             if model.spec.tables and self.read_table is None:
                 await self._check_not_grown(model, blocks)

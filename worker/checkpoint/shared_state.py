@@ -25,7 +25,7 @@ from paramserver.worker.checkpoint.save import PinnedTooFar, Saver
 from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGrant
 from paramserver.worker.cluster.companions import store_spec, stores_in
 from paramserver.worker.concurrency.callbacks import Progress
-from paramserver.worker.concurrency.tasks import beside
+from paramserver.worker.concurrency.tasks import with_background
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound
 
 KEY = "shared"
@@ -88,7 +88,7 @@ async def _read(
             raise
     async with contextlib.nullcontext() if held is None else saver().released(*held):
         renewing = [] if held is None else [saver().keep(*held)]
-        checkpoint = await beside(saver().read(model, pin, progress, rates, exact=exact), *renewing)
+        checkpoint = await with_background(saver().read(model, pin, progress, rates, exact=exact), *renewing)
         while True:
             arrives = held is not None and checkpoint.step == pin.step
             if held is not None and arrives and await saver().lowest_version(held[0]) >= held[1].step:

@@ -13,8 +13,8 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeAlias, TypeVar
 
-from paramserver.worker.concurrency.tasks import beside
-from paramserver.worker.concurrency.user_threads import apart
+from paramserver.worker.concurrency.tasks import with_background
+from paramserver.worker.concurrency.user_threads import run_in_thread
 
 T = TypeVar("T")
 
@@ -91,7 +91,7 @@ async def reporting(progress: Progress | None, work: Callable[[Progress], Corout
             while figures:
                 newest = figures.popleft()
                 told = True
-                await apart(lambda newest=newest: progress(*newest))  # type: ignore[misc]
+                await run_in_thread(lambda newest=newest: progress(*newest))  # type: ignore[misc]
             idle.set()
 
     async def whole() -> T:
@@ -99,4 +99,4 @@ async def reporting(progress: Progress | None, work: Callable[[Progress], Corout
         await idle.wait()
         return result
 
-    return await beside(whole(), report())
+    return await with_background(whole(), report())

@@ -68,7 +68,7 @@ class Calls:
         """Raise Forked or Closed if the client cannot accept calls."""
         self.check_process()
         if self.closed:
-            interpreter_exit.rest()
+            interpreter_exit.block_if_exiting()
             raise Closed("the client is closed", "connect() again")
 
     def start(

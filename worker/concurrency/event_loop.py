@@ -152,7 +152,7 @@ class LoopThread:
         if not self.call_soon(job.begin):
             coroutine.close()
             job._awaits.close()
-            interpreter_exit.rest()
+            interpreter_exit.block_if_exiting()
             raise Closed("the client is closed", "connect() again")
         return job
 

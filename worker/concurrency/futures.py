@@ -61,12 +61,12 @@ class Future(Generic[T]):
         try:
             return outcome(self._job, budget.remaining_s)
         except concurrent.futures.CancelledError:
-            interpreter_exit.rest()
+            interpreter_exit.block_if_exiting()
             raise Cancelled(f"{self._what} was cancelled", "the client was closed while it ran") from None
         except TimeoutError:
             raise budget.exceeded(self._why()) from None
         except ParameterServerError:
-            interpreter_exit.rest()
+            interpreter_exit.block_if_exiting()
             raise
 
     def _refuse_in_callbacks(self) -> None:

@@ -38,7 +38,7 @@ def close_at_end(client: Closable) -> Callable[[], None]:
     return lambda: atexit.unregister(close)
 
 
-def rest() -> None:
+def block_if_exiting() -> None:
     """Block forever if this is a daemon thread and the interpreter is exiting. Call this before raising an error."""
     if _begun and threading.current_thread().daemon:
         threading.Event().wait()

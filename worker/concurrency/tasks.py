@@ -20,7 +20,7 @@ async def all_of(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def beside(work: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, None]) -> T:
+async def with_background(work: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, None]) -> T:
     """Return the result of `work`, running `others` in the background until it finishes.
 
     If a background coroutine fails, cancel `work` and raise that error.

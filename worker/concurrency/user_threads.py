@@ -15,7 +15,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-async def apart(function: Callable[[], T]) -> T:
+async def run_in_thread(function: Callable[[], T]) -> T:
     """Run `function` on a new thread and return its result, or raise its exception.
 
     If this coroutine is cancelled, the function keeps running and its result is discarded.
@@ -37,7 +37,7 @@ async def apart(function: Callable[[], T]) -> T:
         with contextlib.suppress(RuntimeError):  # The loop may have been closed.
             loop.call_soon_threadsafe(tell)
 
-    threading.Thread(target=run, name="paramserver-apart", daemon=True).start()
+    threading.Thread(target=run, name="paramserver-run-in-thread", daemon=True).start()
     await ended
     if not errors:
         return result[0]
@@ -48,11 +48,11 @@ async def apart(function: Callable[[], T]) -> T:
 
 
 async def to_its_end(function: Callable[[], T]) -> T:
-    """Run `function` as `apart` does, but wait for it to finish even after a cancellation or a timeout.
+    """Run `function` as `run_in_thread` does, but wait for it to finish even after a cancellation or a timeout.
 
     Use this for a function that writes into the user's arrays, so that it never writes after the call has returned.
     """
-    work = asyncio.ensure_future(apart(function))
+    work = asyncio.ensure_future(run_in_thread(function))
     while not work.done():
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.wait([work])

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.concurrency.user_threads import apart
+from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.push.initial_values import RunInThread
 from paramserver.worker.transport.network import Network
@@ -24,7 +24,7 @@ class PublishingContext:
     routes: Routes
     catalogue: Catalogue
     replicas: ReplicaChooser | None = None
-    aside: RunInThread = apart
+    aside: RunInThread = run_in_thread
 
 
 def connection_of(client: Client) -> PublishingContext:

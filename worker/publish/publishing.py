@@ -25,7 +25,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.api.model_creation import ModelCreator
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.rank_lease import RankLease
-from paramserver.worker.concurrency.tasks import all_of, beside
+from paramserver.worker.concurrency.tasks import all_of, with_background
 from paramserver.worker.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -290,7 +290,7 @@ class Publishing:
                 await all_of(place.send(flat) for place, flat in zip(places, sent, strict=True))
                 return await self._to.catalogue.publish(wish)
 
-            described = await beside(fill_and_publish(), kept([*places, *others]))
+            described = await with_background(fill_and_publish(), kept([*places, *others]))
         except BaseException:
             for place in (*places, *others):
                 await place.give_up()

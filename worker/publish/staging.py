@@ -19,7 +19,7 @@ from paramserver.model.spec import Mode, ModelSpec, NonFinite, TensorSpec
 from paramserver.numerics.optimizers import Sgd
 from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat
 from paramserver.worker.cluster.catalogue import LoadGrant
-from paramserver.worker.concurrency.tasks import beside
+from paramserver.worker.concurrency.tasks import with_background
 from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError, SpecMismatch
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.push.initial_values import Sender
@@ -114,7 +114,7 @@ class PreparedBuffer:
             if filled is None:
                 made.connect()
             else:
-                await beside(made.send(filled), made.keep())
+                await with_background(made.send(filled), made.keep())
         except ParameterServerError:  # The publisher then creates its own staging model, and sees the error.
             self._made.set_result(None)
             if made is not None:

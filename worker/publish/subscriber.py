@@ -32,7 +32,7 @@ from paramserver.worker.api.arguments import check_version
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.runs import fragments_of, models_behind
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.concurrency.tasks import all_of, beside
+from paramserver.worker.concurrency.tasks import all_of, with_background
 from paramserver.worker.errors import (
     Cancelled,
     DeadlineExceeded,
@@ -143,7 +143,7 @@ class VersionReader:
             try:
                 models = [self.name]
                 asked = catalogue.published(self.name, known, wait_ms)
-                described = await (beside(asked, self._catch_up()) if wait_ms else asked)
+                described = await (with_background(asked, self._catch_up()) if wait_ms else asked)
             except NotFound as error:
                 if not (fragments := await fragments_of(catalogue, self.name)):
                     self.state = error.cause
@@ -259,7 +259,7 @@ class VersionReader:
         async def read() -> tuple[list[Delta], Flat]:
             return await self._deltas(steps), await self._bytes(base.weights, base.version, self._held.room)
 
-        deltas, flat = await beside(read(), self._hold(base.weights))
+        deltas, flat = await with_background(read(), self._hold(base.weights))
         await self._aside(partial(self._held.whole, flat, base.size, base.digest))
         return deltas
 
@@ -267,7 +267,7 @@ class VersionReader:
         found: dict[int, Delta] = {}
 
         async def fetch(one: PublishedVersion) -> None:
-            flat = await beside(self._bytes(one.delta, one.version), self._hold(one.delta))
+            flat = await with_background(self._bytes(one.delta, one.version), self._hold(one.delta))
             found[one.delta] = await self._to.aside(partial(Delta, flat.view(np.uint8)[: one.delta_size]))
 
         await all_of(fetch(one) for one in steps)

@@ -28,8 +28,8 @@ from paramserver.wire.frames import Hello, PushKind
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.concurrency.tasks import all_of, beside
-from paramserver.worker.concurrency.user_threads import apart
+from paramserver.worker.concurrency.tasks import all_of, with_background
+from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
 from paramserver.worker.push.group_step import GroupStep
@@ -90,7 +90,7 @@ class Initializer:
         cluster: Cluster,
         routes: Routes,
         catalogue: Catalogue,
-        aside: RunInThread = apart,
+        aside: RunInThread = run_in_thread,
         rows: InitialRows | None = None,
     ) -> None:
         self._rows = RowLoader(network, cluster, routes, aside, rows or {})
@@ -154,7 +154,7 @@ class Initializer:
             self.state = error.cause
             return False
         if claim.granted:
-            await beside(self._send_and_open(model, initial, claim.epoch), self._renew(model, claim.epoch))
+            await with_background(self._send_and_open(model, initial, claim.epoch), self._renew(model, claim.epoch))
         elif not claim.open:
             self.state = f"model {model.spec.name!r} is being initialized by {claim.holder}"
         return claim.granted

@@ -14,7 +14,7 @@ import numpy as np
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.keys import HASH, Hashes, hashed, initial_rows, unhashed
 from paramserver.numerics.tables.spec import TableSpec
-from paramserver.worker.concurrency.user_threads import apart
+from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.tables.arrays import pair_of
@@ -38,7 +38,7 @@ async def check_rows_loaded(spec: ModelSpec, rows: InitialRows, reader: RowReade
         given = rows.get(table.name)
         if given is None or (trained and callable(given) and not getattr(given, "from_file", False)):
             continue  # a restart must not run a function that may read all rows
-        hashes = await apart(partial(_sample, table, given))
+        hashes = await run_in_thread(partial(_sample, table, given))
         found = await read([*nothing[:position], hashes, *nothing[position + 1 :]])
         missing = hashes[(found.rows[position] == initial_rows(table, hashes)).all(axis=1)]
         # Training can evict rows, and can bring some back to an initial value of zero.

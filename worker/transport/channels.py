@@ -23,7 +23,7 @@ from paramserver.net.tls import Certificates
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
 from paramserver.worker.environment import AUTO, transport_from_environment
-from paramserver.worker.transport.lanes import LanePushStream, ShutLanes
+from paramserver.worker.transport.lanes import LanePushStream, UnreachableLanePorts
 from paramserver.worker.transport.network import READS, Method, PushMethod, PushStream, StreamEnded
 from paramserver.worker.transport.pull_lanes import PullLanes
 
@@ -94,8 +94,8 @@ class GrpcNetwork:
         self._certificates = certificates
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._lanes = transport_from_environment(transport) == AUTO
-        self._shut_lanes = ShutLanes()
-        self._pull_lanes = PullLanes(self._shut_lanes, certificates)
+        self._unreachable = UnreachableLanePorts()
+        self._pull_lanes = PullLanes(self._unreachable, certificates)
         self.metadata: Callable[[], Metadata] = tuple
 
     async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
@@ -118,8 +118,8 @@ class GrpcNetwork:
         # `wire.frames` encodes and decodes the frames, so gRPC handles only bytes.
         call = GrpcPushStream(self._channel(address).stream_stream(PREFIX + method)(metadata=self.metadata()))
         return (
-            LanePushStream(call, address, self._shut_lanes, self._certificates)
-            if self._lanes and address not in self._shut_lanes
+            LanePushStream(call, address, self._unreachable, self._certificates)
+            if self._lanes and address not in self._unreachable
             else call
         )
 
@@ -131,7 +131,7 @@ class GrpcNetwork:
             request.lane, request.lane_key = lane, key
             return GrpcPushStream(method(request, timeout=timeout_s, metadata=self.metadata()))
 
-        if request.lane and self._lanes and address not in self._shut_lanes:
+        if request.lane and self._lanes and address not in self._unreachable:
             async with contextlib.aclosing(self._pull_lanes.frames(address, ask)) as frames:
                 async for frame in frames:
                     yield frame

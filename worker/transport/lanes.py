@@ -65,7 +65,7 @@ class Call(Protocol):
     def cancel(self) -> None: ...
 
 
-class ShutLanes:
+class UnreachableLanePorts:
     """The servers whose lane ports are currently unreachable. All streams of a client share one instance."""
 
     def __init__(self) -> None:
@@ -117,11 +117,13 @@ class LanePushStream:
     `call` is the gRPC call to the server at `address`. Without `certificates`, the lane is unencrypted.
     """
 
-    def __init__(self, call: Call, address: str, shut: ShutLanes, certificates: Certificates | None = None) -> None:
+    def __init__(
+        self, call: Call, address: str, unreachable: UnreachableLanePorts, certificates: Certificates | None = None
+    ) -> None:
         self._certificates = certificates
         self._call = call
         self._address = address
-        self._shut = shut
+        self._unreachable = unreachable
         self._agreed = asyncio.Event()
         self._lane: LaneThreads | None = None
         self._port = 0
@@ -183,7 +185,7 @@ class LanePushStream:
         answer = self._answers.popleft()
         if not self._carried and answer.status is not BlockStatus.STREAM_OPEN:
             self._carried = True
-            self._shut.carried(self._address)
+            self._unreachable.carried(self._address)
         return answer
 
     def cancel(self) -> None:
@@ -199,7 +201,7 @@ class LanePushStream:
         offer = lanes.decode_offer(data) if data is not None else None
         if offer is not None:
             self._port = offer.port
-            lane = await opened(self._address, offer, self._shut, self._certificates)
+            lane = await opened(self._address, offer, self._unreachable, self._certificates)
             if lane is not None:
                 callbacks = LaneCallbacks(received=self._received, sent=self._one_sent, ended=self._lane_ended)
                 self._lane = LaneThreads(lane, callbacks)
@@ -209,7 +211,7 @@ class LanePushStream:
                 await self._call.write(lanes.encode_answer(lane is not None))
             data = None
         elif data is not None:
-            self._shut.none_offered(self._address)
+            self._unreachable.none_offered(self._address)
         self._agreed.set()
         return data
 
@@ -233,7 +235,7 @@ class LanePushStream:
             raise
         finally:
             if of_lane and not self._carried:
-                self._shut.broke(self._address, self._port)
+                self._unreachable.broke(self._address, self._port)
 
     def _over(self, problem: Exception | None) -> None:
         self._ended, self._problem = True, problem
@@ -259,9 +261,9 @@ class LanePushStream:
 
 
 async def opened(
-    address: str, offer: lanes.LaneOffer, shut: ShutLanes, certificates: Certificates | None
+    address: str, offer: lanes.LaneOffer, unreachable: UnreachableLanePorts, certificates: Certificates | None
 ) -> lanes.Lane | None:
-    """Open the lane that the server offers. If that fails, add the server to `shut` and return None."""
+    """Open the lane that the server offers. If that fails, add the server to `unreachable` and return None."""
     host = address.rpartition(":")[0].strip("[]")
     opening = asyncio.ensure_future(
         asyncio.to_thread(lanes.connect, host, offer, timeout_s=CONNECT_S, certificates=certificates)
@@ -270,7 +272,7 @@ async def opened(
         await asyncio.wait([opening])
         return opening.result()
     except OSError as error:
-        shut.add(address, offer.port, error)
+        unreachable.add(address, offer.port, error)
         return None
     except asyncio.CancelledError:
         opening.add_done_callback(_close)

@@ -21,7 +21,7 @@ from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, LaneThreads, notify
 from paramserver.net.tls import Certificates
 from paramserver.wire.frames import BlockFrame, decode_block, join_block
-from paramserver.worker.transport.lanes import AHEAD, END_S, Call, ShutLanes, opened
+from paramserver.worker.transport.lanes import AHEAD, END_S, Call, UnreachableLanePorts, opened
 
 IDLE_S = 30.0
 REST_S = 1.0
@@ -79,8 +79,8 @@ class PullLane:
 class PullLanes:
     """The pool of pull lanes of one client."""
 
-    def __init__(self, shut: ShutLanes, certificates: Certificates | None) -> None:
-        self._shut = shut
+    def __init__(self, unreachable: UnreachableLanePorts, certificates: Certificates | None) -> None:
+        self._unreachable = unreachable
         self._certificates = certificates
         self._idle: dict[str, dict[PullLane, asyncio.TimerHandle]] = {}
         """Maps each server address to its idle lanes and the timers that will close them."""
@@ -119,7 +119,7 @@ class PullLanes:
                 return
             while (frame := await lane.next()) is not None:
                 if len(frame.payload):
-                    self._shut.carried(address)
+                    self._unreachable.carried(address)
                     lane.carried = True
                 waited_for = True
                 yield frame
@@ -128,7 +128,7 @@ class PullLanes:
             used = False
         except lanes.LaneBroken as broken:
             if offer is not None and lane is not None and not lane.carried:
-                self._shut.broke(address, offer.port)
+                self._unreachable.broke(address, offer.port)
             raise await _why(call, broken) from None
         finally:
             if lane is not None and waited_for:
@@ -140,7 +140,7 @@ class PullLanes:
                     self._give(address, lane, well=not used)
 
     async def _opened(self, address: str, offer: lanes.LaneOffer) -> PullLane | None:
-        lane = await opened(address, offer, self._shut, self._certificates)
+        lane = await opened(address, offer, self._unreachable, self._certificates)
         return None if lane is None else PullLane(lane, offer.key)
 
     def _rest(self, address: str, lane: PullLane, call: Call) -> None:

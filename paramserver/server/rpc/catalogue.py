@@ -156,7 +156,7 @@ class CatalogueService:
         if self._machine is not None and self._machine.placement.directory >= self._groups.directory:
             registered.update(self._machine.nodes)
         nodes = [
-            self._groups.found(registered.get(node, NodeRecord(node, address, b"")))
+            self._groups.with_current_address(registered.get(node, NodeRecord(node, address, b"")))
             for node, address in sorted(self._groups.addresses.items())
         ]
         groups = []

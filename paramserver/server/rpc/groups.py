@@ -58,7 +58,9 @@ class Groups:
         self._members: Mapping[GroupId, GroupMembers] = {}
         self._announced: dict[GroupId, tuple[int, NodeId]] = {}
 
-    def told(self, version: int, nodes: Iterable[NodeRecord], members: Mapping[GroupId, GroupMembers]) -> bool:
+    def adopt_directory(
+        self, version: int, nodes: Iterable[NodeRecord], members: Mapping[GroupId, GroupMembers]
+    ) -> bool:
         """Adopt a directory from group 0. Return False and ignore it if a newer version is known."""
         if version < self.directory:
             return False
@@ -69,7 +71,7 @@ class Groups:
             for node, (uuid, address) in self.moved.items()
             if node not in known or (known[node].node_uuid == uuid and known[node].address != address)
         }
-        self.nodes = {node.node: self.found(node) for node in known.values()}
+        self.nodes = {node.node: self.with_current_address(node) for node in known.values()}
         self._members = dict(members)
         for node in self.nodes.values():
             if node.state is NodeState.REMOVED:
@@ -78,13 +80,13 @@ class Groups:
                 self.addresses[node.node] = node.address
         return True
 
-    def found(self, node: NodeRecord) -> NodeRecord:
+    def with_current_address(self, node: NodeRecord) -> NodeRecord:
         """Return the node's record, with its new address if it has moved."""
         uuid, address = self.moved.get(node.node, (b"", ""))
         # Check the address too. While a cluster starts, a record's id is empty and equals the default above.
         return replace(node, address=address) if address and uuid == node.node_uuid else node
 
-    def says(self, node: NodeId, address: str) -> None:
+    def adopt_reported_address(self, node: NodeId, address: str) -> None:
         """Apply an address that the node reported itself, which overrides a conflicting entry in `moved`."""
         if self.moved.get(node, (b"", address))[1] != address:
             del self.moved[node]

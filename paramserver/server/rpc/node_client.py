@@ -134,7 +134,7 @@ class GrpcNodeClient:
 
     async def _ask(self, node: NodeRecord) -> pb.NodeStatus | None:
         """Return the node's status, or None if the node does not respond or a different node is at its address."""
-        node = self._groups.found(node)
+        node = self._groups.with_current_address(node)
         request = pb.StatusRequest(brief=True)
         try:
             if node.node == self._groups.node:

@@ -158,10 +158,10 @@ def test_what_came_with_the_end_of_the_handshake_is_pending(folder: Path) -> Non
     def dial() -> None:
         secured = TlsSocket(near, loaded.client, HOST)
         while not secured.handshake():
-            near.sendall(secured.says())
-            secured.hears(near.recv(RECORD_BYTES))
+            near.sendall(secured.take_handshake_bytes())
+            secured.feed_handshake_bytes(near.recv(RECORD_BYTES))
         secured.tls.write(b"hello")
-        near.sendall(secured.says())
+        near.sendall(secured.take_handshake_bytes())
 
     async def accept() -> TlsSocket:
         dialling = asyncio.to_thread(dial)

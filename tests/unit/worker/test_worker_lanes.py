@@ -22,21 +22,21 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 def test_one_failure_costs_lanes_for_seconds_and_a_firewall_for_minutes(clock: Clock) -> None:
-    shut = choice.ShutLanes()
+    unreachable = choice.UnreachableLanePorts()
     for avoided in (False, True):
         for _stream in range(3):
-            shut.add(ADDRESS, 2, ConnectionRefusedError())
-        assert ADDRESS in shut
+            unreachable.add(ADDRESS, 2, ConnectionRefusedError())
+        assert ADDRESS in unreachable
         clock.now_s += 10
-        assert (ADDRESS in shut) is avoided
+        assert (ADDRESS in unreachable) is avoided
 
 
 def test_lanes_that_break_now_and_then_stay_in_use() -> None:
-    shut = choice.ShutLanes()
+    unreachable = choice.UnreachableLanePorts()
     for _ in range(10):
-        shut.broke(ADDRESS, 2)
-        assert ADDRESS not in shut
-        shut.carried(ADDRESS)
+        unreachable.broke(ADDRESS, 2)
+        assert ADDRESS not in unreachable
+        unreachable.carried(ADDRESS)
 
 
 def test_a_reply_that_stops_half_way_breaks_the_lane(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -56,9 +56,9 @@ def test_that_a_server_offers_no_lane_is_said_once(caplog: pytest.LogCaptureFixt
             return encode_block(BlockFrame(block=0, step=0, version=0, status=BlockStatus.STREAM_OPEN))
 
     async def main() -> None:
-        shut = choice.ShutLanes()
+        unreachable = choice.UnreachableLanePorts()
         for _ in range(2):
-            assert await choice.LanePushStream(Older(), ADDRESS, shut).receive() is not None
+            assert await choice.LanePushStream(Older(), ADDRESS, unreachable).receive() is not None
 
     asyncio.run(main())
     assert caplog.text.count("go over gRPC") == 1

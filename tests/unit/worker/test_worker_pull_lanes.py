@@ -12,7 +12,7 @@ import pytest
 from paramserver.common.errors import Reason, Refusal
 from paramserver.net import lanes
 from paramserver.wire.frames import BlockFrame, BlockStatus, block_header
-from paramserver.worker.transport.lanes import AHEAD, ShutLanes
+from paramserver.worker.transport.lanes import AHEAD, UnreachableLanePorts
 from paramserver.worker.transport.pull_lanes import PullLane, PullLanes
 
 ADDRESS, KEY = "127.0.0.1:1", b"k" * lanes.KEY_BYTES
@@ -58,7 +58,7 @@ def test_blocks_of_a_pull_that_ended_before_its_first_reply_reach_no_other_pull(
         return calls.pop(0)
 
     async def main() -> None:
-        kept = PullLanes(ShutLanes(), None)
+        kept = PullLanes(UnreachableLanePorts(), None)
         kept._give(ADDRESS, PullLane(ends[0], KEY), well=True)
         await anext(kept.frames(ADDRESS, ask), None)
         with pytest.raises(type(error)):
