@@ -116,7 +116,12 @@ def test_the_page_and_what_it_asks_for(cluster: Cluster) -> None:
     assert [bool(one["leader"]) for one in state["groups"]] == [True] * 4
     (model,) = state["models"]
     assert (model["name"], model["steps"], model["ranks"]) == (MODEL, STEPS, RANKS)
-    assert any(one["text"].endswith("leads group 1") for one in state["incidents"])
+
+    def has_election() -> bool:  # Nodes record their events only once per second.
+        events = json.loads(get(cluster, 2, "/state")[1])["incidents"]
+        return any(one["text"].endswith("leads group 1") for one in events)
+
+    cluster.wait_for(has_election, "the page to show the election in group 1", poll_s=0.2)
 
 
 def test_published_weights_and_fragments_show_their_own_numbers(cluster: Cluster) -> None:
