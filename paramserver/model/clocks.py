@@ -1,6 +1,10 @@
-"""The clocks of asynchronous training: for each rank, how many of its pushes have been applied (Y1 one-clock-per-rank).
+"""Reads and writes the clocks of asynchronous training (Y1 one-clock-per-rank).
 
-A block stores its clocks after the optimizer's scalars, so digests, snapshots, pins and checkpoints include them.
+Each block of a model has one *clock* per rank, which counts the gradient pushes of that rank that the block has
+applied. For example, the clocks (5, 3) mean that the block expects step 5 from rank 0 and step 3 from rank 1.
+
+A block also has *scalars*, a tuple of float64 numbers with optimizer state. The clocks are appended to this tuple, so
+everything that hashes, copies or saves a block includes its clocks.
 """
 
 from __future__ import annotations
@@ -12,19 +16,19 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.model.spec import Mode, ModelSpec
 
 Clocks: TypeAlias = tuple[int, ...]
-"""By rank. Empty for a synchronous model."""
+"""One clock per rank, indexed by rank. The tuple is empty for a synchronous model."""
 
 CLOCK_MAX = 2**53
-"""Clocks are stored as float64, which is exact below this."""
+"""Clocks are stored as float64, which represents every integer below this limit exactly."""
 
 
 def count(spec: ModelSpec) -> int:
-    """How many clocks each block has."""
+    """Return the number of clocks in each block of the model."""
     return spec.ranks if spec.mode.asynchronous else 0
 
 
 def split(spec: ModelSpec, scalars: tuple[float, ...]) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """A block's scalars as (the optimizer's, the clocks)."""
+    """Split a block's scalars into the optimizer's scalars and the clocks."""
     at = len(scalars) - count(spec)
     return scalars[:at], scalars[at:]
 
@@ -34,14 +38,20 @@ def in_scalars(spec: ModelSpec, scalars: tuple[float, ...]) -> Clocks:
 
 
 def ending(scalars: tuple[float, ...], clocks: Clocks) -> tuple[float, ...]:
-    """A block's scalars with these clocks in place of its own."""
+    """Return a block's scalars with the clocks at their end replaced by `clocks`."""
     return (*scalars[: len(scalars) - len(clocks)], *map(float, clocks))
 
 
 def of_parts(saved: Sequence[Clocks], parts: int) -> Sequence[Clocks]:
-    """The clocks with which a checkpoint's tables are loaded into `parts` parts. With another number of parts than were
-    saved, a new part may mix rows with and without half a push. That push then counts as applied, so that no row gets
-    it twice."""
+    """Return the clocks of each part when a checkpoint's embedding tables are loaded into `parts` parts.
+
+    A part is the set of table rows that one Raft group stores. If the number of parts is unchanged, each part keeps its
+    saved clocks.
+
+    Otherwise, a new part can contain rows from several saved parts, and a push may have reached only some of those
+    parts. Every new part then gets the highest saved clock of each rank, so that no row receives a push twice. For
+    example, two parts saved with (5, 3) and (4, 3) are loaded as three parts with (5, 3).
+    """
     return saved if len(saved) == parts else [tuple(map(max, zip(*saved, strict=True)))] * parts
 
 
@@ -50,17 +60,20 @@ def are_valid(clocks: Iterable[float]) -> bool:
 
 
 def lowest(rows: Iterable[Sequence[int]]) -> Clocks:
-    """For each rank, its lowest clock in several blocks: the pushes that all of them contain."""
+    """Return each rank's lowest clock over several blocks. It counts the pushes that all these blocks have applied."""
     return tuple(map(min, zip(*rows, strict=True)))
 
 
 def floor(spec: ModelSpec, step: int) -> int:
-    """The clock that every rank must have reached before any rank computes `step` (Y3 bounded-staleness)."""
+    """Return the clock that every rank must reach before any rank computes `step` (Y3 bounded-staleness).
+
+    For example, with a staleness of 2, step 10 needs weights that contain 8 pushes of every rank.
+    """
     return max(0, step - spec.staleness) if spec.mode is Mode.SSP else 0
 
 
 def gap(where: str, rank: int, clock: int, step: int) -> Refusal:
-    """The error for a push that skips steps of its rank."""
+    """Return the error for a push whose step is higher than the rank's clock."""
     return Refusal(
         Reason.FAR_AHEAD,
         f"{where}: rank {rank} pushed step {step}, but its next step is {clock}; nothing was applied",

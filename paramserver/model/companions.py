@@ -1,6 +1,13 @@
-"""The names of a model's companions: internal models that hold its mean gradients and its shared state.
+"""Builds and parses the names of companion models.
 
-A name contains the id of the model, so a companion never serves a model that was recreated or loaded since.
+A *companion* is an internal model that stores data for a user's model, its *owner*, when the optimizer runs on the
+workers. There are two kinds:
+
+- `OWNER.means-ID` holds the mean gradients.
+- `OWNER.state-ID-FIRST-SIZE` is a *store*. It holds the state that all ranks share, such as optimizer state.
+
+`ID` is the owner's model id. A model gets a new id when it is recreated or loaded from a checkpoint, so it never uses
+the companions of its predecessor.
 """
 
 from __future__ import annotations
@@ -15,12 +22,12 @@ class Companion(NamedTuple):
     name: str
     owner: str
     model: int
-    """The id of the owner."""
+    """The owner's model id."""
     first: int | None
-    """For a store of shared state, the step that its version 1 holds. None for the mean gradients."""
+    """For a store, the step whose initial state is the store's version 1. None for the mean gradients."""
 
     def version(self, step: int) -> int:
-        """The version of a store that holds the state with which `step` begins."""
+        """Return the version of this store that holds the state at the beginning of `step`."""
         assert self.first is not None
         return step - self.first + 1
 
@@ -33,7 +40,7 @@ def means_name(owner: str, model: int) -> str:
 
 
 def store_of(owner: str, model: int, first: int, size: int) -> Companion:
-    """`size`: the capacity in bytes."""
+    """Return the store that begins at step `first` and has a capacity of `size` bytes."""
     return Companion(f"{owner}.state-{model}-{first}-{size}", owner, model, first)
 
 

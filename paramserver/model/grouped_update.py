@@ -1,8 +1,10 @@
 """Updates one block of a model with parameter groups, tensor by tensor, as PyTorch does.
 
-Each tensor uses the hyperparameters of its group and has its own count of updates. A tensor for which no rank had a
-gradient is left unchanged, and a buffer is replaced. The block's scalars are the norm of the last step, followed by the
-count of each of its tensors.
+Each tensor uses the hyperparameters of its group and has its own update count. A tensor stays unchanged if no rank had
+a gradient for it. A buffer (a tensor that is not trained) is overwritten with the pushed values.
+
+Each block stores a tuple of float64 numbers, its *scalars*. Here the first scalar is the gradient norm of the last
+step. The update count of each of the block's tensors follows.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from paramserver.numerics.optimizers.interface import Update
 
 
 def first_scalars(layout: Layout, block: int) -> tuple[float, ...]:
-    """The scalars of a block before its first update, for any model."""
+    """Return the scalars of a block before its first update. The model does not need to have parameter groups."""
     zero_clocks = (0.0,) * clocks.count(layout.spec)
     if not layout.spec.param_groups:
         return (*layout.spec.optimizer.scalars.values(), *zero_clocks)
@@ -38,8 +40,9 @@ def update_block(
     """Write `update.out` and `update.slots_out`, and return the block's new scalars.
 
     Args:
-        absent: bit n is set if no rank had a value for the block's n-th tensor.
-        norm: the norm of the whole mean gradient, by which it is clipped if the plan says so.
+        absent: A bit mask. Bit n is set if no rank sent a value for the block's n-th tensor.
+        norm: The norm of the entire model's mean gradient, which is used for clipping if the plan sets `max_grad_norm`.
+            It is negative if no norm is available.
     """
     bounds, positions = layout.block_slice(block), layout.tensors_in(block)
     counts = list(update.scalars[1:])
@@ -50,7 +53,7 @@ def update_block(
     def treatment(index: int) -> tuple[int, float] | None:
         return None if absent >> index & 1 else (layout.spec.tensors[positions[index]].group, update.scalars[1 + index])
 
-    # Adjacent tensors that are treated alike are updated in one call.
+    # Adjacent tensors with the same parameter group and update count are updated in one call.
     for alike, run in groupby(range(len(positions)), treatment):
         indexes = list(run)
         start = max(layout.tensor_slice(positions[indexes[0]]).start - bounds.start, 0)

@@ -1,10 +1,15 @@
-"""Where each tensor lies in a model's flat space, and how that space is cut into blocks.
+"""Packs a model's tensors into one flat array, and divides that array into blocks.
 
-Tensors lie one after the other in the order of the spec, row-major, as little-endian float32; block i is elements [i
-* n, (i + 1) * n) with n = block_bytes / 4, the last one may be shorter. Buffers start a block of their own, so the
-block before them may be shorter too. The one block order of a step is ascending. Invariants: every element is in
-exactly one tensor and one block; what a step does for each tensor is done inside NumPy, or was prepared before, so that
-ten thousand small tensors cost hardly more than one of their bytes. Must not know: servers, codecs, sockets.
+The flat array holds the tensors in the order of the spec, row-major, as little-endian float32. A *block* is a slice of
+`block_bytes / 4` elements, and is the unit that is pushed, replicated and pulled. A step always sends the blocks in
+ascending order.
+
+Buffers (tensors that are not trained) come last and start a new block. Only the last trained block and the last buffer
+block can be shorter than the others. For example, with 1,024 elements per block, 2,500 trained elements and 100 buffer
+elements give four blocks of 1,024, 1,024, 452 and 100 elements.
+
+Every element belongs to exactly one tensor and one block. Per-tensor work is either done inside NumPy or precomputed,
+so a step with ten thousand small tensors costs little more than a step with one tensor of the same total size.
 """
 
 from __future__ import annotations
@@ -23,7 +28,10 @@ from paramserver.numerics.types import FLOAT, Flat
 
 
 class Layout:
-    """The layout of a valid spec. Sizes are in elements unless the name says bytes."""
+    """The positions of the tensors and blocks of a valid spec.
+
+    Sizes count elements unless their name mentions bytes.
+    """
 
     __slots__ = (
         "_offsets",
@@ -47,15 +55,16 @@ class Layout:
         self.block_elements_full = spec.block_bytes // FLOAT.itemsize
         buffers = sum(tensor.elements for tensor in spec.tensors if tensor.buffer) if spec.param_groups else 0
         self.trained_elements = self.elements - buffers
-        """The elements before the first buffer."""
+        """The number of elements before the first buffer."""
         self.trained_blocks = -(-self.trained_elements // self.block_elements_full)
-        """The blocks before the first one that holds buffers."""
+        """The number of blocks before the first block that holds buffers."""
         self.blocks = self.trained_blocks - (-buffers // self.block_elements_full)
 
     def block_slice(self, block: int) -> slice:
-        """The block's elements in the flat space. Raises `Refusal` for a block outside the model."""
+        """Return the block's slice of the flat array. Raises `Refusal` if the model has no such block."""
         if block >= self.blocks and self.spec.tables:
-            return slice(self.elements, self.elements)  # a part of the tables counts as a block without elements
+            # Higher numbers stand for parts of the embedding tables, which have no elements in the flat array.
+            return slice(self.elements, self.elements)
         if not 0 <= block < self.blocks:
             raise invalid("block", f"0 to {self.blocks - 1}", block)
         size = self.block_elements_full
@@ -65,18 +74,21 @@ class Layout:
         return slice(start, min(start + size, self.elements))
 
     def blocks_of(self, place: slice) -> range:
-        """The blocks that hold one tensor's elements."""
+        """Return the blocks that overlap `place`, which is one tensor's slice of the flat array."""
         size = self.block_elements_full
         first, start = (0, 0) if place.start < self.trained_elements else (self.trained_blocks, self.trained_elements)
         return range(first + (place.start - start) // size, first + (place.stop - 1 - start) // size + 1)
 
     def tensors_in(self, block: int) -> range:
-        """The positions of the tensors that have elements in the block."""
+        """Return the indexes in `spec.tensors` of the tensors that overlap the block."""
         place = self.block_slice(block)
         return range(bisect_right(self._offsets, place.start) - 1, bisect_right(self._offsets, place.stop - 1))
 
     def holds_buffers(self, block: int) -> bool:
-        """Such a block is always sent and logged as fp32, may hold any value, and has no optimizer state."""
+        """Return whether the block holds buffers.
+
+        Such a block is always sent and logged as fp32, may contain NaN or infinity, and has no optimizer state.
+        """
         return block >= self.trained_blocks
 
     def block_elements(self, block: int) -> int:
@@ -84,31 +96,38 @@ class Layout:
         return int(place.stop - place.start)
 
     def elements_in(self, blocks: range) -> int:
-        """The total size of these blocks. Only the last trained block and the last block of all can be short."""
+        """Return the total size of these blocks.
+
+        Only the last trained block and the model's last block can be short.
+        """
         short = {block for block in (self.trained_blocks - 1, self.blocks - 1) if block in blocks}
         return (len(blocks) - len(short)) * self.block_elements_full + sum(map(self.block_elements, short))
 
     def block_bytes(self, block: int) -> int:
-        """Size of the block's fp32 weights."""
+        """Return the size in bytes of the block's fp32 weights."""
         return self.block_elements(block) * FLOAT.itemsize
 
     def tensor_slice(self, position: int) -> slice:
-        """The elements of the spec's tensor at that position."""
+        """Return the slice of the flat array that holds `spec.tensors[position]`."""
         start = self._offsets[position]
         return slice(start, start + self.spec.tensors[position].elements)
 
     def tensor_at(self, element: int) -> tuple[str, int]:
-        """Name of the tensor that holds an element of the flat space, and the element's place in it (row-major)."""
+        """Return the name of the tensor that holds an element of the flat array, and its row-major index in that
+        tensor.
+        """
         if not 0 <= element < self.elements:
             raise invalid("element", f"0 to {self.elements - 1}", element)
         position = bisect_right(self._offsets, element) - 1
         return self.spec.tensors[position].name, element - self._offsets[position]
 
     def flatten(self, tensors: Mapping[str, Any], out: Flat | None = None) -> Flat:
-        """Copy named arrays into the flat space, cast to float32 if they are another kind of float.
+        """Copy named arrays of any float type into a flat float32 array, and return that array.
 
-        `out` (elements,) is written and returned if given. Raises `Refusal` (SPEC_MISMATCH as INVALID_ARGUMENT) that
-        names every tensor which is missing, unknown, of another shape or not of floats; then nothing was written.
+        The result is written to `out` if it is given. `out` must have the shape (elements,).
+
+        Raises `Refusal` before writing anything if a tensor is missing, is unknown, has the wrong shape or is not a
+        float array. The error names every such tensor. Its reason is SPEC_MISMATCH and its code is INVALID_ARGUMENT.
         """
         arrays = self._planned().arrays(tensors)
         if arrays is None:
@@ -117,18 +136,18 @@ class Layout:
         flat = np.empty(self.elements, FLOAT) if out is None else out
         if flat.shape != (self.elements,) or flat.dtype != FLOAT:
             raise ValueError(f"out: expected ({self.elements},) float32, received {flat.shape} {flat.dtype}")
-        # One call for all: each is read in row-major order, and lies behind the one before.
+        # One NumPy call flattens all arrays in row-major order and concatenates them.
         np.concatenate(arrays or [flat], axis=None, out=flat, casting="same_kind")
         return flat
 
     def unflatten(self, flat: Flat) -> dict[str, npt.NDArray[np.float32]]:
-        """Named views into the flat space; nothing is copied."""
+        """Return each tensor by name as a view of the flat array, without copying."""
         if flat.shape != (self.elements,):
             raise ValueError(f"flat: expected ({self.elements},), received {flat.shape}")
         return self._planned().views(flat)
 
     def _planned(self) -> _TensorIndex:
-        """Made when it is first needed: servers lay nothing out."""
+        """Return the tensor index. It is built on first use, because servers never flatten or unflatten tensors."""
         if self._plan is None:
             self._plan = _TensorIndex(self)
         return self._plan
@@ -164,7 +183,7 @@ class Layout:
 
 
 class _TensorIndex:
-    """What laying out needs of each tensor, in the order of the spec."""
+    """The precomputed name, shape and slice of each tensor, in the order of the spec."""
 
     __slots__ = ("_names", "_shapes", "_slices")
 
@@ -175,13 +194,17 @@ class _TensorIndex:
         self._slices = [layout.tensor_slice(position) for position in range(len(tensors))]
 
     def arrays(self, tensors: Mapping[str, Any]) -> list[npt.NDArray[Any]] | None:
-        """The arrays in order, if they are just what the spec says; None: somebody has to look closer."""
+        """Return the arrays in the order of the spec if they are plain NumPy arrays that match it exactly.
+
+        This is the fast path. If it returns None, the caller must run the full check.
+        """
         try:
             found = [tensors[name] for name in self._names]
         except KeyError:
             return None
         plain = len(tensors) == len(found) and set(map(type, found)) == {np.ndarray}
-        # Shape by shape: a list of them all is what would set the cycle collector to work, each step.
+        # Compare the shapes one at a time. Building a list of all shapes would trigger the garbage collector in every
+        # step.
         if not plain or not all(map(eq, map(_SHAPE, found), self._shapes)):
             return None
         return found if all(dtype.kind == "f" for dtype in set(map(_DTYPE, found))) else None

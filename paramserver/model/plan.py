@@ -1,6 +1,7 @@
-"""The plan of a step: the hyperparameters and options that all ranks send with their gradients (S14 one-plan).
+"""Encodes and decodes the *plan* of a step: the hyperparameters and options that ranks send with their gradients.
 
-Equal plans have equal bytes, so a leader compares bytes and decodes only to explain a difference.
+All ranks must send the same plan for a step (S14 one-plan). Equal plans have equal encodings, so the Raft leader
+compares only the bytes. It decodes two different plans to explain the difference in its error.
 """
 
 from __future__ import annotations
@@ -20,20 +21,23 @@ from paramserver.v1 import paramserver_pb2 as pb
 TRACKED_BYTES_MAX = 2048
 FLOAT32_MAX = float32(3.4028234e38)
 FOLLOWS = -1.0
-"""In place of a table's learning rate: it follows the model's."""
+"""A special value for a table's learning rate. It means that the rate scales with the model's (see `table_rates`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepPlan:
-    """The default plan uses the hyperparameters of the model's spec, and encodes as no bytes."""
+    """The settings of one step.
+
+    The default plan uses the hyperparameters of the model's spec, and its encoding is empty.
+    """
 
     groups: tuple[OptimizerSpec, ...] = ()
     """The hyperparameters of each parameter group."""
     max_grad_norm: float | None = None
     tracked: str = ""
-    """The names of the objects whose state each rank stores with the step."""
+    """The names of the objects, such as a scheduler, whose state each rank stores on the servers with the step."""
     table_rates: tuple[float, ...] = ()
-    """Empty, or the learning rate of each table, or FOLLOWS."""
+    """The learning rate of each embedding table, or FOLLOWS. An empty tuple means FOLLOWS for every table."""
 
     def validate(self) -> list[Problem]:
         problems = [
@@ -51,7 +55,7 @@ class StepPlan:
 
 
 def encode_plan(plan: StepPlan) -> bytes:
-    # Adding 0.0 turns -0.0 into 0.0, which would otherwise have other bytes.
+    # Adding 0.0 turns -0.0 into 0.0, so that equal values have equal encodings.
     numbers = [value + 0.0 for group in plan.groups for value in group.numbers().values()]
     message = pb.StepPlan(hyperparameters=numbers, max_grad_norm=plan.max_grad_norm or 0.0, tracked=plan.tracked)
     message.table_rates.extend(rate + 0.0 for rate in plan.table_rates)
@@ -59,7 +63,10 @@ def encode_plan(plan: StepPlan) -> bytes:
 
 
 def decode_plan(data: bytes, spec: ModelSpec) -> StepPlan:
-    """The plan, with the spec's hyperparameters if it names none. Raises `Refusal` if it does not fit the model."""
+    """Decode a plan. If it has no hyperparameters, take them from the spec.
+
+    Raises `Refusal` if the plan is invalid or does not match the model.
+    """
     plan = _decoded(data, spec.optimizer.__class__, len(spec.param_groups))
     if len(plan.table_rates) not in (0, len(spec.tables)):
         raise invalid("table_rates", f"one rate for each of {len(spec.tables)} tables", len(plan.table_rates))
@@ -68,7 +75,7 @@ def decode_plan(data: bytes, spec: ModelSpec) -> StepPlan:
 
 @lru_cache(maxsize=256)
 def _decoded(data: bytes, kind: type[OptimizerSpec], groups: int) -> StepPlan:
-    """Cached, because every block of a step carries the same plan."""
+    """Decode and validate a plan. The result is cached, because every block of a step carries the same plan."""
     try:
         message = pb.StepPlan.FromString(data)
     except DecodeError:
@@ -88,8 +95,14 @@ def _decoded(data: bytes, kind: type[OptimizerSpec], groups: int) -> StepPlan:
 
 
 def table_rates(spec: ModelSpec, plan: StepPlan, changed: float | None) -> list[float]:
-    """The learning rate of each table in a step: the plan's, or else the table's own, scaled as the model's rate is
-    relative to the spec. `changed`: the rate that `set_learning_rate` gave the step."""
+    """Return the learning rate of each embedding table for one step.
+
+    A rate in `plan.table_rates` is used as it is. Otherwise, the table's rate in the spec is scaled by the same factor
+    as the model's rate. For example, if the model's rate has dropped from 0.1 to 0.05, a table with a rate of 0.4 gets
+    0.2.
+
+    `changed` is the model's rate for this step if `set_learning_rate` has set one, and otherwise None.
+    """
     first = (spec.param_groups or (spec.optimizer,))[0].learning_rate
     now = changed if changed is not None else plan.groups[0].learning_rate if plan.groups else first
 
@@ -104,7 +117,7 @@ def table_rates(spec: ModelSpec, plan: StepPlan, changed: float | None) -> list[
 
 
 def disagreement(spec: ModelSpec, step: int, plans: Mapping[int, bytes]) -> Refusal:
-    """The error for two ranks whose plans differ. `plans`: by rank."""
+    """Return the error for two ranks whose plans differ. `plans` maps both ranks to their encoded plans."""
     (low, one), (high, other) = ((rank, _fields(decode_plan(data, spec))) for rank, data in sorted(plans.items()))
     field = next((name for name in one if one[name] != other[name]), "plan")
     return Refusal(

@@ -1,4 +1,8 @@
-"""Combines the buffers that the members of a round send for one block (E9 round-buffers)."""
+"""Averages the buffers that the workers send for one block in a round (E9 round-buffers).
+
+In a *round*, each worker makes many local steps and then exchanges its result once. The workers that take part are the
+round's *members*. Buffers are tensors that are not trained, such as the statistics of batch normalization.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from paramserver.numerics.types import Flat
 
 
 class SentBuffers(NamedTuple):
-    """One member's values for a block. Bit n of `absent` is set if it has none for the block's n-th tensor."""
+    """One member's values for a block. Bit n of `absent` is set if the member did not send the block's n-th tensor."""
 
     weight: int
     values: Flat
@@ -20,10 +24,10 @@ class SentBuffers(NamedTuple):
 
 
 def average(layout: Layout, block: int, sent: Sequence[SentBuffers], out: Flat) -> None:
-    """Write each buffer's weighted mean over the members that sent it. `out` is unchanged for other buffers.
+    """Write each buffer's weighted mean to `out`. The mean is taken over the members that sent the buffer.
 
-    `sent` is in the order of the members' ranks. The arithmetic is float64, so equal values have themselves as their
-    mean.
+    If no member sent a buffer, its elements in `out` stay unchanged. `sent` must be sorted by rank. The mean is
+    computed in float64, so averaging identical values returns exactly that value.
     """
     start = layout.block_slice(block).start
     for index, position in enumerate(layout.tensors_in(block)):

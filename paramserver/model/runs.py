@@ -1,6 +1,8 @@
-"""Recognizes the models that together form one run with fragments: `NAME.0`, `NAME.1`, and so on.
+"""Finds the models that belong to the same DiLoCo training run.
 
-The servers treat fragments as separate models. Commands and pages that users see present them under the run's name.
+A run can split its parameters into *fragments*, which it exchanges at different times. The servers store each fragment
+as a separate model, named `NAME.0`, `NAME.1`, and so on. User-facing commands and pages show these models together as
+`NAME`.
 """
 
 from __future__ import annotations
@@ -10,11 +12,11 @@ from collections.abc import Iterable, Sequence
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 
 FROZEN_PREFIX = "paramserver.frozen:"
-"""An alias with this prefix is not a name of its tensor. It records the digest of the run's frozen parameters."""
+"""Marks a tensor alias that stores the digest of the run's frozen parameters. Such an alias is not a real name."""
 
 
 def names_of(tensor: TensorSpec) -> list[str]:
-    """The names under which exported weights contain the tensor."""
+    """Return all names that the tensor has in exported weights."""
     return [tensor.name, *(alias for alias in tensor.aliases if not alias.startswith(FROZEN_PREFIX))]
 
 
@@ -23,14 +25,17 @@ def fragment_name(run: str, index: int) -> str:
 
 
 def are_fragments(specs: Sequence[ModelSpec]) -> bool:
-    """Whether these models can be the fragments of one run. Separate runs that happen to be named `lr.0` and `lr.1`
-    are not, because they have tensor names in common."""
+    """Return whether these models can be the fragments of one run.
+
+    Fragments never share a tensor name. This distinguishes them from separate runs of the same network that happen to
+    be named `lr.0` and `lr.1`.
+    """
     names = [tensor.name for spec in specs for tensor in spec.tensors]
     return len(specs) > 1 and all(spec.mode is Mode.ROUNDS for spec in specs) and len(set(names)) == len(names)
 
 
 def fragmented_runs(specs: Iterable[ModelSpec]) -> dict[str, list[ModelSpec]]:
-    """The runs with fragments among these models: the name of each run, and its fragments in order."""
+    """Find the fragmented runs among these models, and map the name of each run to its fragments in order."""
     by_name = {spec.name: spec for spec in specs}
     runs = {}
     for run in (name.removesuffix(".0") for name in by_name if name.endswith(".0")):

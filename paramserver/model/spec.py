@@ -1,8 +1,11 @@
-"""What a model is: its tensors, its optimizer (`paramserver/numerics/optimizers/`), its ranks, its policies.
+"""Defines `ModelSpec`, the immutable description of a model's tensors, optimizer, ranks and policies.
 
-Owns the frozen values and their limits. Invariants: a spec for which `validate()` is empty can be laid out, created
-and applied without any further check of its fields; numbers that travel as float32 are rounded to float32 at once, so a
-spec equals itself after a round trip. Must not know: servers, arrays, files; protobuf stays in `protos.py`.
+The limits on those fields are also defined here. If `validate()` finds no problem, other modules can use the spec
+without checking its fields again.
+
+Numbers that are sent as float32 are rounded to float32 on construction, so a spec is unchanged by encoding and
+decoding. The optimizers are in `paramserver/numerics/optimizers/`, and the protobuf conversion is in
+`paramserver/wire/protos.py`.
 """
 
 from __future__ import annotations
@@ -25,39 +28,51 @@ if TYPE_CHECKING:
 
 DIMENSIONS_MAX = 32
 TENSORS_MAX = 65_536
-"""A model."""
+"""The maximum number of tensors per model."""
 PARAMETERS_MAX = 2**36
-"""A model; 256 GiB of fp32."""
+"""The maximum number of parameters per model, which is 256 GiB of fp32."""
 BLOCKS_MAX = 262_144
-"""A model; 256 GiB in blocks of 1 MiB."""
+"""The maximum number of blocks per model, which is 256 GiB with blocks of 1 MiB."""
 RANKS_DEFAULT = 64
-"""Of a model whose workers may join and leave. It is also the most that servers of earlier releases support."""
+"""The default number of ranks when workers may join and leave.
+
+Servers of earlier releases support no more than this.
+"""
 PARAM_GROUPS_MAX = 1024
-"""Per model. Every frame of a push carries the hyperparameters of all groups."""
+"""The maximum number of parameter groups per model. Every pushed block carries the hyperparameters of all groups."""
 BLOCK_TENSORS_MAX = 1024
-"""Tensors per block of a model with parameter groups, which counts the updates of each tensor."""
+"""The maximum number of tensors per block in a model with parameter groups. A block stores an update count for each."""
 TABLES_MAX = 256
-"""Per model."""
+"""The maximum number of embedding tables per model."""
 WEIGHT_MAX = 1 << 24
-"""Of a contribution to a round: a whole number that a float32 has."""
+"""The maximum weight of a worker in a round's weighted mean. Every integer up to this value is exact in float32."""
 STEP_MAX = 2**62
-"""Steps, versions, views and epochs stay below: no sum of two of them overflows anywhere."""
+"""The upper limit of step, version, view and epoch numbers. The sum of two such numbers never overflows."""
 STALENESS_MAX = 1_000_000
 GRACE_MS_MAX = 24 * 3_600_000
 BLOCK_BYTES_DEFAULT = 1 << 20
 BLOCK_BYTES_MIN = 4096
 BLOCK_BYTES_MULTIPLE = 4096
 BLOCKS_TO_SPREAD = 32
-"""Each block has a fixed cost in CPU time, so blocks are as large as they can be while a model has this many. Fewer
-would leave the links idle while the first blocks are sent, summed and replicated."""
+"""The target number of blocks per model.
+
+Each block has a fixed CPU cost, so the default block size is the largest that still gives this many blocks. With fewer
+blocks, the network would be idle while the first ones are sent, summed and replicated.
+"""
 SPREAD_BLOCK_BYTES_MIN = 256 << 10
 SMALL_MODEL_BYTES = 8 << 20
-"""The step of a smaller model is limited by the fixed costs of its blocks, which are highest with parameter groups."""
+"""Smaller models use large blocks, because fixed per-block costs dominate their step time.
+
+These costs are highest with parameter groups.
+"""
 
 
 def usual_block_bytes(parameters: int, *, grouped: bool = False) -> int:
-    """The default block size. A model with parameter groups gets twice as many blocks, because its gradients usually
-    arrive one layer at a time, and each layer should keep several servers busy."""
+    """Return the default block size for a model with this many parameters.
+
+    A model with parameter groups (`grouped`) gets twice as many blocks. Its gradients usually arrive one layer at a
+    time, and each layer should keep several servers busy.
+    """
     if 4 * parameters < SMALL_MODEL_BYTES:
         return BLOCK_BYTES_MAX if grouped else BLOCK_BYTES_DEFAULT
     share = 4 * parameters // (BLOCKS_TO_SPREAD * (2 if grouped else 1))
@@ -77,20 +92,23 @@ class Reduction(IntEnum):
 
 
 class Mode(IntEnum):
-    """Who contributes to a step."""
+    """The training mode, which decides which ranks contribute to a step."""
 
     FIXED = 1
-    """Every rank; a step waits for those that nobody holds."""
+    """Every rank contributes. A step also waits for ranks that no worker has claimed."""
     ELASTIC = 2
-    """The ranks that somebody holds, of which there may be more or fewer at each step."""
+    """The ranks that workers currently hold contribute. Their number can change from step to step."""
     PUBLISHED = 3
-    """Nobody: rank 0 is the publisher, which replaces the weights as a whole."""
+    """The model is not trained. Rank 0 is a publisher, which replaces all weights atomically."""
     ROUNDS = 4
-    """Those that are ready, each with a weight: a step is a round, and group 0 makes its roster first."""
+    """Each step is a round, in which the workers that are ready send weighted contributions.
+
+    The metadata group (group 0) first records which workers take part.
+    """
     ASP = 50
-    """One rank alone: each push is an update of its own, and no rank waits for another."""
+    """Asynchronous training. Each push is a separate update, and no rank waits for another."""
     SSP = 51
-    """As ASP, but a rank waits when it is more than `staleness` steps ahead of the slowest."""
+    """Like ASP, but a rank waits when it is more than `staleness` steps ahead of the slowest rank."""
 
     @property
     def asynchronous(self) -> bool:
@@ -112,7 +130,7 @@ GRADIENT_CODEC_NAMES = CODEC_NAMES | {codec.name.lower(): codec for codec in Gra
 
 
 def codec_named(name: str | Codec, field: str = "codec") -> Codec:
-    """The codec of that name. Raises ValueError that says which there are."""
+    """Return the codec with this name. Raises ValueError, which lists the valid names."""
     found = CODEC_NAMES.get(name) if isinstance(name, str) else name
     if not isinstance(found, Codec):
         raise ValueError(f"{field} {name!r}: expected one of {', '.join(map(repr, CODEC_NAMES))}")
@@ -120,7 +138,10 @@ def codec_named(name: str | Codec, field: str = "codec") -> Codec:
 
 
 def gradient_codec_named(name: str | Codec | GradientCodec, field: str = "codec") -> Codec | GradientCodec:
-    """The codec of that name, for gradients. Raises ValueError that says which there are."""
+    """Return the codec with this name, which may be a gradient-only codec.
+
+    Raises ValueError, which lists the valid names.
+    """
     found = GRADIENT_CODEC_NAMES.get(name) if isinstance(name, str) else name
     if not isinstance(found, Codec | GradientCodec):
         raise ValueError(f"{field} {name!r}: expected one of {', '.join(map(repr, GRADIENT_CODEC_NAMES))}")
@@ -142,14 +163,17 @@ class NonFinite(IntEnum):
 
 
 def rate_problems(field: str, value: float) -> list[Problem]:
-    """Of a learning rate that somebody asks for."""
+    """Validate a requested learning rate, and return the problems found."""
     sound = math.isfinite(value) and value >= 0.0 and math.isfinite(float32(value))
     return [] if sound else [Problem(field, "a finite float32 >= 0", repr(value))]
 
 
 def optimizer_fields(shown: str) -> dict[str, str | float | bool]:
-    """Kind and parameters of an optimizer that is known by its text only: `Sgd(learning_rate=0.1, weight_decay=0)`.
-    Text of another form, as a newer server may have it, is the kind as a whole."""
+    """Parse the text form of an optimizer, such as `Sgd(learning_rate=0.1, weight_decay=0)`, into its kind and
+    parameters.
+
+    A newer server may use a format that cannot be parsed. In that case the entire text is returned as the kind.
+    """
     kind, bracket, rest = shown.partition("(")
     found: dict[str, str | float | bool] = {"kind": kind.lower()}
     try:
@@ -169,11 +193,11 @@ class TensorSpec:
     shape: tuple[int, ...]
     dtype: DType = DType.FLOAT32
     group: int = 0
-    """The index of its parameter group, if the model has any."""
+    """The index of the tensor's parameter group, if the model has parameter groups."""
     buffer: bool = False
-    """A buffer is not trained: a push replaces its values."""
+    """Whether the tensor is a buffer. A buffer is not trained, and a push replaces its values."""
     aliases: tuple[str, ...] = ()
-    """Further names of a tied tensor, under which exported weights also contain it."""
+    """The other names of a tied tensor. Exported weights contain the tensor under these names too."""
 
     @property
     def elements(self) -> int:
@@ -195,7 +219,7 @@ class TensorSpec:
 
 @dataclass(frozen=True, slots=True)
 class ModelSpec:
-    """A model as its creator describes it. Tensors lie one after the other, in this order, in one flat space."""
+    """The description from which a model is created. The tensors are packed into one flat array in the given order."""
 
     name: str
     tensors: tuple[TensorSpec, ...]
@@ -205,26 +229,31 @@ class ModelSpec:
     non_finite: NonFinite = NonFinite.REJECT
     block_bytes: int = BLOCK_BYTES_DEFAULT
     log_codec: Codec = Codec.FP32
-    """Of the sums in the log. Every replica applies what it decodes, so it decides about the bits."""
+    """The encoding of summed gradients in the replicated log.
+
+    Every replica applies the decoded sum, so a lossy codec changes the resulting weights.
+    """
     mode: Mode = Mode.FIXED
     min_workers: int = 1
-    """Where ranks come and go: with fewer no step is made."""
+    """In elastic training and in rounds, the minimum number of workers for a step."""
     grace_ms: int = 0
-    """Of rounds: how long one waits for the others once so many are ready."""
+    """In rounds, how long a round waits for stragglers once `min_workers` workers are ready."""
     param_groups: tuple[OptimizerSpec, ...] = ()
-    """The hyperparameters of each parameter group, which a push may override. Empty: `optimizer` updates all tensors
-    alike, and only its learning rate can change."""
+    """The hyperparameters of each parameter group, which a push may override.
+
+    If this is empty, `optimizer` updates all tensors, and only its learning rate can change.
+    """
     staleness: int = 0
-    """In SSP: how many steps a rank may be ahead of the slowest."""
+    """In SSP mode, the number of steps by which a rank may be ahead of the slowest rank."""
     tables: tuple[TableSpec, ...] = field(default=(), kw_only=True)
-    """The sparse embedding tables, which share the model's steps. With tables, a model needs no tensors."""
+    """The sparse embedding tables, which are updated in the model's steps. A model with tables may have no tensors."""
 
     @property
     def parameters(self) -> int:
         return sum(tensor.elements for tensor in self.tensors)
 
     def validate(self) -> list[Problem]:
-        """Every problem at once; empty when the spec may be used. Allocates nothing that grows with a shape."""
+        """Return all problems of the spec, or an empty list if it is valid. Huge shapes cause no large allocations."""
         problems = list(name_problems("name", self.name))
         problems += self.optimizer.validate()
         if not 1 <= self.ranks <= RANKS_MAX:
@@ -276,7 +305,8 @@ class ModelSpec:
         if len(groups) > PARAM_GROUPS_MAX:
             yield Problem("param_groups", f"at most {PARAM_GROUPS_MAX} groups", f"{len(groups)} groups")
             return
-        # In rounds the one group only makes buffers and tied names possible: contributions carry no hyperparameters.
+        # Buffers and tied tensors require a parameter group, so a model that trains in rounds may have a single group.
+        # That group must equal `optimizer`, because contributions to a round carry no hyperparameters.
         only_for_buffers = self.mode is Mode.ROUNDS and groups == (self.optimizer,)
         if groups and self.mode not in (Mode.FIXED, Mode.ELASTIC, Mode.ASP, Mode.SSP) and not only_for_buffers:
             yield Problem("param_groups", "a model that is trained in steps", f"mode {Mode(self.mode).name}")
@@ -302,7 +332,7 @@ class ModelSpec:
             yield Problem("block_bytes", expected, f"{self.block_bytes}, with {most} tensors in one block")
 
     def block_tensors(self) -> int:
-        """The largest number of tensors that share a block. Raises nothing."""
+        """Return the largest number of tensors that share a block. This method never raises."""
         size = self.block_bytes // 4
         most = count = filled = 0
         buffers = False
@@ -339,8 +369,10 @@ _PLAIN_NAME = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.:-]{{0,{NAME_CHARACTERS_MAX 
 
 
 def _plain(tensor: TensorSpec) -> bool:
-    """Whether its `validate` finds nothing, of the usual kind of tensor, in a fraction of the time: a model may have
-    thousands. False says nothing."""
+    """Return True if a quick check shows that the tensor is valid. After False, the caller must run `validate`.
+
+    This is much faster than `validate`, which matters for a model with thousands of tensors.
+    """
     shape = tensor.shape
     if tensor.dtype is not DType.FLOAT32 or len(shape) > DIMENSIONS_MAX or not _PLAIN_NAME.fullmatch(tensor.name):
         return False

@@ -1,4 +1,7 @@
-"""The row limits of a model's tables, which are the only part of a spec that can change."""
+"""Reads and raises the row limits of a model's embedding tables.
+
+These limits are the only part of a `ModelSpec` that can change after the model is created.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,15 @@ from paramserver.numerics.tables.spec import ROWS_MAX
 
 
 def limits_of(spec: ModelSpec) -> tuple[int, ...]:
-    """The `max_rows` of each table."""
+    """Return the `max_rows` of each table."""
     return tuple(table.max_rows for table in spec.tables)
 
 
 def grown(spec: ModelSpec, max_rows: Sequence[int]) -> ModelSpec:
-    """The spec in which each table has at least its number of `max_rows`. Raises ValueError."""
+    """Return a copy of the spec with each table's limit raised to its entry in `max_rows`. No limit is lowered.
+
+    Raises ValueError if the number of entries is wrong or an entry is too large.
+    """
     if len(max_rows) != len(spec.tables) or max(max_rows, default=0) > ROWS_MAX:
         raise ValueError(f"expected {len(spec.tables)} row limits of at most {ROWS_MAX:,}")
     pairs = zip(spec.tables, max_rows, strict=True)
@@ -24,7 +30,11 @@ def grown(spec: ModelSpec, max_rows: Sequence[int]) -> ModelSpec:
 
 
 def with_limits_of(existing: ModelSpec, asked: ModelSpec) -> ModelSpec:
-    """`asked` with the `max_rows` of the existing tables, and with their buckets, whose default follows `max_rows`."""
+    """Return a copy of `asked` whose tables take `max_rows` and `buckets` from the tables of the same name in
+    `existing`.
+
+    `buckets` is copied too because its default depends on `max_rows`.
+    """
     there: dict[str, dict[str, Any]] = {
         table.name: {"max_rows": table.max_rows, "buckets": table.buckets} for table in existing.tables
     }

@@ -1,7 +1,16 @@
-"""Which published versions can be had, whole or by deltas from a whole one before (P5 exact-deltas), and how the models
-are called that hold them: whoever may touch `NAME` may touch `NAME@...`.
+"""Defines how published weights are named, and finds the versions that a reader needs.
 
-Must not know: what the bytes mean, who keeps them.
+A publisher stores each version of its weights in full, as a *delta* from the previous version, or both (P5
+exact-deltas). Several processes can publish a version together, each with one *part* of the tensors.
+
+The data for the published name `NAME` is stored in internal models with these names:
+
+- `NAME@7` holds version 7 in full.
+- `NAME@7-delta` holds the delta from the previous version to version 7.
+- `NAME@7+` is created in advance for the version after 7.
+- `NAME@part2` is the name under which part 2 is published. Its versions are `NAME@part2@7`, and so on.
+
+A client that may access `NAME` may also access every `NAME@...`.
 """
 
 from __future__ import annotations
@@ -10,14 +19,18 @@ from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 SEPARATOR, PART, DELTA, NEXT = "@", "part", "-delta", "+"
-"""What follows the first is the version, or the one before, or a part."""
+"""The pieces of the model names that the module docstring lists."""
 PARTS = "paramserver.parts"
-"""The one tensor of a version that was published in parts: the digest of each."""
+"""The name of the only tensor of a version that was published in parts. The tensor holds the digest of each part."""
 PARTS_MAX = 1024
 
 
 class Version(Protocol):
-    """As servers and clients have it; 0: that model is not kept."""
+    """A published version, as both servers and clients represent it.
+
+    `weights` and `delta` are the ids of the models that hold the full weights and the delta. An id is 0 if that model
+    is not stored.
+    """
 
     @property
     def weights(self) -> int: ...
@@ -27,8 +40,12 @@ class Version(Protocol):
 
 
 def rests_on(published: Sequence[Version], place: int) -> int | None:
-    """The place of the last whole version from which deltas lead to the one at `place`, or its own; None: there is
-    none, and only who has a version between can get it."""
+    """Return the index of the full version from which `published[place]` can be rebuilt by applying deltas.
+
+    For example, if entry 0 is stored in full and entries 1 and 2 only as deltas, the result is 0 for all three. The
+    result is None if the chain of deltas does not lead back to a full version. A reader can then get the version only
+    if it already has an earlier version in that chain.
+    """
     while place >= 0 and not published[place].weights:
         if not published[place].delta:
             return None
@@ -37,26 +54,30 @@ def rests_on(published: Sequence[Version], place: int) -> int | None:
 
 
 def part_name(name: str, part: int) -> str:
-    """Under which a part is published."""
+    """Return the name under which a part of `name` is published."""
     return f"{name}{SEPARATOR}{PART}{part}"
 
 
 def needed_together(heads: Mapping[str, int], name: str) -> set[int]:
-    """Of a published name, the versions without which the newest ones cannot be read: its own newest, and of a part
-    that of which the newest whole is made, since the parts of a version are published before it. `heads`: the newest
-    version of each name."""
+    """Return the versions of `name` that readers need in order to read the newest weights.
+
+    `heads` maps each published name to its newest version. The result contains the newest version of `name`. If `name`
+    is a part, the result also contains the newest version of the combined weights. That version can be older, because
+    the parts are published first. For example, if `w@part1` is at version 8 and `w` is at version 7, versions 7 and 8
+    of `w@part1` are needed.
+    """
     whole, _, part = name.rpartition(SEPARATOR)
     return {heads[one] for one in (name, whole if part.startswith(PART) else name) if one in heads}
 
 
 def whole_name(name: str) -> str:
-    """Of what a part belongs to; any other name as it is."""
+    """Return `NAME` for the name of a part, `NAME@partN`. Return any other name unchanged."""
     whole, separator, last = name.rpartition(SEPARATOR)
     return whole if separator and _is_part(last) else name
 
 
 def may_be_published(name: str) -> bool:
-    """Whether no version has that name; parts do."""
+    """Return whether a publisher may use this name. `NAME` and `NAME@part2` are allowed, but `NAME@7` is reserved."""
     _, separator, last = name.rpartition(SEPARATOR)
     return not separator or _is_part(last)
 
