@@ -1,15 +1,16 @@
-"""How a block of floats becomes bytes and comes back.
+"""Encodes and decodes blocks of floats as fp32, bf16 or fp16. A block is a slice of a model's weights or gradients.
 
-    payload = encode(Codec.BF16, gradient)        values = decode(Codec.BF16, payload, gradient.size)
+    payload = encode(Codec.BF16, gradient)
+    values = decode(Codec.BF16, payload, gradient.size)
 
-Every codec is a row of `SCHEMES`, works element by element, rounds to nearest (ties to even), and keeps nothing: equal
-floats give equal bytes on every machine (S12 encode-once). Infinities stay, what is beyond the range becomes infinite,
-and a NaN is written in one form. A codec that keeps state (error feedback) wraps these on its worker; one of another
-size brings its own bounds to `check_size`, and nobody else asks for more than the functions below.
+Each 16-bit codec is an entry of `SCHEMES`. It converts every element independently and rounds to nearest, with ties to
+even. Infinities are preserved, values outside the range become infinite, and every NaN gets the same bit pattern.
 
-Invariants: decoding never allocates before the size of the payload was checked against what the block needs, and
-never yields more elements than that; what is worked on at a time stays in cache, in scratch memory of the thread. Must
-not know: what the floats mean, blocks, frames.
+The codecs have no state, so equal floats give equal bytes on every machine (S12 encode-once). Stateful features such as
+error feedback wrap these functions on the worker. The codecs that compress further are in `gradient_codecs.py`.
+
+Decoding checks the size of the payload before it allocates memory, and never returns more elements than the block has.
+The NumPy code processes a block in pieces that fit in the CPU cache, using thread-local scratch arrays.
 """
 
 from __future__ import annotations
@@ -30,17 +31,19 @@ from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat, GradientCod
 from paramserver.numerics.types import Codec as Codec
 
 PIECE_ELEMENTS = 131_072
-"""Worked on at once: what is made of an array of 512 KiB on the way stays in the second-level cache. No fewer than
-optimizers work on."""
+"""The number of elements that are processed at once. The 512 KiB temporary arrays then stay in the L2 cache.
+
+This must be at least `CHUNK_ELEMENTS` of `optimizers/interface.py`, because optimizers decode a chunk in one call.
+"""
 
 _WORD, _SIGNED = np.dtype("<u4"), np.dtype("<i4")
 _SHORT, _SIGNED_SHORT = np.dtype("<u2"), np.dtype("<i2")
 _FP16_BIAS = np.float32(2.0**112)
 _FP16_INFINITE = np.float32(65536.0)
-"""The least power of two that is infinite in half precision."""
+"""The smallest power of two that overflows half precision."""
 if TYPE_CHECKING:
     Shorts: TypeAlias = npt.NDArray[np.uint16]
-    """An encoded block, two bytes an element."""
+    """An encoded block with two bytes per element."""
 
 
 class _Scratch(threading.local):
@@ -55,27 +58,34 @@ _scratch = _Scratch()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scheme:
-    """All about one codec of 16 bits. `encode` and `decode` work on at most PIECE_ELEMENTS at a time."""
+    """The functions and constants of one 16-bit codec. `encode` and `decode` accept at most PIECE_ELEMENTS elements."""
 
     encode: Callable[[Flat, Shorts], None]
     decode: Callable[[Shorts, Flat], None]
     digits: int
-    """Bits of the significand, the first one counted."""
+    """The number of significand bits, including the implicit leading bit."""
     least_exponent: int
-    """Of a normal number."""
+    """The smallest exponent of a normal number."""
     largest: float
     """The largest finite number."""
     infinite_from: float
-    """The least magnitude that is written as infinity."""
+    """The smallest magnitude that rounds to infinity."""
     exponent: int
-    """All of these bits are set in an infinity and in a NaN, and in nothing else."""
+    """The mask of the exponent bits. All of them are set only in infinities and NaNs."""
     nan: int
     known_answer: str
-    """Digest of what it makes of fixed inputs, on every machine (`paramserver/server/known_answers.py`)."""
+    """The digest of the codec's output for fixed inputs.
+
+    `paramserver/server/known_answers.py` checks it on each server.
+    """
 
 
 def _encode_bf16(values: Flat, out: Shorts) -> None:
-    """To nearest: add just below half of what is cut off, and one more if the last bit that stays is odd."""
+    """Keep the upper 16 bits of each float, rounding to nearest with ties to even.
+
+    Adding 0x7FFF first rounds up if the lower 16 bits are more than 0x8000. Adding 1 more if the last kept bit is odd
+    sends a tie to the even neighbour.
+    """
     bits = values.view(_WORD)
     work = _scratch.words[: values.size]
     np.right_shift(bits, 16, out=work)
@@ -93,15 +103,23 @@ def _decode_bf16(shorts: Shorts, out: Flat) -> None:
 
 
 def _encode_fp16(values: Flat, out: Shorts) -> None:
-    """The addition rounds: where the last bit of `lift` weighs what the last bit of the half weighs, what the sum has
-    above `lift` is the half's significand, carry included. Half the time NumPy's own conversion takes, which works
-    element by element."""
+    """Convert to half precision, using a float32 addition to do the rounding.
+
+    For each value, `lift` is the power of two whose last float32 bit has the same weight as the last bit of the fp16
+    result. Adding `lift` therefore rounds the value to fp16 precision. Subtracting the bit pattern of `lift` from that
+    of the sum leaves the fp16 significand, including any carry.
+
+    For example, fp16 values between 1 and 2 are 2**-10 apart. Their `lift` is 2**13, where float32 values are also
+    2**-10 apart.
+
+    This takes half the time of NumPy's own conversion, which handles one element at a time.
+    """
     bits = values.view(_WORD)
     work, lift = _scratch.words[: values.size], _scratch.words2[: values.size]
     np.bitwise_and(bits, 0x7FFFFFFF, out=work)
     np.minimum(work.view(FLOAT), _FP16_INFINITE, out=work.view(FLOAT))
     np.bitwise_and(work, 0x7F800000, out=lift)
-    np.maximum(lift, 113 << 23, out=lift)  # below the least normal half all have its last bit
+    np.maximum(lift, 113 << 23, out=lift)  # fp16 subnormals have the same spacing as the smallest normal numbers.
     np.add(lift, 13 << 23, out=lift)
     np.add(work.view(FLOAT), lift.view(FLOAT), out=work.view(FLOAT))
     np.subtract(work, lift, out=work)
@@ -111,12 +129,16 @@ def _encode_fp16(values: Flat, out: Shorts) -> None:
     np.bitwise_and(lift, 0x8000, out=lift)
     np.add(work, lift, out=work)
     np.copyto(out, work, casting="unsafe")
-    np.subtract(out, (126 << 10) & 0xFFFF, out=out)  # exponents from that of the least normal half
+    np.subtract(out, (126 << 10) & 0xFFFF, out=out)  # Remove the bias of the exponent that was taken from `lift`.
 
 
 def _decode_fp16(shorts: Shorts, out: Flat) -> None:
-    """Exponent and significand to their place, with the sign spread over the bits between, which are cleared; then the
-    exponent's other bias is a multiplication, which is exact."""
+    """Convert from half precision with a shift and a multiplication.
+
+    The shift moves the exponent and the significand to their float32 positions. Sign extension fills the three bits
+    between the sign and the exponent, so the mask clears them. Multiplying by 2**112 then corrects the exponent bias
+    exactly.
+    """
     bits = out.view(_SIGNED)
     np.copyto(bits, shorts.view(_SIGNED_SHORT))
     np.left_shift(bits, 13, out=bits)
@@ -124,7 +146,7 @@ def _decode_fp16(shorts: Shorts, out: Flat) -> None:
     np.multiply(out, _FP16_BIAS, out=out)
     exponents = _scratch.words.view(_SHORT)[: shorts.size]
     np.bitwise_and(shorts, 0x7C00, out=exponents)
-    if exponents.max() == 0x7C00:  # infinite or NaN
+    if exponents.max() == 0x7C00:  # at least one element is infinite or NaN
         where = exponents == 0x7C00
         bits[where] |= 0x7F800000
 
@@ -153,13 +175,13 @@ SCHEMES = {
         known_answer="279cd59a37eaae7d49a4688156ded0b4",
     ),
 }
-"""Every codec but FP32, which is the floats as they are."""
+"""The 16-bit codecs. FP32 has no entry because it needs no conversion."""
 LARGEST = {Codec.FP32: float.fromhex("0x1.fffffep+127"), **{codec: one.largest for codec, one in SCHEMES.items()}}
-"""The largest number that a codec can write."""
+"""The largest finite number of each codec."""
 _COMPILED = frozenset({Codec.FP32, Codec.BF16, Codec.FP16})
-"""The codecs that the C extension knows."""
+"""The codecs that the C extension supports."""
 _NAN = np.frombuffer(b"\x00\x00\xc0\x7f", FLOAT)[0]
-"""The one form of NaN in stored state: quiet, positive, no payload."""
+"""The only NaN that is ever stored. It is quiet and positive, and has no payload bits."""
 _ITEM_BYTES = {Codec.FP32: FLOAT.itemsize, **dict.fromkeys(SCHEMES, _SHORT.itemsize)}
 
 
@@ -167,12 +189,12 @@ _ITEM_BYTES = {Codec.FP32: FLOAT.itemsize, **dict.fromkeys(SCHEMES, _SHORT.items
 
 
 def payload_bytes(codec: Codec, elements: int) -> int:
-    """Bytes of an encoded block of that many elements."""
+    """Return the size in bytes of an encoded block with this many elements."""
     return elements * _ITEM_BYTES[codec]
 
 
 def check_bound(codec: Codec, size_bytes: int) -> None:
-    """Raises `Refusal` (RESOURCE_EXHAUSTED) if a payload of that size could decode to more than any block has."""
+    """Raise `Refusal` (RESOURCE_EXHAUSTED) if a payload of this size would decode to more than BLOCK_BYTES_MAX."""
     most = payload_bytes(codec, BLOCK_BYTES_MAX // FLOAT.itemsize)
     if size_bytes > most:
         expected = f"at most {most} bytes of {codec.name}, which is a block of {BLOCK_BYTES_MAX} bytes"
@@ -180,7 +202,7 @@ def check_bound(codec: Codec, size_bytes: int) -> None:
 
 
 def check_size(codec: int, size_bytes: int, elements: int) -> None:
-    """Raises `Refusal` (INVALID_ARGUMENT, both numbers in it) if an encoded block cannot be of that size."""
+    """Raise `Refusal` (INVALID_ARGUMENT) unless `size_bytes` is the encoded size of a block with this many elements."""
     known = _known(codec)
     expected = payload_bytes(known, elements)
     if size_bytes != expected:
@@ -201,12 +223,15 @@ def _known(codec: int) -> Codec:
         raise invalid("codec", f"one of {', '.join(known.name for known in Codec)}", codec) from None
 
 
-# --- there and back -------------------------------------------------------------------------------------------------
+# --- encoding and decoding --------------------------------------------------------------------------------------------
 
 
 def encode(codec: Codec, values: Flat, out: npt.NDArray[np.uint8] | None = None) -> memoryview:
-    """The block as bytes. For FP32 without `out` a view of the array, which must not change while the view is in use.
-    `out`: `payload_bytes` of bytes to write to."""
+    """Encode a block and return its bytes.
+
+    If `out` is given, it receives the bytes and must have the size `payload_bytes`. For FP32 without `out`, the result
+    is a view of `values`, so the caller must not modify `values` while the result is in use.
+    """
     if values.dtype != FLOAT or not values.flags.c_contiguous:
         raise ValueError(f"cannot encode {values.dtype} as {codec!r}")
     if codec is Codec.FP32:
@@ -225,19 +250,24 @@ def encode(codec: Codec, values: Flat, out: npt.NDArray[np.uint8] | None = None)
         for start in range(0, values.size, PIECE_ELEMENTS):
             piece, to = values[start : start + PIECE_ELEMENTS], shorts[start : start + PIECE_ELEMENTS]
             scheme.encode(piece, to)
-            if np.isnan(piece.max()):  # the greatest of them is NaN if one is, and costs little
+            if np.isnan(piece.max()):  # The maximum is a cheap test, because it is NaN if any element is NaN.
                 to[np.isnan(piece)] = scheme.nan
     return out.data
 
 
 def decode(codec: int, payload: bytes | memoryview, elements: int, out: Flat | None = None) -> Flat:
-    """The block as float32 (elements,); without `out`, for FP32 a view of the payload."""
+    """Decode a payload to a float32 array of shape (elements,).
+
+    For FP32 without `out`, return a view of the payload.
+    """
     return floats(received(codec, payload, elements), out)
 
 
 def received(codec: int, payload: bytes | memoryview, elements: int) -> Values:
-    """The block as it came, to be decoded where it is used: a view of the payload. Raises `Refusal` for a codec that
-    there is not, or another size than the block's."""
+    """Check a payload and return a view of it, so that the caller can decode it later.
+
+    Raises `Refusal` if the codec is unknown or the size of the payload does not match `elements`.
+    """
     check_size(codec, len(payload), elements)
     if codec == Codec.FP32:
         return np.frombuffer(payload, FLOAT)
@@ -253,7 +283,7 @@ class Encoded:
 
     @property
     def size(self) -> int:
-        """Elements."""
+        """The number of elements."""
         return self.shorts.size
 
     @property
@@ -262,11 +292,11 @@ class Encoded:
 
 
 Values: TypeAlias = "Flat | Encoded"
-"""A block of floats (elements,), decoded or not."""
+"""A one-dimensional block of floats, either decoded or still encoded."""
 
 
 def compiled(*blocks: Values) -> bool:
-    """Whether the C extension is loaded and can work on all of these blocks."""
+    """Return whether the C extension is loaded and supports the codec and memory layout of all these blocks."""
     if kernels.native is None:
         return False
     for block in blocks:
@@ -279,12 +309,15 @@ def compiled(*blocks: Values) -> bool:
 
 
 def raw(values: Values) -> tuple[Codec, Flat | Shorts]:
-    """The codec and the array of a block, as the C extension takes them."""
+    """Return the codec and the array of a block, which are the arguments that the C extension expects."""
     return (values.codec, values.shorts) if isinstance(values, Encoded) else (Codec.FP32, values)
 
 
 def piece(values: Values, part: slice, scratch: Flat) -> Flat:
-    """Some elements, at most PIECE_ELEMENTS: a view, or decoded into the beginning of `scratch`."""
+    """Return a slice of a block as float32. The slice must have at most PIECE_ELEMENTS elements.
+
+    An encoded block is decoded into the beginning of `scratch`. For a decoded block, the result is a view.
+    """
     if not isinstance(values, Encoded):
         return values[part]
     shorts = values.shorts[part]
@@ -294,7 +327,7 @@ def piece(values: Values, part: slice, scratch: Flat) -> Flat:
 
 
 def floats(values: Values, out: Flat | None = None) -> Flat:
-    """All elements, in `out` if given."""
+    """Return the entire block as float32, in `out` if it is given."""
     if not isinstance(values, Encoded):
         if out is None:
             return values
@@ -313,7 +346,7 @@ def floats(values: Values, out: Flat | None = None) -> Flat:
 
 
 class Scan(NamedTuple):
-    """What the C extension found out about a block in passing. The defaults mean that nothing is known."""
+    """Properties of a block that the C extension computes as a by-product. A default value means "unknown"."""
 
     peak: float = math.nan
     """The largest magnitude, or NaN if any element is NaN."""
@@ -321,7 +354,10 @@ class Scan(NamedTuple):
 
 
 def add(left: Values, right: Values, out: Flat, *, checksum: bool = False) -> Scan:
-    """left + right, element by element, in fp32. `out` may be one of them. `checksum` asks for the CRC32C of `out`."""
+    """Write the elementwise fp32 sum `left + right` to `out`, which may be one of the inputs.
+
+    If `checksum` is true, the result includes the CRC32C of `out` when the C extension can compute it.
+    """
     if compiled(left, right, out):
         return Scan(*kernels.native.add(*raw(left), *raw(right), out, checksum))
     one, other = _scratch.floats
@@ -334,29 +370,36 @@ def add(left: Values, right: Values, out: Flat, *, checksum: bool = False) -> Sc
 
 
 def scan(codec: int, payload: bytes | memoryview) -> tuple[int, bool]:
-    """The CRC32C of a payload of any size and codec, and whether its values are already known to be finite."""
+    """Return the CRC32C of a payload, and whether all its values are known to be finite.
+
+    The payload may have any size and codec. False can also mean that the values were not checked.
+    """
     peak, crc = Scan()
     if kernels.native is not None and codec in _COMPILED and len(payload) % _ITEM_BYTES[Codec(codec)] == 0:
         peak, crc = kernels.native.scan(codec, payload, True)
     return crc32c(payload) if crc is None else crc, math.isfinite(peak)
 
 
-# --- what is not finite ---------------------------------------------------------------------------------------------
+# --- NaN and infinity -------------------------------------------------------------------------------------------------
 
 
 def canonicalise(values: Flat) -> None:
-    """Give every NaN its one form, in place. What x * NaN looks like differs between processors."""
-    # Only looked for, so a reduction may do: the largest is NaN if any is. It takes half the time of a mask.
+    """Replace every NaN with the canonical NaN, in place.
+
+    The bit pattern of a computed NaN depends on the processor.
+    """
+    # The maximum is NaN if any element is NaN, and takes half the time of building a mask. Reductions are normally
+    # avoided because their order varies, but this one only detects NaN and cannot change a result.
     if values.size and np.isnan(np.maximum.reduce(values)):
         values[np.isnan(values)] = _NAN
 
 
 def finite(values: Values) -> bool:
-    """No element is NaN or infinite."""
+    """Return whether no element is NaN or infinite."""
     if compiled(values):
         return math.isfinite(kernels.native.scan(*raw(values), False)[0])
     if not isinstance(values, Encoded):
-        # `max` and `min`, or a sum, are no faster; one pass together with the CRC and the copy saves a tenth at most.
+        # Using `max` and `min`, or a sum, is no faster. Fusing this pass with the CRC and the copy saves at most 10%.
         return bool(np.isfinite(values).all())
     exponent = SCHEMES[values.codec].exponent
     for start in range(0, values.size, PIECE_ELEMENTS):
@@ -369,20 +412,23 @@ def finite(values: Values) -> bool:
 
 
 def first_non_finite(values: Values) -> int:
-    """The first element that is NaN or infinite, where there is one."""
+    """Return the index of the first element that is NaN or infinite. The block must contain such an element."""
     return int(np.argmin(np.isfinite(floats(values))))
 
 
 def first_beyond(codec: Codec | GradientCodec, values: Flat, peak: float = math.nan) -> int | None:
-    """The first element that would not be finite when it was encoded: NaN, infinite, or beyond the codec's range.
-    `peak` is the largest magnitude, if it is known."""
+    """Return the index of the first element that would not be finite after encoding, or None if there is none.
+
+    Such an element is NaN, infinite, or outside the codec's range. Pass the block's largest magnitude as `peak` if it
+    is already known.
+    """
     limit = SCHEMES[codec].infinite_from if isinstance(codec, Codec) and codec in SCHEMES else np.inf
     if peak < limit or (compiled(values) and kernels.native.scan(Codec.FP32, values, False)[0] < limit):
         return None
     with np.errstate(all="ignore"):
         for start in range(0, values.size, PIECE_ELEMENTS):
             part = values[start : start + PIECE_ELEMENTS]
-            # Least and greatest are NaN if one element is, and then no comparison holds.
+            # If any element is NaN, the minimum and maximum are NaN and both comparisons are false.
             if not (part.max() < limit and part.min() > -limit):
                 within: Any = np.abs(part) < limit
                 return start + int(within.argmin())

@@ -1,15 +1,26 @@
-"""How gradients are written for thin links: fewer bits than each value has, or only the largest values.
+"""Compresses gradients for low-bandwidth links, by int8 quantization or top-k sparsification.
 
-    payload = encode(GradientCodec.INT8, gradient)        values = received(GradientCodec.INT8, payload, gradient.size)
+    payload = encode(GradientCodec.INT8, gradient)
+    values = received(GradientCodec.INT8, payload, gradient.size)
 
-`int8`  the scales, float32, one for each 1,024 values; then a signed byte for each value: value = scale * byte
-`topk`  for each 1,024 values their 32 largest, of a shorter rest one for each 32 that it begins: two bytes for the
-        place among the 1,024, ascending, and two for the value as bf16. All others are 0
+Both codecs divide a block of gradients into *groups* of 1,024 values. The last group may be shorter.
 
-The functions that read take every codec of a push, those of `codecs.py` too. Invariants: equal floats give equal bytes
-on every machine; the size of a payload follows from that of the block, and is checked before anything is allocated; a
-value that is not finite can still be seen in what is decoded. What is left out is not kept here, but by the worker
-(`worker/push/error_feedback.py`). Must not know: what the floats mean, blocks, frames.
+An `int8` payload has one float32 scale per group, followed by one signed byte per value. A decoded value is its byte
+times the scale of its group.
+
+A `topk` payload keeps the 32 values with the largest magnitude in each group, and all other values decode to 0. A
+shorter group of n values keeps ceil(n / 32) of them. Each kept value takes two bytes for its index within the group,
+and two bytes for the value as bf16. The indexes of a group are in ascending order.
+
+The functions also accept the codecs of `codecs.py`, so callers can handle all pushed gradients in the same way.
+
+Invariants:
+
+- Equal floats give equal bytes on every machine.
+- The size of the block determines the size of the payload, which is checked before any memory is allocated.
+- If the input contains NaN or infinity, so does the decoded output.
+
+The codecs have no state. The worker keeps the compression error (see `worker/push/error_feedback.py`).
 """
 
 from __future__ import annotations
@@ -25,24 +36,27 @@ from paramserver.numerics.codecs import Values
 from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Codec, Flat, GradientCodec
 
 PushCodec: TypeAlias = "Codec | GradientCodec"
-"""What a gradient may be written in."""
+"""Any codec that a pushed gradient can use."""
 GROUP = 1024
-"""So many values have a scale, or a choice of the largest, of their own."""
+"""The number of values per group. Each group has its own `int8` scale or its own `topk` selection."""
 ONE_OF = 32
-"""`topk` keeps one value of so many."""
+"""`topk` keeps 1 out of every ONE_OF values."""
 LARGEST_BYTE = 127
 LARGEST_SCALE = np.nextafter(np.finfo(FLOAT).max / np.float32(LARGEST_BYTE), np.float32(0))
-"""Times the largest byte it is finite."""
+"""The upper limit of an `int8` scale, which keeps `scale * LARGEST_BYTE` finite."""
 
 _SHORT, _WORD = np.dtype("<u2"), np.dtype("<u4")
 _MAGNITUDE = np.uint32(0x7FFFFFFF & ~(GROUP - 1))
-"""The bits of a float32 by which the largest are chosen: the place among the group takes that of the last ten."""
+"""The float32 bits that `topk` compares.
+
+The sign is cleared, and so are the lowest ten bits, to make room for an index.
+"""
 if TYPE_CHECKING:
     Array: TypeAlias = np.ndarray[Any, np.dtype[Any]]
 
 
 def known(codec: int) -> PushCodec:
-    """The codec of that number. Raises `Refusal` that names them all."""
+    """Return the codec with this number. Raises `Refusal`, which lists the valid codecs."""
     for kind in (Codec, GradientCodec):
         if codec in tuple(kind):
             return kind(codec)
@@ -50,7 +64,7 @@ def known(codec: int) -> PushCodec:
 
 
 def payload_bytes(codec: PushCodec, elements: int) -> int:
-    """Bytes of an encoded block of that many elements."""
+    """Return the size in bytes of an encoded block with this many elements."""
     if codec is GradientCodec.INT8:
         return elements + -(-elements // GROUP) * FLOAT.itemsize
     if codec is GradientCodec.TOPK:
@@ -59,7 +73,7 @@ def payload_bytes(codec: PushCodec, elements: int) -> int:
 
 
 def check_bound(codec: PushCodec, size_bytes: int) -> None:
-    """Raises `Refusal` (RESOURCE_EXHAUSTED) if a payload of that size could decode to more than any block has."""
+    """Raise `Refusal` (RESOURCE_EXHAUSTED) if a payload of this size would decode to more than BLOCK_BYTES_MAX."""
     most = payload_bytes(codec, BLOCK_BYTES_MAX // FLOAT.itemsize)
     if size_bytes > most:
         expected = f"at most {most} bytes of {codec.name}, which is a block of {BLOCK_BYTES_MAX} bytes"
@@ -67,18 +81,21 @@ def check_bound(codec: PushCodec, size_bytes: int) -> None:
 
 
 def check_size(codec: PushCodec, size_bytes: int, elements: int) -> None:
-    """Raises `Refusal` (INVALID_ARGUMENT, both numbers in it) if an encoded block cannot be of that size."""
+    """Raise `Refusal` (INVALID_ARGUMENT) unless `size_bytes` is the encoded size of a block with this many elements."""
     if isinstance(codec, Codec):
         codecs.check_size(codec, size_bytes, elements)
     elif size_bytes != (expected := payload_bytes(codec, elements)):
         raise invalid("payload", f"{expected} bytes ({elements} elements as {codec.name})", f"{size_bytes} bytes")
 
 
-# --- there and back -------------------------------------------------------------------------------------------------
+# --- encoding and decoding --------------------------------------------------------------------------------------------
 
 
 def encode(codec: PushCodec, values: Flat) -> memoryview:
-    """The block as bytes. For FP32 a view of the array, which must not change while the view is in use."""
+    """Encode a block and return its bytes.
+
+    For FP32 the result is a view of `values`, so the caller must not modify `values` while the result is in use.
+    """
     if isinstance(codec, Codec):
         return codecs.encode(codec, values)
     out = np.empty(payload_bytes(codec, values.size), np.uint8)
@@ -98,8 +115,11 @@ def encode(codec: PushCodec, values: Flat) -> memoryview:
 
 
 def received(codec: PushCodec, payload: bytes | memoryview, elements: int) -> Values:
-    """The block as it came: of a codec of `codecs.py` not yet decoded, a view of the payload. Raises `Refusal` for
-    another size than the block's, or places that there are not."""
+    """Check a payload and return its values.
+
+    `int8` and `topk` are decoded immediately. For the codecs of `codecs.py`, the result is a view of the payload that
+    is decoded later. Raises `Refusal` if the size does not match `elements`, or if a `topk` index is invalid.
+    """
     if isinstance(codec, Codec):
         return codecs.received(codec, payload, elements)
     check_size(codec, len(payload), elements)
@@ -119,8 +139,10 @@ def received(codec: PushCodec, payload: bytes | memoryview, elements: int) -> Va
 
 
 def _groups(elements: int) -> Iterator[tuple[slice, slice]]:
-    """(which groups, which elements): pieces that fit the cache, all groups of one as long; the shorter last one by
-    itself."""
+    """Divide a block into pieces that fit in the CPU cache, and yield each as (slice of groups, slice of elements).
+
+    All groups of a piece have the same length, so a shorter last group is yielded as a separate piece.
+    """
     whole = elements // GROUP
     step = codecs.PIECE_ELEMENTS // GROUP
     for first in range(0, whole, step):
@@ -136,7 +158,7 @@ def _int8_parts(payload: Array, elements: int) -> tuple[Array, Array]:
 
 
 def _encode_int8(rows: Array, scales: Array, out: Array) -> None:
-    """A group with a value that is not finite is NaN as a whole."""
+    """Quantize each row as one group. If a group contains NaN or infinity, all its values will decode to NaN."""
     np.divide(np.maximum(rows.max(axis=1), -rows.min(axis=1)), np.float32(LARGEST_BYTE), out=scales)
     np.abs(scales, out=scales)  # the maximum of 0.0 and -0.0 depends on the CPU
     lost = ~np.isfinite(scales)
@@ -144,13 +166,18 @@ def _encode_int8(rows: Array, scales: Array, out: Array) -> None:
     scales[lost] = np.nan
     work = rows / np.where(lost | (scales == 0), np.float32(1), scales)[:, None]
     np.rint(work, out=work)
-    np.clip(work, -LARGEST_BYTE, LARGEST_BYTE, out=work)  # a subnormal scale is coarse
+    # A subnormal scale is imprecise, so the quotient can exceed 127.
+    np.clip(work, -LARGEST_BYTE, LARGEST_BYTE, out=work)
     work[lost] = 0
     np.copyto(out.reshape(rows.shape), work, casting="unsafe")
 
 
 def _encode_topk(rows: Array, out: Array) -> None:
-    """Sorted by magnitude and place at once, as one number: no two are equal, so all machines choose the same."""
+    """Keep the largest values of each row, which is one group.
+
+    Each sort key combines a value's magnitude with its index. No two keys are equal, so every machine selects the same
+    values.
+    """
     width = rows.shape[1]
     keep = -(-width // ONE_OF)
     keys = (rows.view(_WORD) & _MAGNITUDE) | np.arange(GROUP - 1, GROUP - 1 - width, -1, dtype=_WORD)

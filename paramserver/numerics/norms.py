@@ -1,7 +1,8 @@
-"""The Euclidean norm of a gradient, bit-identical on every machine (S16 one-norm).
+"""Computes the Euclidean norm of a gradient, with bit-identical results on every machine (S16 one-norm).
 
-A leader computes the norm of each block, and a worker combines those of all blocks. Neither uses BLAS or a vectorized
-reduction, whose order of additions depends on the processor.
+A gradient is divided into blocks. The server that sums a block computes its norm, and each worker combines the norms of
+all blocks. This module avoids BLAS and vectorized reductions, because their order of additions depends on the
+processor.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from paramserver.numerics.types import Flat
 _LANES = 1024
 _ROWS = 64
 _CLIP_EPSILON = 1e-6
-"""As in `torch.nn.utils.clip_grad_norm_`."""
+"""The value that `torch.nn.utils.clip_grad_norm_` adds to the norm."""
 SKIPPED, NO_NORM = -1.0, -2.0
-"""In place of a gradient's norm: the step is skipped; no norm was computed."""
+"""Special values that are used instead of a norm. SKIPPED marks a skipped step, and NO_NORM a step without a norm."""
 
 
 def is_norm(value: float) -> bool:
@@ -28,14 +29,18 @@ def is_norm(value: float) -> bool:
 
 
 def norm_of(values: Flat) -> float:
-    """The norm of one block. It is finite if all values are."""
+    """Return the norm of one block. The norm is finite if all values are finite."""
     with np.errstate(all="ignore"):
         total = _squares(values, np.float32)
         return math.sqrt(total if math.isfinite(total) else _squares(values, np.float64))
 
 
 def _squares(values: Flat, dtype: Any) -> float:
-    """The sum of squares, from elementwise operations in a fixed order."""
+    """Return the sum of squares, using only elementwise operations in a fixed order.
+
+    Each chunk of 64 x 1,024 squares is reduced to 1,024 sums by repeatedly adding its second half to its first half.
+    These sums are accumulated in 1,024 float64 `lanes`, which `math.fsum` adds at the end.
+    """
     lanes = np.zeros(_LANES, np.float64)
     if kernels.native is not None and dtype is np.float32:
         kernels.native.squares(np.ascontiguousarray(values, dtype), lanes)
@@ -54,13 +59,20 @@ def _squares(values: Flat, dtype: Any) -> float:
 
 
 def combined(norms: Iterable[float]) -> float:
-    """The norm of all blocks together. The sum is exact, so their order does not matter."""
+    """Combine the norms of blocks into one norm.
+
+    `math.fsum` rounds only once, so the order of the blocks does not matter.
+    """
     return math.sqrt(math.fsum(norm * norm for norm in norms))
 
 
 def exact_sum(values: Iterable[float]) -> tuple[float, ...]:
-    """A few numbers whose exact sum equals the exact sum of the finite `values`. Adding such terms with `math.fsum`
-    gives the same bits however the values were divided among the callers."""
+    """Return a few floats whose exact sum equals the exact sum of `values`, which must be finite.
+
+    Several callers can each compress their share of a list in this way. `math.fsum` over all their results is then
+    bit-identical, no matter how the list was divided. For example, [1e16, 0.5, 0.5] gives (1e16, 1.0), whereas a single
+    float would lose the 1.0.
+    """
     rest, terms = list(values), []
     while term := math.fsum(rest):
         terms.append(term)
@@ -69,5 +81,5 @@ def exact_sum(values: Iterable[float]) -> tuple[float, ...]:
 
 
 def clip_divisor(norm: float, max_norm: float) -> float:
-    """What a gradient is divided by so that its norm is at most `max_norm`."""
+    """Return the divisor that clips a gradient with this norm to `max_norm`."""
     return max(1.0, (norm + _CLIP_EPSILON) / max_norm)

@@ -1,13 +1,15 @@
-"""Sums over a fixed binary tree of ranks (S4 fixed-sum-tree).
+"""Adds the gradients of all ranks in a fixed order, given by a binary tree (S4 fixed-sum-tree).
 
-Float addition is not associative, and promise P4 wants the same bits whatever order contributions come in. So the order
-of additions is a function of the number of ranks alone: a node over ranks [a, b) splits at a + the largest power of two
-below b - a; its sum is left + right. Neighbours are added as soon as both are there. An empty contribution is left out
-(x + nothing = x), not added as zeros, so -0.0 stays what it is. Contributions come as they were sent: an encoded one is
-decoded a piece at a time, where it is added.
+Floating-point addition is not associative, but the sum must be bit-identical for every order in which the gradients
+arrive. The order of additions therefore depends only on the number of ranks.
 
-Invariants: same set of (rank, values) -> same bits in any order of arrival; given values are never written to. Must not
-know: steps, streams, threads (one `TreeSum` is used by one thread at a time).
+A tree node that covers n ranks gives its left child the largest power of two below n, and its right child the rest. For
+example, six ranks are added as ((g0 + g1) + (g2 + g3)) + (g4 + g5). Two siblings are added as soon as both are
+available.
+
+A rank's gradient for one block of the model is called its *contribution*. An empty contribution is skipped instead of
+being added as zeros, because adding 0.0 would turn -0.0 into 0.0. An encoded contribution is decoded piece by piece
+while it is added. Contributions are never modified.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from paramserver.numerics.types import FLOAT, RANKS_MAX, Flat
 
 @dataclass(frozen=True, slots=True)
 class TreeNode:
-    """One node of the tree; a leaf has `left` and `right` of -1. Indices are into `tree(ranks)`."""
+    """One node of the tree. The fields are indexes into `tree(ranks)`, or -1 if there is no such child or parent."""
 
     left: int
     right: int
@@ -34,7 +36,7 @@ class TreeNode:
 
 @lru_cache(maxsize=64)
 def tree(ranks: int) -> tuple[TreeNode, ...]:
-    """The tree over that many ranks: nodes 0..ranks-1 are the leaves by rank, the last node is the root."""
+    """Return the nodes of the tree for this many ranks. Node r is the leaf of rank r, and the last node is the root."""
     if not 1 <= ranks <= RANKS_MAX:
         raise ValueError(f"ranks: expected 1 to {RANKS_MAX}, received {ranks}")
     children: list[tuple[int, int]] = [(-1, -1)] * ranks
@@ -57,14 +59,21 @@ def tree(ranks: int) -> tuple[TreeNode, ...]:
 
 @dataclass(slots=True)
 class _Partial:
-    """Sum of a subtree; `values` None: all of it was empty. `owned`: our buffer that they are in."""
+    """The sum of a subtree.
+
+    `values` is None if all contributions in the subtree were empty. `owned` is the same array as `values` if later
+    additions may overwrite it, and None if the array is a rank's contribution.
+    """
 
     values: Values | None
     owned: Flat | None = None
 
 
 class TreeSum:
-    """The open sum of one block: at most ceil(ranks / 2) given buffers and as many partial sums are held."""
+    """The sum of one block while its contributions arrive. Only one thread at a time may use an instance.
+
+    It holds at most ceil(ranks / 2) contributions, and at most as many partial sums.
+    """
 
     __slots__ = ("_nodes", "_partials", "_root", "scan")
 
@@ -73,12 +82,14 @@ class TreeSum:
         self._partials: dict[int, _Partial] = {}
         self._root: Flat | None = None
         self.scan = codecs.Scan()
-        """What the last addition found out about the complete sum."""
+        """The largest magnitude and the checksum of the complete sum, if the last addition computed them."""
 
     def add(self, rank: int, values: Values | None, out: Flat | None = None) -> bool:
-        """Take the contribution of a rank, None for an empty one; True when every rank's is in. A rank's second
-        contribution is a ValueError: who calls knows whom it has. `out`: where the sum goes if this completes it,
-        without a further copy."""
+        """Add a rank's contribution, or None for an empty one. Return True once all ranks have contributed.
+
+        If `out` is given, the final addition writes directly to it, which saves a copy. The caller must filter out
+        duplicates, because a second contribution from the same rank raises ValueError.
+        """
         if out is not None:
             self._root = out
         node = rank
@@ -102,13 +113,16 @@ class TreeSum:
 
     @property
     def empty(self) -> bool:
-        """Complete, and no rank contributed values."""
+        """Whether the sum is complete and every contribution was empty."""
         root = self._partials.get(len(self._nodes) - 1)
         return root is not None and root.values is None
 
     def finish(self, out: Flat) -> Flat:
-        """The complete sum in `out`. Copies only where the last addition did not write there (one rank, or a root with
-        one side empty)."""
+        """Write the complete sum to `out` and return `out`.
+
+        Nothing is copied if the final addition already wrote to `out`. There is no final addition if the tree has only
+        one rank, or if one child of the root is empty.
+        """
         root = self._partials[len(self._nodes) - 1]
         if root.values is None:
             out.fill(0.0)
@@ -147,12 +161,15 @@ class TreeSum:
 
 
 def weighted(values: Values, weight: int) -> Values:
-    """A contribution to a round as it is summed: float32(weight) x values, each rounded once (E5 round-weights)."""
+    """Return `float32(weight) * values`, with each product rounded once.
+
+    In training in rounds, each worker's contribution is weighted in this way before it is summed (E5 round-weights).
+    """
     return values if weight == 1 else np.multiply(codecs.floats(values), np.float32(weight))
 
 
 def tree_sum(contributions: Sequence[Values]) -> Flat:
-    """The sum by definition, for tests and reference runs: one contribution a rank, in rank order."""
+    """Return the sum of one contribution per rank, given in rank order. Tests and reference runs use this function."""
     total = TreeSum(len(contributions))
     for rank, values in enumerate(contributions):
         total.add(rank, values)

@@ -1,4 +1,4 @@
-"""The number formats and limits on which all arithmetic is based."""
+"""Defines the array types, codecs and size limits that the numerical code shares."""
 
 import ctypes
 from enum import IntEnum
@@ -8,12 +8,15 @@ import numpy as np
 import numpy.typing as npt
 
 Flat: TypeAlias = npt.NDArray[np.float32]
-"""One-dimensional, contiguous float32."""
+"""A one-dimensional, contiguous float32 array."""
 FLOAT = np.dtype("<f4")
 RANKS_MAX = 1024
-"""Per model. The memory of open sums grows with the ranks."""
+"""The maximum number of ranks per model. The memory that a server needs to sum gradients grows with the ranks."""
 BLOCK_BYTES_MAX = 2 << 20
-"""Beyond 2 MiB messages only get slower, and a message must stay under the default limit of 4 MiB."""
+"""The maximum size of a block, the slice of a model that is sent as one message.
+
+Larger messages are slower, and a message must stay below gRPC's default limit of 4 MiB.
+"""
 
 
 class Codec(IntEnum):
@@ -23,13 +26,13 @@ class Codec(IntEnum):
     BF16 = 2
     """bfloat16, which has the range of float32 and 8 bits of precision."""
     FP16 = 3
-    """IEEE 754 half precision: up to 65504, 11 bits of precision."""
+    """IEEE 754 half precision, which has a maximum of 65504 and 11 bits of precision."""
 
 
 class GradientCodec(IntEnum):
-    """Lossy codecs, for gradients only. The worker adds the error to its next gradient (error feedback).
+    """Lossy codecs, for gradients only. The worker adds the compression error to its next gradient (error feedback).
 
-    The numbers continue those of `Codec`, because both share one field of a frame.
+    The values do not overlap those of `Codec`, because one field of a network message holds either kind.
     """
 
     INT8 = 4
@@ -39,5 +42,5 @@ class GradientCodec(IntEnum):
 
 
 def float32(value: float) -> float:
-    """The nearest float32, as a Python float; beyond its range infinity."""
+    """Round to the nearest float32 and return it as a Python float. A value outside the range becomes infinite."""
     return float(ctypes.c_float(value).value)

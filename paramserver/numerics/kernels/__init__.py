@@ -1,10 +1,13 @@
-"""The optional C extension. Every function in it has a NumPy reference that gives bit-identical results.
+"""Loads the optional C extension. Every function in it has a NumPy equivalent that gives bit-identical results.
 
     if kernels.native is not None:
         kernels.native.some_loop(values, out)
 
-Read `kernels.native` at each call, because tests replace it. The binary is named after a hash of its sources, so one
-that was built from other sources is never loaded.
+Read `kernels.native` at each call, because tests replace it. The binary's file name contains a hash of the C sources,
+so an outdated binary is never loaded.
+
+`build.py` compiles the extension. `kernels.h` and `module.c` provide the shared helpers. The loops are in `codecs.c`,
+`sums.c`, `optimizers.c` and `rows.c`.
 """
 
 from __future__ import annotations
@@ -17,12 +20,15 @@ from paramserver.numerics.kernels.build import DIRECTORY, binary_name
 from paramserver.numerics.kernels.build import VARIABLE as VARIABLE
 
 CHOICES = ("auto", "numpy", "baseline", "avx2", "avx512")
-"""Values of the environment variable. An instruction set is an upper limit: the CPU may support less."""
+"""The valid values of PARAMSERVER_KERNELS. An instruction set is an upper limit, because the CPU may not support it."""
 _BUILD = "install a C compiler and Python's headers, then run `python -m paramserver.wire.kernels`"
 
 
 def load(choice: str) -> tuple[Any, str]:
-    """Return the extension, or None and the reason. The reason is empty if NumPy was requested."""
+    """Return `(extension, "")`, or `(None, reason)` if it cannot be loaded.
+
+    The reason is empty if `choice` is "numpy".
+    """
     if choice == "numpy":
         return None, ""
     if choice not in CHOICES:
@@ -47,5 +53,5 @@ native, problem = load(os.environ.get(VARIABLE) or "auto")
 
 
 def in_use() -> str:
-    """What this process computes with: numpy, or the instruction set of the extension (baseline, avx2 or avx512)."""
+    """Return the extension's instruction set ("baseline", "avx2" or "avx512"), or "numpy" if it is not loaded."""
     return "numpy" if native is None else str(native.selected())

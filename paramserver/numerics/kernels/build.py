@@ -25,10 +25,11 @@ FLAGS = (
     "-fvisibility=hidden",
     "-Wall",
     "-Werror=implicit-function-declaration",
-    # Each operation is rounded once, as in NumPy. CFLAGS is ignored for the same reason.
+    # These flags make the compiler round after every operation, as NumPy does. The build ignores CFLAGS, which could
+    # override them.
     "-fno-fast-math",
     "-ffp-contract=off",
-    # These change no value. They allow loops with square roots and conditions to be vectorized.
+    # These flags do not change any result. They let the compiler vectorize loops with square roots and conditions.
     "-fno-math-errno",
     "-fno-trapping-math",
     "-fopenmp-simd",
@@ -40,7 +41,7 @@ class BuildError(Exception):
 
 
 def binary_name() -> str:
-    """The file name of the extension for the current sources, flags and platform."""
+    """Return the file name of the extension for the current sources, flags and platform."""
     state = hashlib.sha256(" ".join(FLAGS).encode())
     for source in sorted(DIRECTORY.glob("[!.]*.[ch]")):
         state.update(source.name.encode() + b"\0" + source.read_bytes())
@@ -52,7 +53,7 @@ def _platform() -> str:
 
 
 def compile_to(target: Path, extra_flags: Sequence[str] = ()) -> None:
-    """Compile with $CC, or with `cc`. The target appears atomically. Raises `BuildError`."""
+    """Compile with $CC, or with `cc` if it is not set, and create `target` atomically. Raises `BuildError`."""
     sources = sorted(DIRECTORY.glob("[!.]*.c"))
     tables = " ".join(f"TABLE({source.stem})" for source in sources)
     partial = target.with_name(f".{target.name}.{os.getpid()}.so")
@@ -71,7 +72,10 @@ def compile_to(target: Path, extra_flags: Sequence[str] = ()) -> None:
 
 
 def build(directory: Path = DIRECTORY, *, force: bool = False) -> Path | None:
-    """Build into `directory` unless the binary is current, and delete older ones. On failure, warn and return None."""
+    """Build the extension in `directory` unless it is up to date, and return its path.
+
+    A successful build deletes older binaries. A failed build prints a warning and returns None.
+    """
     target = directory / binary_name()
     if target.exists() and not force:
         return target

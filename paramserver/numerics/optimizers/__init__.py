@@ -1,4 +1,8 @@
-"""The optimizers that servers run: each says all about itself in a file of its own, and is listed here."""
+"""The optimizers that servers run on dense weights.
+
+Start with `interface.py`, which defines their base class. Each other module implements one optimizer, and `sgd.py` is
+the simplest. A new optimizer must also be added to `OPTIMIZERS`.
+"""
 
 from paramserver.common.listing import either
 from paramserver.numerics.optimizers.adagrad import Adagrad, adagrad
@@ -11,13 +15,13 @@ from paramserver.numerics.optimizers.rmsprop import RMSprop, rmsprop
 from paramserver.numerics.optimizers.sgd import Sgd, sgd
 
 OPTIMIZERS: dict[str, type[OptimizerSpec]] = {one.kind: one for one in (Sgd, Momentum, Adam, AdamW, Adagrad, RMSprop)}
-"""By the name that flags, checkpoints and messages call them."""
+"""The optimizers by the name that they have in flags, checkpoints and messages."""
 
 KINDS = OPTIMIZERS | {Replace.kind: Replace}
-"""The optimizers, and the update of models whose optimizer runs on the workers."""
+"""All optimizers and `Replace`, which a model uses when its real optimizer runs on the workers."""
 
 EXPECTED = f"{either(f'{kind}()' for kind in OPTIMIZERS)} of paramserver"
-"""What a call says that takes an optimizer and got something else."""
+"""The list of valid choices, for the error message about an argument that is not an optimizer."""
 
 __all__ = [
     "EXPECTED",

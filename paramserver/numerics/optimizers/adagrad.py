@@ -1,6 +1,7 @@
 """Adagrad (Duchi, Hazan and Singer, 2011), in the form of `torch.optim.Adagrad`.
 
-Slots start as zeros, so `initial_accumulator_value` is not stored in the sum. Each update adds it under the root.
+The servers initialize all optimizer state to zero, so the stored sum of squares does not include
+`initial_accumulator_value`. Instead, each update adds that value before it takes the square root.
 """
 
 from __future__ import annotations
@@ -28,8 +29,12 @@ from paramserver.numerics.types import Flat
 
 @dataclass(frozen=True, slots=True)
 class Adagrad(OptimizerSpec):
-    """squares += gradient^2; rate = learning_rate / (1 + earlier updates * lr_decay);
-    weights -= rate * gradient / (sqrt(squares + initial_accumulator_value) + epsilon)"""
+    """Adagrad. Each update computes:
+
+    squares += gradient^2
+    rate = learning_rate / (1 + earlier_updates * lr_decay)
+    weights -= rate * gradient / (sqrt(squares + initial_accumulator_value) + epsilon)
+    """
 
     learning_rate: float
     lr_decay: float = 0.0
@@ -50,7 +55,7 @@ class Adagrad(OptimizerSpec):
     def validate(self) -> list[Problem]:
         problems = list(self._number_problems())
         if self.epsilon == 0.0 and self.initial_accumulator_value == 0.0:
-            # A weight whose gradient was always zero would become 0 / 0.
+            # Without epsilon, the update would be 0 / 0 for a weight whose gradient has always been zero.
             problems.append(Problem("optimizer.epsilon", "a finite number > 0", "0.0"))
         return problems
 

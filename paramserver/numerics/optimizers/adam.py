@@ -1,7 +1,7 @@
 """Adam (Kingma and Ba, 2015, algorithm 1), in the form of `torch.optim.Adam`.
 
-The bias corrections need beta^t. A power would be a different function on every platform, so the powers are state: two
-fp64 numbers a block, multiplied by beta at each update.
+The bias corrections need beta1^t and beta2^t, but the result of `pow` differs between platforms. Each block of weights
+therefore stores both powers as fp64 numbers, and each update multiplies them by their beta.
 """
 
 from __future__ import annotations
@@ -30,10 +30,15 @@ from paramserver.numerics.types import Flat
 
 @dataclass(frozen=True, slots=True)
 class Adam(OptimizerSpec):
-    """first += (1 - beta1) * (gradient - first); second = beta2 * second + (1 - beta2) * gradient^2;
-    weights -= learning_rate / (1 - beta1^t) * first / (sqrt(second) / sqrt(1 - beta2^t) + epsilon)
+    """Adam. Update number t computes:
 
-    `weight_decay` is added to the gradient (not decoupled)."""
+        gradient += weight_decay * weights
+        first += (1 - beta1) * (gradient - first)
+        second = beta2 * second + (1 - beta2) * gradient^2
+        weights -= learning_rate / (1 - beta1^t) * first / (sqrt(second) / sqrt(1 - beta2^t) + epsilon)
+
+    The weight decay is an L2 penalty, and is not decoupled from the gradient.
+    """
 
     learning_rate: float
     beta1: float = 0.9
@@ -54,7 +59,7 @@ class Adam(OptimizerSpec):
     def validate(self) -> list[Problem]:
         problems = list(self._number_problems(below_one=("beta1", "beta2")))
         if self.epsilon == 0.0:
-            # A weight whose gradient was always zero would become 0 / 0.
+            # Without epsilon, the update would be 0 / 0 for a weight whose gradient has always been zero.
             problems.append(Problem("optimizer.epsilon", "a finite number > 0", "0.0"))
         return problems
 
@@ -66,14 +71,15 @@ class Adam(OptimizerSpec):
         return _power(self.beta1, updates), _power(self.beta2, updates)
 
     def _decay(self, rate: float) -> tuple[float, float]:
-        """How much of the weights is added to the gradient, and how much of them is kept before the step."""
+        """Return the L2 coefficient for the gradient, and the factor that multiplies the weights before the step."""
         return self.weight_decay, 1.0
 
     def update(self, update: Update) -> tuple[float, ...]:
         rate = self.learning_rate if update.learning_rate is None else update.learning_rate
         decay, kept = map(np.float32, self._decay(rate))
         power1, power2 = update.scalars[0] * self.beta1, update.scalars[1] * self.beta2
-        # Scalars in fp64, each rounded to fp32 once: the same on every machine (sqrt is exact to the last bit).
+        # Compute these numbers in fp64 and round each to fp32 once. The results are the same on every machine, because
+        # IEEE 754 also requires sqrt to be correctly rounded.
         stride = np.float32(rate / (1.0 - power1))
         correction = np.float32(math.sqrt(1.0 - power2))
         beta2, keep1, keep2 = np.float32(self.beta2), np.float32(1.0 - self.beta1), np.float32(1.0 - self.beta2)
@@ -119,7 +125,7 @@ class Adam(OptimizerSpec):
 
 
 def _power(base: float, exponent: int) -> float:
-    """By repeated squaring, which is bit-identical on every platform, unlike `pow`."""
+    """Return `base ** exponent` by repeated squaring. Unlike `pow`, this is bit-identical on every platform."""
     result = 1.0
     while exponent:
         if exponent & 1:

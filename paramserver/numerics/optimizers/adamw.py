@@ -14,7 +14,10 @@ from paramserver.numerics.types import Flat
 
 @dataclass(frozen=True, slots=True)
 class AdamW(Adam):
-    """weights *= 1 - learning_rate * weight_decay; then Adam's step, whose moments know nothing of the decay."""
+    """AdamW. Each update multiplies the weights by `1 - learning_rate * weight_decay`, and then makes an Adam step.
+
+    The weight decay does not affect Adam's moments.
+    """
 
     weight_decay: float = 0.01
 

@@ -1,14 +1,21 @@
-"""What an optimizer is: its parameters, what it keeps of a block beside the weights, and one update of one block.
+"""Defines the base class of server-side optimizers, and the helpers that they share.
 
-A subclass says all of it in a file of its own, and OPTIMIZERS lists it: clients, servers, checkpoints and the command
-line know optimizers by nothing else (docs/internals/extending.md).
+An optimizer updates one *block*, a slice of the model's weights, at a time. It can keep two kinds of state for each
+block. *Slots* are fp32 arrays of the block's size, such as momentum. *Scalars* are fp64 numbers, such as an update
+count.
 
-Invariants (S13 deterministic-arithmetic): `update` uses only elementwise + - * / sqrt in a fixed order of operations,
-each rounded once; no reductions, no pow, no BLAS, nothing that depends on threads, alignment or the length of a chunk:
-every replica computes the same bits. A NaN is written in one form only. Inputs are never written to, unless an output
-is the same array as its own input (slots may be updated in place; weights never are). Parameters are float32, as they
-travel, so an optimizer equals itself after a round trip. Must not know: versions, steps, commands, where buffers come
-from.
+Each optimizer is a subclass of `OptimizerSpec` in its own module, and is listed in `OPTIMIZERS`. Clients, servers,
+checkpoints and the command line need no other change to support it (see docs/internals/extending.md).
+
+Every replica must compute bit-identical weights (S13 deterministic-arithmetic), so `update` follows these rules:
+
+- It uses only elementwise `+ - * /` and `sqrt`, in a fixed order, and rounds after each operation.
+- It uses no reductions, `pow` or BLAS. Its result does not depend on threads, alignment or chunk length.
+- It writes every NaN with the same bit pattern.
+- It does not modify its inputs. The only exception is that the caller may ask for slots to be updated in place.
+
+Hyperparameters are sent as float32. They are rounded to float32 on construction, so an optimizer is unchanged by
+encoding and decoding.
 """
 
 from __future__ import annotations
@@ -29,30 +36,39 @@ from paramserver.numerics.codecs import canonicalise as canonicalise
 from paramserver.numerics.types import FLOAT, Flat, float32
 
 CHUNK_ELEMENTS = 131_072
-"""Elements worked on at once: arrays of 512 KiB stay in cache from one operation to the next, and each operation is
-long enough that taking back the interpreter's lock after it costs little."""
+"""The number of elements that are processed at once.
+
+Arrays of 512 KiB stay in the CPU cache between NumPy operations. Each operation is still long enough that reacquiring
+the GIL afterwards costs little in comparison.
+"""
 
 State: TypeAlias = tuple[tuple[Flat, ...], tuple[float, ...]]
-"""What an optimizer keeps of a block: its slots, its scalars."""
+"""The optimizer state of one block, as (slots, scalars)."""
 
 
 @dataclass(slots=True)
 class Checksum:
-    """Receives the CRC32C of the new weights if the update computes it in passing. Otherwise it stays None."""
+    """Receives the CRC32C of the new weights if the C extension computes it during the update.
+
+    Otherwise `crc` stays None.
+    """
 
     crc: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Update:
-    """One update of a block of n elements.
+    """The inputs and outputs of one update of a block. All arrays are one-dimensional and have the block's size.
 
-    weights, gradient: (n,), read only. gradient is the sum over contributions, which may be encoded; it is divided by
-        `count`.
-    slots: one (n,) array for each of the optimizer's `slots`; `slots_out` may be the same arrays.
-    scalars: fp64 state of the block, one for each of the optimizer's `scalars`.
-    learning_rate: overrides the optimizer's own when given.
-    out: (n,), receives the new weights; shares no memory with any input.
+    Attributes:
+        weights: The current weights, which are only read.
+        gradient: The sum of the ranks' gradients, which is only read. It may still be encoded.
+        count: The number by which the gradient is divided.
+        slots: One array for each name in the optimizer's `slots`.
+        scalars: One number for each name in the optimizer's `scalars`.
+        out: Receives the new weights. It must not share memory with any input.
+        slots_out: Receive the new slots. They may be the same arrays as `slots`.
+        learning_rate: Overrides the optimizer's learning rate, unless it is None.
     """
 
     weights: Flat
@@ -66,13 +82,17 @@ class Update:
     checksum: Checksum | None = None
 
     def gradient_part(self, part: slice, scratch: Flat) -> Flat:
-        """Elements of the gradient: as they are, or decoded into `scratch`."""
+        """Return a slice of the gradient as float32. An encoded gradient is decoded into `scratch`."""
         return codecs.piece(self.gradient, part, scratch)
 
 
 class OptimizerSpec(ABC):
-    """An optimizer with its parameters. Subclasses are frozen dataclasses whose fields are the parameters: numbers and
-    flags, `learning_rate` first. `weight_decay` is one of them, because clients that freeze tensors ask for it."""
+    """An optimizer and its hyperparameters.
+
+    Each subclass is a frozen dataclass whose fields are the hyperparameters, which are floats or booleans. The first
+    field must be `learning_rate`. There must also be a field `weight_decay`, because clients read it when they freeze
+    tensors.
+    """
 
     __slots__ = ()
 
@@ -80,19 +100,21 @@ class OptimizerSpec(ABC):
     weight_decay: float
 
     kind: ClassVar[str]
-    """Its name in flags, checkpoints and on the wire. Never changes."""
+    """The optimizer's name in flags, checkpoints and network messages. It must never change."""
     slots: ClassVar[tuple[str, ...]] = ()
-    """The fp32 arrays that it keeps beside a block's weights, by their names in checkpoints; zeros at first."""
+    """The names, as used in checkpoints, of the fp32 state arrays of each block. The arrays start as zeros."""
     scalars: ClassVar[Mapping[str, float]] = {}
-    """The fp64 numbers that it keeps of each block, and what they are at first; no more than six."""
+    """The names and initial values of the fp64 state numbers of each block. There may be at most six."""
     usual_rates: ClassVar[Mapping[str, float]]
-    """Learning rates that suit the bundled networks (`paramserver worker`), by network."""
+    """A suitable learning rate for each of the example networks that `paramserver worker` trains."""
     known_answer: ClassVar[str]
-    """Digest of what `examples` make of fixed inputs, on every machine (`paramserver/server/known_answers.py`). Changes
-    only together with `update`, which then computes other weights than servers of before."""
+    """The digest of the results of `examples` for fixed inputs. `paramserver/server/known_answers.py` checks it.
+
+    The digest changes only if `update` changes. Servers with different digests would compute different weights.
+    """
 
     if TYPE_CHECKING:
-        # Of every subclass: the learning rate is enough, and what `numbers` gave makes an equal one.
+        # Every subclass can be constructed from a learning rate alone, or from the result of `numbers()`.
         def __init__(self, learning_rate: float, **numbers: float) -> None: ...
 
     def __post_init__(self) -> None:
@@ -106,13 +128,16 @@ class OptimizerSpec(ABC):
         return f"{type(self).__name__}({', '.join(shown)})"
 
     def numbers(self) -> dict[str, float | bool]:
-        """The parameters by name, in their order."""
+        """Return the hyperparameters by name, in the order of the fields."""
         return {field: getattr(self, field) for field in self._fields()}
 
     @classmethod
     def of(cls, numbers: Mapping[str, float]) -> Self:
-        """The one that gave these `numbers`, whose flags may be 0 and 1. What an earlier version did not know yet has
-        its default. Raises ValueError, which says what was expected."""
+        """Create an optimizer from the result of `numbers()`, in which booleans may be given as 0 and 1.
+
+        A missing hyperparameter gets its default, because an earlier release may not have stored it. Raises ValueError,
+        with the expected names, if a name is unknown or `learning_rate` is missing.
+        """
         known = cls.examples()[0].numbers()
         if "learning_rate" not in numbers or not numbers.keys() <= known.keys():
             raise ValueError(f"{cls.kind} with {', '.join(known)}")
@@ -120,16 +145,19 @@ class OptimizerSpec(ABC):
 
     @classmethod
     def _fields(cls) -> tuple[str, ...]:
-        kind: Any = cls  # a dataclass, as every subclass is
+        kind: Any = cls  # every subclass is a dataclass
         return tuple(field.name for field in fields(kind))
 
     @classmethod
     @abstractmethod
     def examples(cls) -> tuple[Self, ...]:
-        """Some that together use every parameter; `known_answer` is what they compute."""
+        """Return instances that together exercise every hyperparameter.
+
+        `known_answer` is the digest of their results.
+        """
 
     def validate(self) -> list[Problem]:
-        """Of the parameters, every problem at once. Here: all are finite and not negative."""
+        """Return all problems of the hyperparameters. By default, each must be finite and not negative."""
         return list(self._number_problems())
 
     def _number_problems(self, *, below_one: tuple[str, ...] = ()) -> Iterator[Problem]:
@@ -144,33 +172,41 @@ class OptimizerSpec(ABC):
 
     @abstractmethod
     def in_torch(self) -> dict[str, Any]:
-        """Under the names of PyTorch's parameter groups: what is fixed once the model is there."""
+        """Return the hyperparameters that cannot change after the model is created, under their names in PyTorch."""
 
     def first_state(self, elements: int) -> State:
-        """What it keeps of a block of that many elements before its first update."""
+        """Return the initial slots and scalars of a block with this many elements."""
         return tuple(np.zeros(elements, FLOAT) for _ in self.slots), tuple(self.scalars.values())
 
     @abstractmethod
     def update(self, update: Update) -> tuple[float, ...]:
-        """Write `out` and `slots_out`; returns the block's new scalars."""
+        """Write `update.out` and `update.slots_out`, and return the block's new scalars."""
 
     def update_tensor(self, update: Update, updates: int) -> None:
-        """Update part of one tensor of a model with parameter groups, which has had `updates` updates so far. The
-        hyperparameters may differ from those of earlier updates, and act as they do in PyTorch."""
+        """Update a slice of a tensor in a model with parameter groups. The tensor has had `updates` updates so far.
+
+        The hyperparameters may differ from those of earlier updates. Such a change has the same effect as in PyTorch.
+        """
         self.update(replace(update, scalars=self.scalars_after(updates)))
 
     def scalars_after(self, updates: int) -> tuple[float, ...]:
-        """The scalars after so many updates with these hyperparameters. By default each one counts the updates."""
+        """Return the scalars after `updates` updates with these hyperparameters.
+
+        By default, each scalar is that count.
+        """
         return (float(updates),) * len(self.scalars)
 
     @abstractmethod
     def textbook(self, weights: Flat, gradient: Flat, state: State, rate: float) -> tuple[Flat, State]:
-        """What `update` must give, bit by bit, of the mean gradient: plain NumPy on whole arrays, in the order of the
-        formula. It shares no code with `update`; tests, the simulator and `paramserver chaos` compare with it."""
+        """Return the new weights and state for a mean gradient, using a simple reference implementation.
+
+        The reference follows the formula with plain NumPy on entire arrays, and shares no code with `update`. The
+        results of both must be bit-identical. Tests, the simulator and `paramserver chaos` check this.
+        """
 
 
 def _shortest(value: float) -> str:
-    """As a person would write a float32: 0.004, not 0.004000000189989805."""
+    """Format a float32 without rounding noise, for example as 0.004 instead of 0.004000000189989805."""
     if isinstance(value, bool):
         return str(value)
     texts = (f"{value:.{digits}g}" for digits in range(6, 10))
@@ -178,16 +214,19 @@ def _shortest(value: float) -> str:
 
 
 def decimal(value: float) -> float:
-    """The shortest number that is that float32: 0.9, which a float32 is not."""
+    """Return the shortest decimal number that rounds to the same float32, for example 0.9 for 0.8999999761581421."""
     return float(str(np.float32(value)))
 
 
-# --- for kernels ----------------------------------------------------------------------------------------------------
+# --- helpers for implementations of `update` --------------------------------------------------------------------------
 
 
 class _Scratch(threading.local):
-    """Two temporary chunks for each thread that updates. An optimizer has none of its own: there is one for each model
-    and group, and a thousand of them would hold a gigabyte."""
+    """Two temporary arrays per thread.
+
+    They do not belong to the optimizers, because there is one optimizer per model and Raft group. A thousand optimizers
+    with their own arrays would need a gigabyte.
+    """
 
     def __init__(self) -> None:
         self.chunks = (np.empty(CHUNK_ELEMENTS, FLOAT), np.empty(CHUNK_ELEMENTS, FLOAT))
@@ -197,13 +236,20 @@ _scratch = _Scratch()
 
 
 def scratch(elements: int) -> tuple[Flat, Flat]:
-    """Two arrays of up to CHUNK_ELEMENTS, overwritten by the next update on this thread."""
+    """Return two temporary arrays of at most CHUNK_ELEMENTS elements.
+
+    The next update on this thread overwrites them.
+    """
     first, second = _scratch.chunks
     return first[:elements], second[:elements]
 
 
 def fused(loop: str, update: Update, decay: np.float32, rate: np.float32, *numbers: np.float32 | bool) -> bool:
-    """Run the update as that loop of `kernels/optimizers.c`. Returns False, with nothing done, if NumPy must do it."""
+    """Run the update with the C function `loop` of `kernels/optimizers.c`, and return True.
+
+    If the C extension is missing or cannot handle these arrays, do nothing and return False. The caller then uses
+    NumPy.
+    """
     if not codecs.compiled(update.gradient, update.weights, update.out, *update.slots, *update.slots_out):
         return False
     arrays = (*codecs.raw(update.gradient), update.weights, update.slots, update.out, update.slots_out)
@@ -214,8 +260,11 @@ def fused(loop: str, update: Update, decay: np.float32, rate: np.float32, *numbe
 
 
 def mean(gradient: Flat, count: float, weights: Flat, weight_decay: np.float32, scratch: Flat, spare: Flat) -> Flat:
-    """gradient / count + weight_decay * weights: in `scratch` (where the gradient may be), or the gradient itself where
-    nothing changes it. `spare` is overwritten."""
+    """Return `gradient / count + weight_decay * weights`.
+
+    The result is written to `scratch`, which may be the same array as `gradient`. If `count` is 1 and there is no
+    decay, `gradient` itself is returned. `spare` is used as temporary storage.
+    """
     if count != 1:
         gradient = np.divide(gradient, np.float32(count), out=scratch)
     if weight_decay != 0:

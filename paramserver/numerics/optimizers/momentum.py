@@ -26,8 +26,13 @@ from paramserver.numerics.types import Flat
 
 @dataclass(frozen=True, slots=True)
 class Momentum(OptimizerSpec):
-    """velocity = momentum * velocity + gradient; weights -= learning_rate * velocity. Nesterov's form steps along
-    gradient + momentum * velocity."""
+    """SGD with momentum. Each update computes:
+
+        velocity = momentum * velocity + gradient
+        weights -= learning_rate * velocity
+
+    With `nesterov`, the second line uses `gradient + momentum * velocity` instead of `velocity`.
+    """
 
     learning_rate: float
     momentum: float = 0.9

@@ -1,4 +1,7 @@
-"""The update of a model whose optimizer runs on the workers: the reduced contributions replace the values."""
+"""A pseudo-optimizer that overwrites the weights with the sum or mean of the values that the ranks push.
+
+It is used when the real optimizer runs on the workers, and the servers only combine and store values.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,11 @@ from paramserver.numerics.types import Flat
 
 @dataclass(frozen=True, slots=True)
 class Replace(OptimizerSpec):
-    """weights = gradient. The hyperparameters, which every optimizer must have, are ignored.
+    """Sets `weights = gradient`. The hyperparameters exist only because every optimizer must have them.
 
-    With the reduction MEAN, a step is a durable all-reduce. With SUM, a block to which one rank contributes gets that
-    rank's bits, also if they are not numbers.
+    With the reduction MEAN, a step is an all-reduce whose result is stored durably. With SUM, if only one rank
+    contributes to a block, the block receives an exact copy of that rank's bytes. The bytes do not have to be valid
+    floats.
     """
 
     learning_rate: float = 0.0

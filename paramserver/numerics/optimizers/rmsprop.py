@@ -25,10 +25,15 @@ from paramserver.numerics.types import Flat
 
 @dataclass(frozen=True, slots=True)
 class RMSprop(OptimizerSpec):
-    """average = alpha * average + (1 - alpha) * gradient^2; direction = gradient / (sqrt(average) + epsilon);
-    velocity = momentum * velocity + direction; weights -= learning_rate * velocity
+    """RMSprop. Each update computes:
 
-    With a momentum of 0 the step follows `direction` and the velocity stays unchanged, as in PyTorch."""
+        average = alpha * average + (1 - alpha) * gradient^2
+        direction = gradient / (sqrt(average) + epsilon)
+        velocity = momentum * velocity + direction
+        weights -= learning_rate * velocity
+
+    If `momentum` is 0, the last line uses `direction` and the velocity stays unchanged, as in PyTorch.
+    """
 
     learning_rate: float
     alpha: float = 0.99
@@ -48,7 +53,7 @@ class RMSprop(OptimizerSpec):
     def validate(self) -> list[Problem]:
         problems = list(self._number_problems(below_one=("alpha", "momentum")))
         if self.epsilon == 0.0:
-            # A weight whose gradient was always zero would become 0 / 0.
+            # Without epsilon, the update would be 0 / 0 for a weight whose gradient has always been zero.
             problems.append(Problem("optimizer.epsilon", "a finite number > 0", "0.0"))
         return problems
 

@@ -24,7 +24,7 @@ from paramserver.numerics.types import Flat
 
 @dataclass(frozen=True, slots=True)
 class Sgd(OptimizerSpec):
-    """weights -= learning_rate * (gradient + weight_decay * weights)"""
+    """SGD. Each update computes `weights -= learning_rate * (gradient + weight_decay * weights)`."""
 
     learning_rate: float
     weight_decay: float = 0.0

@@ -1,7 +1,10 @@
-"""The gradients of one step for the rows of one table, and their sums.
+"""Sums and encodes the gradients that one step has for the rows of an embedding table.
 
-Every addition has a fixed order: repeats of a key are added in batch order, and ranks over the tree of S4
-fixed-sum-tree. Neither order depends on other keys, so cutting a batch into parts or pieces changes no result.
+A *batch* holds one gradient per key, sorted by the hash of the key. All additions have a fixed order. Within a rank,
+the gradients of a repeated key are added in their input order. The ranks are then added in the tree order of
+`sum_tree.py` (S4 fixed-sum-tree).
+
+The order for one key does not depend on the other keys, so splitting a batch does not change any result.
 """
 
 from __future__ import annotations
@@ -23,14 +26,14 @@ from paramserver.numerics.types import FLOAT, Flat
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RowGradients:
-    """One gradient per distinct key. The arrays are contiguous and never modified."""
+    """A batch with one gradient per distinct key. The arrays are contiguous and never modified."""
 
     hashes: Hashes
-    """In ascending order."""
+    """The hashes of the keys, in ascending order."""
     gradients: Flat
-    """Shape (keys, dim)."""
+    """The gradients, with the shape (keys, dim)."""
     counts: npt.NDArray[np.uint8] | None = None
-    """How often each key occurred, up to 255. Present only if the table has `admit_after`."""
+    """How often each key occurred, capped at 255. None unless the table's `admit_after` is greater than 1."""
 
     def __len__(self) -> int:
         return len(self.hashes)
@@ -47,13 +50,19 @@ class RowGradients:
         return cls(np.empty(0, HASH), np.empty((0, spec.dim), FLOAT), np.empty(0, np.uint8) if spec.counted else None)
 
     def buffers(self) -> list[memoryview]:
-        """The encoded batch, without a copy: hashes, gradients, then counts."""
+        """Return the encoded batch without copying.
+
+        The buffers hold the hashes, the gradients and the counts, in that order.
+        """
         arrays = (self.hashes, self.gradients, self.counts)
         return [array.reshape(-1).view(np.uint8).data for array in arrays if array is not None]
 
     @classmethod
     def decode(cls, spec: TableSpec, buffer: Buffer, buckets: range | None = None) -> RowGradients:
-        """The batch that `buffers` encoded, without a copy. Raises ValueError."""
+        """Decode the output of `buffers` without copying.
+
+        Raises ValueError if the data is malformed, or if a key is outside the hash ranges `buckets`.
+        """
         data = np.frombuffer(buffer, np.uint8)
         count = rows_in(spec, len(data))
         hashes, end = data[: 8 * count].view(HASH), (8 + 4 * spec.dim) * count
@@ -62,7 +71,10 @@ class RowGradients:
         return cls(hashes, gradients, data[end:] if spec.counted else None)
 
     def pieces(self, max_bytes: int) -> list[RowGradients]:
-        """Consecutive pieces of at most `max_bytes`, but at least one row. An empty batch is one piece."""
+        """Split the batch into consecutive pieces of at most `max_bytes`.
+
+        A piece has at least one row, even if that exceeds the limit. An empty batch gives one empty piece.
+        """
         if not len(self):
             return [self]
         size = max(1, max_bytes // (self.nbytes // len(self)))
@@ -70,12 +82,12 @@ class RowGradients:
 
 
 def row_bytes(spec: TableSpec) -> int:
-    """The size of one key in an encoded batch."""
+    """Return the number of bytes per key in an encoded batch."""
     return 8 + 4 * spec.dim + spec.counted
 
 
 def rows_in(spec: TableSpec, size: int) -> int:
-    """The number of keys in an encoded batch of this size. Raises ValueError."""
+    """Return the number of keys in an encoded batch of `size` bytes. Raises ValueError if no batch has that size."""
     count, rest = divmod(size, row_bytes(spec))
     if rest:
         raise ValueError(f"table {spec.name!r}: {size} bytes are not rows of {spec.dim} values with keys")
@@ -83,7 +95,7 @@ def rows_in(spec: TableSpec, size: int) -> int:
 
 
 def joined(spec: TableSpec, pieces: Sequence[RowGradients]) -> RowGradients:
-    """Consecutive pieces as one batch."""
+    """Concatenate consecutive pieces into one batch."""
     if len(pieces) <= 1:
         return pieces[0] if pieces else RowGradients.empty(spec)
     counts = [piece.counts for piece in pieces if piece.counts is not None]
@@ -95,7 +107,10 @@ def joined(spec: TableSpec, pieces: Sequence[RowGradients]) -> RowGradients:
 
 
 def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> RowGradients:
-    """Add the gradients of repeated keys in batch order. `gradients` has one row per key of the batch."""
+    """Build a batch by adding the gradients of repeated keys in their input order.
+
+    `gradients` has one row per input key, including the repeats.
+    """
     gradients = np.ascontiguousarray(gradients, FLOAT).reshape(len(keys.inverse), spec.dim)
     sums = np.full((len(keys.hashes), spec.dim), -0.0, FLOAT)  # -0.0 + x is x, even for x = -0.0
     batch = RowGradients(keys.hashes, sums, _saturated(np.bincount(keys.inverse)) if spec.counted else None)
@@ -112,7 +127,7 @@ def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> RowGradients:
 
 
 def merged(spec: TableSpec, by_rank: Sequence[RowGradients | None]) -> RowGradients:
-    """The sum over ranks. A rank that lacks a key, or is None, is left out of that key's sum."""
+    """Add the batches of all ranks. A key's sum skips the ranks that lack the key or whose batch is None."""
     if len(by_rank) <= 1:
         return by_rank[0] if by_rank and by_rank[0] is not None else RowGradients.empty(spec)
     half = 1 << ((len(by_rank) - 1).bit_length() - 1)
@@ -145,7 +160,11 @@ def _saturated(counts: npt.NDArray[np.int64]) -> npt.NDArray[np.uint8]:
 
 
 def norms(spec: TableSpec, batch: RowGradients) -> list[float]:
-    """The norm of each bucket that has keys. `wire.norms.combined` of all of them does not depend on the parts."""
+    """Return the gradient norm of each bucket (range of hashes) that has keys in the batch.
+
+    A bucket is never split between Raft groups. Combining these norms with `numerics.norms.combined` therefore gives
+    the same result for any number of groups.
+    """
     if not len(batch):
         return []
     buckets = buckets_of(spec, batch.hashes)

@@ -1,7 +1,8 @@
-"""Keys, their hashes, and the initial value of a key's row.
+"""Hashes the keys of an embedding table, and computes the initial value of each key's row.
 
-A key is sent, sorted and stored as its hash, a one-to-one function of its 64 bits. One sort by hash therefore removes
-repeats and groups the keys by bucket and by part.
+The hash is a one-to-one function of the 64-bit key, so the hash is sent, sorted and stored instead of the key. The top
+bits of the hash select the key's *bucket*, and each Raft group stores a range of buckets. A single sort by hash
+therefore reveals repeated keys, and also orders the keys by bucket and by Raft group.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _FIRST, _SECOND = 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
 
 
 def mixed(values: Hashes) -> Hashes:
-    """The finalizer of SplitMix64."""
+    """Apply the finalizer (the mixing function) of SplitMix64 to each value."""
     result = values ^ (values >> np.uint64(30))
     result *= np.uint64(_FIRST)
     result ^= result >> np.uint64(27)
@@ -40,12 +41,12 @@ def mixed(values: Hashes) -> Hashes:
 
 
 def hashed(keys: Keys) -> Hashes:
-    """The hashes of integer keys, flattened."""
+    """Return the hashes of integer keys as a flat array."""
     return mixed(np.ascontiguousarray(keys, np.int64).reshape(-1).view(HASH))
 
 
 def unhashed(hashes: Hashes) -> Keys:
-    """The inverse of `hashed`."""
+    """Return the keys that have these hashes. This is the inverse of `hashed`."""
 
     def unshifted(values: Hashes, by: int) -> Hashes:
         return values ^ (values >> np.uint64(by)) ^ (values >> np.uint64(2 * by))
@@ -56,22 +57,22 @@ def unhashed(hashes: Hashes) -> Keys:
 
 
 def buckets_of(spec: TableSpec, hashes: Hashes) -> npt.NDArray[np.uint8]:
-    """The bucket of each hash."""
+    """Return the bucket of each hash."""
     return (hashes >> np.uint64(56) >> np.uint64(9 - spec.buckets.bit_length())).astype(np.uint8)
 
 
 def below(hashes: Hashes, limit: int) -> int:
-    """The number of ascending hashes that are below `limit`, which may be 2**64."""
+    """Return how many of the sorted `hashes` are below `limit`, which may be 2**64."""
     return len(hashes) if limit >= HASHES_END else int(hashes.searchsorted(np.uint64(limit)))
 
 
 def cut(spec: TableSpec, hashes: Hashes, buckets: range) -> slice:
-    """The ascending hashes that belong to these buckets."""
+    """Return the slice of the sorted `hashes` that belongs to these buckets."""
     return slice(below(hashes, spec.first_hash(buckets.start)), below(hashes, spec.first_hash(buckets.stop)))
 
 
 def check_hashes(spec: TableSpec, hashes: Hashes, buckets: range | None = None) -> None:
-    """Raise ValueError unless the hashes ascend strictly and belong to these buckets."""
+    """Raise ValueError unless the hashes are strictly ascending and belong to these buckets."""
     if not (hashes[1:] > hashes[:-1]).all():
         raise ValueError(f"table {spec.name!r}: the keys are repeated or not in the order of their hashes")
     if buckets is not None and len(hashes):
@@ -80,12 +81,15 @@ def check_hashes(spec: TableSpec, hashes: Hashes, buckets: range | None = None) 
 
 
 def as_items(rows: npt.NDArray[Any]) -> npt.NDArray[np.void]:
-    """A view of a matrix with one item per row, which NumPy scatters much faster."""
+    """Return a one-dimensional view of a matrix in which each row is one opaque item.
+
+    Indexed assignment to this view is much faster than indexed assignment to the rows of the matrix.
+    """
     return rows.view(f"V{rows.shape[1] * rows.itemsize}")[:, 0]
 
 
 def taken(source: Flat, rows: Positions, out: Flat | None = None) -> Flat:
-    """`source[rows]` of a contiguous matrix."""
+    """Return `source[rows]` for a contiguous matrix."""
     out = np.empty((len(rows), source.shape[1]), FLOAT) if out is None else out
     if kernels.native is None:
         return source.take(rows, axis=0, out=out, mode="clip")  # the default mode copies twice
@@ -94,13 +98,19 @@ def taken(source: Flat, rows: Positions, out: Flat | None = None) -> Flat:
 
 
 def initial_parameters(spec: TableSpec) -> tuple[int, float]:
-    """The salt of the hashes, and the value of one unit of a 24-bit random number."""
+    """Return the two numbers from which initial rows are computed.
+
+    The first is a salt that is mixed into each hash. The second scales a signed 24-bit random integer to a weight.
+    """
     salt = ((spec.seed or 0) * _FIRST + _SECOND) % HASHES_END
     return salt, float(np.float32(spec.init_scale * 2.0**-23))
 
 
 def initial_rows(spec: TableSpec, hashes: Hashes) -> Flat:
-    """The weights of keys that have no row: uniform in [-init_scale, init_scale), from the seed and the key."""
+    """Return the initial weights of keys that have no stored row.
+
+    The weights are uniform in [-init_scale, init_scale), and depend only on the table's seed and the key.
+    """
     salt, unit = initial_parameters(spec)
     rows = np.zeros((len(hashes), spec.dim), FLOAT)
     if unit:
@@ -114,20 +124,20 @@ def initial_rows(spec: TableSpec, hashes: Hashes) -> Flat:
 
 @dataclass(frozen=True, slots=True)
 class Distinct:
-    """The distinct keys of a batch."""
+    """The distinct keys of an array of keys, like the result of `np.unique` with `return_inverse`."""
 
     hashes: Hashes
-    """In ascending order."""
+    """The hashes of the distinct keys, in ascending order."""
     inverse: Positions
-    """For each key of the flattened batch, its position in `hashes`."""
+    """For each key of the flattened input, its index in `hashes`."""
 
     def expand(self, rows: Flat) -> Flat:
-        """One row per key of the batch, from one row per distinct key."""
+        """Convert one row per distinct key to one row per input key."""
         return taken(np.ascontiguousarray(rows, FLOAT), self.inverse)
 
 
 def distinct(keys: Keys) -> Distinct:
-    """Remove the repeats from integer keys of any shape."""
+    """Find the distinct keys in an integer array of any shape."""
     if kernels.native is None:
         hashes, positions = np.unique(hashed(keys), return_inverse=True)
         return Distinct(hashes, positions.astype(np.int32))

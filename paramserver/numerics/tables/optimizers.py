@@ -1,8 +1,10 @@
-"""The optimizers of tables, which update only the rows that a step touches.
+"""Implements the optimizers of embedding tables, which update only the rows that have a gradient in a step.
 
-A stored row is its weights followed by its optimizer state. `rule_of` reduces an optimizer and a step to a few float32
-numbers, and `updated` is the NumPy definition of the update, which `numerics/kernels/rows.c` reproduces bit for bit
-(S13 deterministic-arithmetic).
+A stored row consists of its weights, followed by its optimizer state. Each named piece of that state is a *slot*.
+
+An update has two stages. First, `rule_of` computes the few numbers that the step's formula needs, such as the effective
+learning rate. Then `updated` applies the formula to the rows with NumPy. `numerics/kernels/rows.c` is a faster
+implementation of `updated` with bit-identical results (S13 deterministic-arithmetic).
 """
 
 from __future__ import annotations
@@ -21,9 +23,9 @@ from paramserver.numerics.optimizers.interface import canonicalise, decimal
 from paramserver.numerics.types import FLOAT, Flat, float32
 
 _LANES = 8
-"""Row-wise Adagrad adds column j to partial sum j % 8, then halves the partial sums three times."""
+"""The number of partial sums in `_row_sums`. Column j is added to sum j % 8, and the sums are then added pairwise."""
 _FTRL_RATE_MIN = 1e-20
-"""A lower rate counts as 0, because dividing by it could overflow."""
+"""FTRL treats a learning rate up to this value as 0, because dividing by it could overflow."""
 
 
 @dataclass(frozen=True)
@@ -39,11 +41,11 @@ class _OnlyForTables:
         return f"{type(self).__name__}({', '.join(shown)})"
 
     def numbers(self) -> dict[str, float]:
-        """The parameters by name."""
+        """Return the hyperparameters by name."""
         return asdict(self)
 
     def _problems(self, guard: str) -> list[Problem]:
-        """`guard` is the parameter that keeps a denominator above zero."""
+        """Return the invalid hyperparameters. `guard` names the one that keeps the formula's denominator above zero."""
         numbers = self.numbers()
         problems = [
             Problem(f"optimizer.{name}", "a finite number >= 0", repr(value))
@@ -57,8 +59,11 @@ class _OnlyForTables:
 
 @dataclass(frozen=True)
 class RowwiseAdagrad(_OnlyForTables):
-    """squares += mean(gradient^2), one number per row;
-    weights -= learning_rate / (sqrt(squares + initial_accumulator_value) + epsilon) * gradient"""
+    """Adagrad with one accumulator per row. Each update of a row computes:
+
+    squares += mean(gradient^2)
+    weights -= learning_rate / (sqrt(squares + initial_accumulator_value) + epsilon) * gradient
+    """
 
     weight_decay: float = 0.0
     initial_accumulator_value: float = 0.0
@@ -101,8 +106,7 @@ def rowwise_adagrad(
         epsilon: Added to the denominator.
 
     Returns:
-        The optimizer to create a table with, which raises `InvalidArgument` for invalid values. Dense weights cannot
-        use it.
+        An optimizer for embedding tables only. Creating the table raises `InvalidArgument` if a value is invalid.
     """
     return RowwiseAdagrad(learning_rate, weight_decay, initial_accumulator_value, epsilon)
 
@@ -113,18 +117,17 @@ def ftrl(
     """FTRL-Proximal (McMahan et al., 2013), whose L1 penalty sets weights to exactly zero.
 
     FTRL computes a weight from its gradients, so the first update of a row discards most of its random initial value.
-    Pretrained rows keep theirs. A change of the learning rate affects only later gradients.
+    Pretrained values are not discarded. A change of the learning rate affects only later gradients.
 
     Args:
         learning_rate: The paper's alpha. A step with a rate of 0 changes no weight.
         l1: The L1 penalty.
-        l2: The L2 penalty. Keras calls half of this value `l2_regularization_strength`.
-        beta: Added to the root of the sum of squared gradients.
-        initial_accumulator_value: The starting value of that sum.
+        l2: The L2 penalty. It equals twice the `l2_regularization_strength` of Keras.
+        beta: Added to the square root of the sum of squared gradients.
+        initial_accumulator_value: The starting value of the sum of squared gradients.
 
     Returns:
-        The optimizer to create a table with, which raises `InvalidArgument` for invalid values. Dense weights cannot
-        use it.
+        An optimizer for embedding tables only. Creating the table raises `InvalidArgument` if a value is invalid.
     """
     return Ftrl(learning_rate, l1, l2, beta, initial_accumulator_value)
 
@@ -134,7 +137,7 @@ ROW_OPTIMIZERS: dict[str, type[RowOptimizer]] = {one.kind: one for one in (Sgd, 
 
 
 def row_optimizer(kind: str, numbers: Mapping[str, float]) -> RowOptimizer:
-    """The optimizer with this `kind` and these `numbers()`. Raises ValueError."""
+    """Create an optimizer from its `kind` and the result of its `numbers()`. Raises ValueError if a name is unknown."""
     try:
         return ROW_OPTIMIZERS[kind](**numbers)
     except (KeyError, TypeError):
@@ -142,26 +145,29 @@ def row_optimizer(kind: str, numbers: Mapping[str, float]) -> RowOptimizer:
 
 
 def slot_columns(optimizer: RowOptimizer, dim: int) -> dict[str, slice]:
-    """The columns of a stored row that hold each slot of the optimizer."""
+    """Return the columns of a stored row that hold each slot of the optimizer."""
     size = 1 if isinstance(optimizer, RowwiseAdagrad) else dim
     return {name: slice(dim + at * size, dim + (at + 1) * size) for at, name in enumerate(optimizer.slots)}
 
 
 class Formula(IntEnum):
-    """The same numbers are in `numerics/kernels/rows.c`."""
+    """The update formulas. The values must match the enum in `numerics/kernels/rows.c`."""
 
     SGD = 0
     ADAGRAD = 1
     ROWWISE_ADAGRAD = 2
     ADAM = 3
     FTRL = 4
-    """Its weights are proportional to the current rate. Only tables that are not revised use it."""
+    """The FTRL formula of older servers, in which a change of the learning rate rescales the weights."""
     FTRL_ANY_RATE = 5
-    """Bit-identical to FTRL while the rate is constant."""
+    """The current FTRL formula, which supports a changing rate.
+
+    It is bit-identical to FTRL while the rate is constant.
+    """
 
 
 class RowUpdateRule(NamedTuple):
-    """The update of one step. Every number is rounded to float32 before use."""
+    """The formula and the numbers for the update of one step. Every number is rounded to float32 before use."""
 
     formula: Formula
     divisor: float
@@ -179,7 +185,11 @@ class RowUpdateRule(NamedTuple):
 def rule_of(
     optimizer: RowOptimizer, updates: int, divisor: float, learning_rate: float | None, *, revised: bool = True
 ) -> RowUpdateRule:
-    """The rule for a table that has been updated in `updates` earlier steps."""
+    """Return the rule for the next update of a table that has been updated in `updates` earlier steps.
+
+    Gradients are divided by `divisor`. If `revised` is false, the rule matches that of older servers. A table keeps the
+    older rules until all servers have been upgraded.
+    """
     rate = optimizer.learning_rate if learning_rate is None else float32(learning_rate)
     if isinstance(optimizer, Ftrl):
         if rate <= (_FTRL_RATE_MIN if revised else 0.0):  # the formula divides by the rate
@@ -190,7 +200,7 @@ def rule_of(
     if isinstance(optimizer, Sgd):
         return RowUpdateRule(Formula.SGD, divisor, rate, decay)
     if isinstance(optimizer, Adam):
-        # As torch.optim.SparseAdam: the bias correction counts the table's steps, not the row's.
+        # As in torch.optim.SparseAdam, the bias correction uses the update count of the table, not of the row.
         power1, power2 = optimizer.scalars_after(updates + 1)
         rate *= math.sqrt(1.0 - power2) / (1.0 - power1)
         keep1, keep2 = 1.0 - optimizer.beta1, 1.0 - optimizer.beta2
@@ -202,7 +212,7 @@ def rule_of(
 
 
 def updated(rule: RowUpdateRule, values: Flat, gradients: Flat) -> Flat:
-    """The stored rows `values`, (n, width), after an update with `gradients`, (n, dim)."""
+    """Return the stored rows after one update. `values` has the shape (n, width), and `gradients` has (n, dim)."""
     dim = gradients.shape[1]
     weights, state = np.ascontiguousarray(values[:, :dim]), values[:, dim:]
     with np.errstate(all="ignore"):
@@ -227,8 +237,9 @@ def updated(rule: RowUpdateRule, values: Flat, gradients: Flat) -> Flat:
             squares = state[:, :dim] + gradients * gradients
             root, old_root, linear = np.sqrt(squares + initial), np.sqrt(state[:, :dim] + initial), state[:, dim:]
             if rule.formula is Formula.FTRL_ANY_RATE:
-                # A weight that does not follow from z at this rate was computed at another rate. Deriving z from the
-                # weight again is the paper's sigma = 1 / eta(t) - 1 / eta(t - 1), without storing the old rate.
+                # FTRL computes each weight from z (`linear`) and the learning rate. If the stored weight does not match
+                # z at the current rate, the rate has changed, so z is recomputed from the weight. This is equivalent to
+                # the paper's sigma = 1 / eta(t) - 1 / eta(t - 1), but does not require storing the old rate.
                 scale = (epsilon + old_root) / rate + second
                 moved = (weights != 0) & (linear != 0) & ((np.copysign(first, linear) - linear) / scale != weights)
                 linear = np.where(moved, -(weights * scale + np.copysign(first, weights)), linear)
@@ -242,7 +253,11 @@ def updated(rule: RowUpdateRule, values: Flat, gradients: Flat) -> Flat:
 
 
 def pretrained(optimizer: RowOptimizer, weights: Flat) -> Flat:
-    """The rows to store for pretrained weights. FTRL gets the state that yields them, or it would discard them."""
+    """Return the rows to store for pretrained weights.
+
+    FTRL computes the weights from its state, so its first update would discard them. For FTRL, the rows therefore
+    include a state that reproduces the weights.
+    """
     if not isinstance(optimizer, Ftrl):
         return weights
     rate = optimizer.learning_rate if optimizer.learning_rate > _FTRL_RATE_MIN else 1.0
@@ -252,7 +267,10 @@ def pretrained(optimizer: RowOptimizer, weights: Flat) -> Flat:
 
 
 def _row_sums(squares: Flat) -> Flat:
-    """Shape (n, 1). `sum(axis=1)` would add in an order that depends on the memory layout."""
+    """Return the sum of each row, with the shape (n, 1).
+
+    The order of additions is fixed. With `sum(axis=1)`, it would depend on the memory layout.
+    """
     lanes = np.zeros((len(squares), _LANES), FLOAT)
     for start in range(0, squares.shape[1], _LANES):
         part = squares[:, start : start + _LANES]

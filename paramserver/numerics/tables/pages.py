@@ -1,7 +1,11 @@
-"""A page: the stored rows of a range of hashes, as snapshots, checkpoints and readers receive them.
+"""Encodes and decodes pages of an embedding table.
 
-Encoding, little-endian: the head `_HEAD`, then hashes (u64), steps (i64), evicted hashes (u64), values (f32) and the
-blocks of the admission filter (u8).
+A *page* holds the stored rows for a range of key hashes. Snapshots, checkpoints and readers transfer a table as a
+sequence of pages. A page can also hold blocks of the table's *admission filter*, which counts how often keys without a
+row have occurred.
+
+The encoding is little-endian. The header `_HEAD` is followed by the hashes (u64), the steps (i64), the evicted hashes
+(u64), the values (f32) and the filter blocks (u8).
 """
 
 from __future__ import annotations
@@ -19,7 +23,9 @@ from paramserver.numerics.types import FLOAT, Flat
 
 PAGE_BYTES = 2 << 20
 STEP = np.dtype("<i8")
-_HEAD = struct.Struct("<QQIIIIII")  # next, updates, has next, rows, columns, evicted, first block, blocks
+# The header fields are `next`, `updates`, a flag that `next` is set, the numbers of rows, columns and evicted hashes,
+# `first_block`, and the number of filter blocks.
+_HEAD = struct.Struct("<QQIIIIII")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -30,19 +36,19 @@ class Page:
     steps: npt.NDArray[np.int64]
     """The step that last updated each row."""
     values: Flat
-    """Shape (rows, width) with the optimizer state, or (rows, dim) without it."""
+    """The rows. The shape is (rows, width) if they include the optimizer state, and otherwise (rows, dim)."""
     evicted: Hashes = field(default_factory=lambda: np.empty(0, HASH))
-    """In a page of changes, the keys that lost their rows and have none now."""
+    """The hashes of keys whose rows were evicted and not recreated. Only a page that lists changes has any."""
     next: int | None = None
-    """The hash at which the next page starts, or None after the part's last page."""
+    """The hash at which the next page starts, or None if this is the last page of a Raft group's rows."""
     updates: int = 0
-    """The number of steps that updated the table, which Adam and `lr_decay` need."""
+    """The number of steps that have updated the table. Adam's bias correction and Adagrad's `lr_decay` depend on it."""
     first_block: int = 0
     blocks: npt.NDArray[np.uint8] = field(default_factory=lambda: np.empty((0, COUNTERS_PER_BLOCK), np.uint8))
-    """Consecutive blocks of the table's admission filter."""
+    """Consecutive blocks of the table's admission filter, starting at the index `first_block`."""
 
     def buffers(self) -> list[Buffer]:
-        """The encoded page, without a copy."""
+        """Return the encoded page as a list of buffers, without copying."""
         sizes = (*self.values.shape, len(self.evicted), self.first_block, len(self.blocks))
         head = _HEAD.pack(self.next or 0, self.updates, self.next is not None, *sizes)
         arrays = (self.hashes, self.steps, self.evicted, self.values, self.blocks)
@@ -53,7 +59,7 @@ class Page:
 
     @classmethod
     def decode(cls, spec: TableSpec, buffer: Buffer) -> Page:
-        """The page that `encode` wrote, without a copy. Raises ValueError."""
+        """Decode the output of `encode` without copying. Raises ValueError if the data is malformed."""
         data = np.frombuffer(buffer, np.uint8)
         if len(data) < _HEAD.size:
             raise ValueError(f"table {spec.name!r}: a page of {len(data)} bytes is truncated")
@@ -79,7 +85,10 @@ class Page:
         return page
 
     def within(self, spec: TableSpec, buckets: range) -> Page:
-        """The share of one part. It may have no rows, and still carries `updates` and blocks."""
+        """Return a page with only the rows and filter blocks of these buckets (ranges of hashes).
+
+        Even if the result has no rows, it still carries `updates` and may have filter blocks.
+        """
         rows = cut(spec, self.hashes, buckets)
         first = max(self.first_block, buckets.start * spec.bucket_blocks)
         stop = max(first, buckets.stop * spec.bucket_blocks)

@@ -1,7 +1,12 @@
-"""The description of a table, and how its keys are divided into buckets and parts.
+"""Defines `TableSpec`, which describes an embedding table and divides its keys among the Raft groups.
 
-The top bits of a key's hash select its *bucket*. A data group stores a range of buckets, its *part*. The row limit
-applies to each bucket, so the rows that a table admits do not depend on the number of groups.
+The top bits of a key's hash select its *bucket*. Each Raft group stores a range of buckets, called its *part* of the
+table. For example, 8 buckets in 3 parts are divided as 0-2, 3-5 and 6-7.
+
+The row limit is enforced per bucket, so the number of groups does not affect which keys get a row.
+
+With `admit_after`, a key gets a row only after it has occurred several times. An *admission filter* counts the
+occurrences until then.
 """
 
 from __future__ import annotations
@@ -24,17 +29,20 @@ from paramserver.numerics.types import float32
 
 DIM_MAX = 16_384
 ROWS_MAX = 1 << 30
-"""Row numbers are 32-bit integers."""
+"""The upper limit of `max_rows`. Row numbers must fit in 32-bit integers."""
 BUCKETS_MAX = 256
 BUCKET_ROWS_MIN = 16_384
-"""The default number of buckets leaves each at least this many rows, which keeps a bucket's headroom under 5%."""
+"""The minimum number of rows per bucket when the number of buckets is chosen automatically.
+
+It keeps the safety margin that `TableSpec.bucket_rows` adds below 5%.
+"""
 ADMIT_AFTER_MAX = 255
-"""Occurrences are counted in one byte."""
+"""The upper limit of `admit_after`. Occurrences are counted in one byte."""
 EXPIRE_AFTER_MAX = 1 << 48
 SHIFT_MAX = 255
 SEED_MAX = (1 << 64) - 1
 COUNTERS_PER_BLOCK = 64
-"""The admission filter counts a key in one block of this many bytes."""
+"""The size in bytes of a block of the admission filter. Each key is counted within a single block."""
 
 
 @dataclass(frozen=True)
@@ -46,17 +54,17 @@ class TableSpec:
     max_rows: int
     admit_after: int = 1
     expire_after_steps: int = 0
-    """0 if rows never expire."""
+    """The number of steps after which a row that is not updated expires, or 0 if rows never expire."""
     init_scale: float = float32(0.01)
     seed: int | None = None
-    """None until the table has a name."""
+    """The seed of the initial rows. If it is None, `named` derives it from the table's name."""
     buckets: int = 1
     name: str = "unnamed"
     shift: int = field(default=0, compare=False, repr=False)
-    """The part that stores the first bucket. The servers choose it, and it changes no result."""
+    """The index of the part that stores bucket 0. The servers choose it, and it does not affect any result."""
 
     def named(self, name: str) -> TableSpec:
-        """Return this spec for a table called `name`. Without a seed, the name determines one."""
+        """Return a copy of this spec with the given name. If the spec has no seed, derive one from the name."""
         derived = xxhash.xxh3_64_intdigest(name.encode(errors="replace"))
         return replace(self, name=name, seed=derived if self.seed is None else self.seed)
 
@@ -112,7 +120,7 @@ class TableSpec:
 
     @cached_property
     def width(self) -> int:
-        """The number of float32 values in a stored row: the weights, then the optimizer state."""
+        """The number of float32 values in a stored row, which holds the weights and then the optimizer state."""
         return max((columns.stop for columns in slot_columns(self.optimizer, self.dim).values()), default=self.dim)
 
     @property
@@ -122,17 +130,20 @@ class TableSpec:
 
     @property
     def has_revised_rules(self) -> bool:
-        """Whether the table uses FTRL, admission or expiry, whose rules differ between server versions."""
+        """Whether the table uses FTRL, `admit_after` or expiry. Older servers implement these features differently."""
         return self.counted or bool(self.expire_after_steps) or isinstance(self.optimizer, Ftrl)
 
     @property
     def filter_blocks(self) -> int:
-        """The number of blocks of the whole admission filter."""
+        """The total number of blocks in the admission filter."""
         return self.buckets * self.bucket_blocks
 
     @cached_property
     def bucket_rows(self) -> int:
-        """The row limit of each bucket: its share of `max_rows`, plus six standard deviations of that share."""
+        """The row limit of each bucket.
+
+        Keys do not spread perfectly evenly, so the limit is an equal share of `max_rows` plus six standard deviations.
+        """
         share = -(-self.max_rows // self.buckets)
         return min(self.max_rows, share + 6 * math.isqrt(share) + 12)
 
@@ -142,17 +153,21 @@ class TableSpec:
         return max(self.bucket_rows // 8, 1024 // self.buckets) if self.counted else 0
 
     def part(self, index: int, parts: int) -> range:
-        """Return the buckets of one of `parts` parts. The range is empty if there are too few buckets."""
+        """Return the buckets of part `index` out of `parts`.
+
+        The range can be empty if there are more parts than buckets.
+        """
         index = (index - self.shift) % parts
         return range(-(-self.buckets * index // parts), -(-self.buckets * (index + 1) // parts))
 
     def first_hash(self, bucket: int) -> int:
-        """Return the lowest hash of a bucket, or 2**64 for the number of buckets."""
+        """Return the lowest hash of a bucket. If `bucket` equals the number of buckets, return 2**64."""
         return (bucket << 64) // self.buckets
 
     def memory_bytes(self, buckets: range | None = None) -> int:
-        """Return the memory that one replica needs for these buckets, or for the table, when they are full."""
-        # Hash, step of the last update and 1.5 index cells. With expiry, the free list and recent evictions.
+        """Return the memory that one replica needs when these buckets are full. The default is all buckets."""
+        # In addition to its values, a row needs 8 bytes for its hash, 8 for the step of its last update, and 6 for 1.5
+        # cells of the hash index. Expiry adds 5 bytes for the free list and the record of recent evictions.
         row = 4 * self.width + 8 + 8 + 6 + (5 if self.expire_after_steps else 0)
         bucket = self.bucket_rows * row + self.bucket_blocks * COUNTERS_PER_BLOCK
         return bucket * (self.buckets if buckets is None else len(buckets))
@@ -169,7 +184,7 @@ def described(
     seed: int | None = None,
     buckets: int | None = None,
 ) -> TableSpec:
-    """The spec for the arguments of `paramserver.table`, not yet validated."""
+    """Build a spec from the arguments of `paramserver.table`, without validating it."""
     max_rows = _integer(max_rows)
     if buckets is None:
         buckets = default_buckets(max_rows) if type(max_rows) is int else 1
@@ -182,11 +197,14 @@ def described(
 
 
 def default_buckets(max_rows: int) -> int:
-    """The largest power of two that leaves each bucket `BUCKET_ROWS_MIN` rows."""
+    """Return the largest power of two, from 1 to BUCKETS_MAX, that leaves at least BUCKET_ROWS_MIN rows per bucket."""
     return 1 << (min(max(max_rows // BUCKET_ROWS_MIN, 1), BUCKETS_MAX).bit_length() - 1)
 
 
 def _integer(value: Any) -> Any:
-    """Accept NumPy integers and floats such as 1e7. Validation reports everything else."""
+    """Convert a NumPy integer or a float such as 1e7 to `int`.
+
+    Return other values unchanged, for `validate` to report.
+    """
     whole = isinstance(value, numbers.Integral) or (isinstance(value, float) and value.is_integer())
     return int(value) if whole and not isinstance(value, bool) else value
