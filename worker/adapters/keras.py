@@ -1,4 +1,9 @@
-"""DiLoCo for Keras 3, as a callback of `fit`. It uses only the variables' values, on any backend."""
+"""Provides DiLoCo training for Keras 3 as a callback for `fit`.
+
+In DiLoCo, each worker trains locally for many batches and then exchanges its weight changes through the servers. One
+such cycle is a *round*. The callback only reads and writes the values of variables, so it works with every Keras
+backend.
+"""
 
 from __future__ import annotations
 
@@ -90,16 +95,16 @@ class DiLoCo(keras.callbacks.Callback):
         self._run: DiLoCoRun | None = None
         self._joined = self._was_complete = False
         self._batches = 0
-        """Of the current epoch."""
+        """The number of batches completed in the current epoch."""
 
     @property
     def round(self) -> int:
-        """The number of rounds that the run has completed; 0 before the first epoch begins."""
+        """The number of rounds that the run has completed, or 0 before the first epoch begins."""
         return 0 if self._run is None else self._run.round
 
     @property
     def global_step(self) -> int:
-        """The position of the run in batches, from which a restarted worker can continue its schedule."""
+        """The run's progress in batches. A restarted worker can resume its learning rate schedule from this number."""
         return 0 if self._run is None else self._run.global_step
 
     @property
@@ -113,7 +118,8 @@ class DiLoCo(keras.callbacks.Callback):
         self._batches = 0
         if self._joined:
             return
-        # Joining only now lets other callbacks, such as BackupAndRestore, load weights first.
+        # Join here instead of in on_train_begin, so that other callbacks, such as BackupAndRestore, load their weights
+        # first.
         model = self.model
         if model.steps_per_execution > self._settings.sync_every:
             raise InvalidArgument(
@@ -142,7 +148,7 @@ class DiLoCo(keras.callbacks.Callback):
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         run = self._run
         assert run is not None
-        # With steps_per_execution, Keras reports the last execution of an epoch as a full one.
+        # With steps_per_execution, Keras reports a full group of batches even if the last group of an epoch is shorter.
         done = min(batch + 1, self.params.get("steps") or batch + 1)
         for _ in range(done - self._batches):
             if run.acts_next:
@@ -153,7 +159,8 @@ class DiLoCo(keras.callbacks.Callback):
             self.model.stop_training = True
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        # In on_train_end, an exchange could overwrite the weights that EarlyStopping has just restored.
+        # Finish pending exchanges now. In on_train_end, they could overwrite the weights that EarlyStopping has
+        # restored.
         if self._run is not None and (self.model.stop_training or epoch + 1 == self.params.get("epochs")):
             self._run.drain()
 
@@ -169,7 +176,8 @@ class DiLoCo(keras.callbacks.Callback):
                         self._settings.sync_every,
                     )
                 if self._was_complete:
-                    self.reset()  # Keras stops only after a batch, which must not change the run's result
+                    # The run was already complete, but Keras trains one batch before it can stop. Discard that batch.
+                    self.reset()
         finally:
             self.close()
 
@@ -193,19 +201,21 @@ class DiLoCo(keras.callbacks.Callback):
         """Leave the run. `fit` does this when it ends without an exception."""
         if self._joined and self._run is not None:
             self._run.close()
-            self._reset_optimizer()  # after NonFinite, the next fit() must not inherit the moments
+            # After a NonFinite error, the next fit() must not start with NaN in the optimizer state.
+            self._reset_optimizer()
         self._joined = False
 
 
 def set_weights(model: keras.Model, weights: Mapping[str, Any]) -> None:
-    """Set a built model to the weights of a run.
+    """Load the weights of a run into a built model.
 
     Args:
-        model: A model with the layers of the one that was trained.
-        weights: What `Subscriber.pull` returns, or the contents of a file of `paramserver model save --weights-only`.
+        model: A model with the same layers as the trained model.
+        weights: The result of `Subscriber.pull`, or the contents of a file that was written by
+            `paramserver model save --weights-only`.
 
     Raises:
-        InvalidArgument: The weights belong to another model. The model is unchanged.
+        InvalidArgument: The weights belong to a different model. The model is unchanged.
     """
     replica = _Replica(model)
     shapes = {name: entry.shape for name, entry in replica.entries.items()}
@@ -220,7 +230,11 @@ def set_weights(model: keras.Model, weights: Mapping[str, Any]) -> None:
 
 
 class _Replica:
-    """Weights are named by their position, because Keras numbers the names of layers differently in each process."""
+    """Gives `DiLoCoRun` access to the weights of a Keras model by name.
+
+    The names use each weight's position instead of its layer's name, because the layer names that Keras generates can
+    differ between processes.
+    """
 
     def __init__(self, model: keras.Model) -> None:
         if not model.built:
@@ -239,7 +253,7 @@ class _Replica:
                 self.entries[name] = TensorEntry(tuple(one.shape), role)
 
     def check_exchanged(self, exchanged: set[str]) -> None:
-        """Raises FailedPrecondition."""
+        """Raise FailedPrecondition if a trainable weight is not among the weights that the run exchanges."""
         for name in self.entries.keys() - exchanged:
             if self._variables[name].trainable:
                 raise FailedPrecondition(
@@ -252,7 +266,8 @@ class _Replica:
 
     def write(self, name: str, values: Array | None) -> None:
         variable = self._variables[name]
-        variable.assign(keras.ops.cast(np.array(values), variable.dtype))  # a copy: JAX may keep the memory
+        # Pass a copy, because JAX may keep using the array's memory.
+        variable.assign(keras.ops.cast(np.array(values), variable.dtype))
 
     def round_to_dtype(self, name: str, values: Array) -> None:
         if (dtype := self._variables[name].dtype) != "float32":

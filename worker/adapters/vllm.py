@@ -1,7 +1,7 @@
-"""A weight transfer backend for vLLM 0.33, with which vLLM's workers pull published weights.
+"""Implements a weight transfer backend for vLLM 0.33, which loads weights that were published to the servers.
 
-Each worker pulls the requested version, checks its digest, names and shapes, and only then loads it. Invariant: an
-update that fails leaves this worker's weights as they were. Must not know: who publishes, and how vLLM is reached.
+Each vLLM worker pulls the requested version, checks its digest, names and shapes, and only then loads it. If an update
+fails, the worker's weights stay as they were.
 """
 
 from __future__ import annotations
@@ -30,14 +30,20 @@ if TYPE_CHECKING:
     import torch
 
 TIMEOUT_S = 270.0
-"""For a request without a timeout: less than the 300 s for which vLLM's HTTP client waits."""
+"""The default timeout of an update. It is shorter than the 300 s timeout of vLLM's HTTP client."""
 APPEAR_S = 5.0
-"""How long to wait for a version that is not published yet. vLLM generates nothing meanwhile."""
+"""How long to wait for a version that is not published yet. vLLM cannot generate tokens during this wait."""
 
 
 @dataclass
 class SourceInfo(WeightTransferInitInfo):
-    """`servers` as `connect` takes them; `name` of what is published. `strict`: see `vllm_check.check`."""
+    """The source from which the backend pulls weights.
+
+    Attributes:
+        servers: The servers' addresses, as for `paramserver.connect`.
+        name: The name under which the weights are published.
+        strict: Whether to also reject weights that leave a parameter incomplete or are larger than the model expects.
+    """
 
     servers: str
     name: str
@@ -46,8 +52,13 @@ class SourceInfo(WeightTransferInitInfo):
 
 @dataclass
 class UpdateInfo(WeightTransferUpdateInfo):
-    """`timeout`: seconds for the pull. `load`: if false, only pull and check the version, and keep it for the next
-    request of this update."""
+    """A request to load one version.
+
+    Attributes:
+        version: The published version.
+        timeout: The time limit for the pull, in seconds.
+        load: If false, only pull and check the version. The next request of the same update can then load it.
+    """
 
     version: int
     timeout: float | None = None
@@ -63,7 +74,7 @@ class Engine(WeightTransferEngine[SourceInfo, UpdateInfo]):
     _strict = True
     _prepared: Weights | None = None
     _checked: object = None
-    """The model and the tensor layout that passed the check last."""
+    """The model and the tensor shapes of the last successful check. The check is skipped while both stay the same."""
 
     def init_transfer_engine(self, init_info: SourceInfo) -> None:
         self.shutdown()
@@ -72,7 +83,7 @@ class Engine(WeightTransferEngine[SourceInfo, UpdateInfo]):
         self._strict = init_info.strict
 
     def start_weight_update(self) -> None:
-        """The model is not touched before the weights are here."""
+        """Begin an update. The model is not modified until the weights have arrived."""
         self._prepared = None
 
     def receive_weights(self, update_info: UpdateInfo) -> None:
@@ -114,7 +125,11 @@ class Engine(WeightTransferEngine[SourceInfo, UpdateInfo]):
             time.sleep(LOOK_S)
 
     def _tensors(self, weights: Weights) -> Iterator[tuple[str, torch.Tensor]]:
-        """One layer at a time, because the names are sorted: vLLM needs memory for each layer that it is loading."""
+        """Yield the tensors by name, moving each to the device only when it is needed.
+
+        The names are sorted, so vLLM receives one layer at a time. This matters because vLLM needs extra memory for
+        every layer that is partly loaded.
+        """
         names = unwrapped(weights)
         return ((names[name], tensor.to(self.device)) for name, tensor in weights.torch().items())
 
@@ -128,8 +143,10 @@ class Engine(WeightTransferEngine[SourceInfo, UpdateInfo]):
             self._checked = layout
 
     def _load(self, weights: Weights) -> None:
-        """As vLLM loads a checkpoint into a running model: it merges, splits and quantizes tensors. If that fails, for
-        example for lack of GPU memory, the old values are restored from a copy in host memory."""
+        """Load the weights through vLLM's own reload path, which merges, splits and quantizes tensors.
+
+        If loading fails, for example for lack of GPU memory, restore the old values from a copy in host memory.
+        """
         from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, initialize_layerwise_reload
         from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
 
@@ -142,7 +159,8 @@ class Engine(WeightTransferEngine[SourceInfo, UpdateInfo]):
         except BaseException:
             for tensor, values in saved:
                 tensor.data.copy_(values)
-            for layer in model.modules():  # otherwise vLLM completes a half-loaded layer with uninitialized memory
+            # Reset the load counters. Otherwise, vLLM would complete a half-loaded layer with uninitialized memory.
+            for layer in model.modules():
                 get_layerwise_info(layer).load_numel = 0
             finalize_layerwise_reload(model, self.model_config)
             raise

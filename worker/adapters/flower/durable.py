@@ -1,7 +1,11 @@
-"""Runs a Flower strategy, and publishes each round as one version (P1 whole-versions, P3 one-publisher).
+"""Runs a Flower strategy, and stores the result of each federated round on the parameter servers.
 
-A round is stored right after its aggregation. So no client or `evaluate_fn` ever sees arrays that a restart could take
-back, which would release a second differentially private result for the same round.
+Each round is published atomically as one version of the run's weights (P1 whole-versions). A lease ensures that only
+one process publishes the run (P3 one-publisher).
+
+A round is stored right after its aggregation, before any Flower client or `evaluate_fn` sees the new arrays. Otherwise,
+a restart could repeat a round whose result was already visible. With differential privacy, that would reveal two
+results for the same round.
 """
 
 from __future__ import annotations
@@ -32,13 +36,16 @@ from paramserver.worker.publish.subscriber import Subscriber
 from paramserver.worker.types.spec import check_name
 
 STATE = "paramserver.flower"
-"""The tensor of a version that holds everything except the global arrays."""
+"""The name of the extra tensor in each version. It holds all serialized state other than the global arrays."""
 FORMAT = 2
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 RETRY_S = 0.5
 
 _started: set[tuple[str, str]] = set()
-"""The runs that this process has started, by cluster and name. A restart is always another process."""
+"""The runs that this process has started, as (cluster, name).
+
+A real restart happens in a new process, so starting one of these runs again is not a restart.
+"""
 
 
 class Durable(Strategy):
@@ -101,7 +108,10 @@ class Durable(Strategy):
         self._non_finite = non_finite
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Raises InvalidArgument for a setting of the wrapped strategy, which would have no effect here."""
+        """Set an attribute.
+
+        Raises InvalidArgument if it belongs to the wrapped strategy, which would not see the change.
+        """
         if "_non_finite" in vars(self) and name not in vars(self) and name in vars(self.strategy):
             raise InvalidArgument(f"{name} belongs to the wrapped strategy", f"set durable.strategy.{name} instead")
         super().__setattr__(name, value)
@@ -118,16 +128,17 @@ class Durable(Strategy):
     ) -> Result:
         """Run or resume the rounds up to `num_rounds`. The arguments are those of Flower's `Strategy.start`.
 
-        A resumed run first repeats the evaluation of its last stored round. A round whose clients give no result is
-        skipped as in Flower, but it is not stored.
+        A resumed run first repeats the evaluation of its last stored round. If the clients return no result in a round,
+        the round is skipped as in Flower, and is not stored.
 
         Returns:
             The final arrays, and the metrics of all rounds, including those before a restart.
 
         Raises:
             InvalidArgument: An attribute of the strategy or an array cannot be stored.
-            FailedPrecondition: The stored run has another strategy, other arrays or more rounds. Or clients failed,
-                and the last round has no result. Or no round is left, and this is a new trial or phase.
+            FailedPrecondition: The stored run has a different strategy, different arrays, or more than `num_rounds`
+                rounds. This is also raised if the last round has no result because clients failed, or if a new
+                experiment reuses the name of a finished run.
             RankTaken: Another ServerApp is running under this name, or has taken over.
             NonFinite: An aggregate contains NaN or infinity. The previous round stays stored.
             Unavailable: No server responds.
@@ -214,9 +225,10 @@ class Durable(Strategy):
     def _resume(
         self, client: Client, about: dict[str, Any], num_rounds: int, state: StrategyState, result: Result
     ) -> int | None:
-        """Restore `state` and `result`, and return the stored round. None if the run is new.
+        """Restore `state` and `result`, and return the number of the last stored round, or None for a new run.
 
-        `about` takes over the stored digest of the initial arrays, or None if the run has none.
+        When a run resumes, `about["initial"]` is replaced with the stored digest of the initial arrays. It becomes None
+        if the run did not store a digest.
         """
         if not (published := client.describe(self.name).published):
             return None
@@ -230,13 +242,14 @@ class Durable(Strategy):
         assert stored is not None
         arrays = ArrayRecord({key: Array(weights[key]) for key in stored["order"]})
         if weights.version == num_rounds and not resume_is_forced() and about["initial"] != _digest(arrays):
-            # A setting may change when a run is continued, but without a round to apply it to, this is a new trial.
+            # A resumed run may change a setting. If no round is left to run, however, a changed setting indicates a new
+            # experiment that reuses the name.
             if other := state.other_settings(stored["state"]):
                 reject(self.name, f"it has no round left, and {other[0]} differs")
             if (client.cluster, self.name) in _started:
                 reject(self.name, REOPENED)
         if stored.get("initial") not in (None, about["initial"]):
-            # Other values are usual after a restart, because a model's initialization is often not seeded.
+            # Different initial arrays are normal after a restart, because a model's initialization is often not seeded.
             if weights.version == num_rounds and about["initial"] == _digest(arrays):
                 raise FailedPrecondition(
                     f"initial_arrays is the result of {self.name!r}, which has completed all {num_rounds} rounds",
@@ -262,7 +275,10 @@ class Durable(Strategy):
 
 
 class _SeededGrid:
-    """Seeds Python's generator at the last moment: strategies sample right after they have listed the nodes."""
+    """Wraps a Flower grid, and seeds Python's random generator whenever the strategy lists the nodes.
+
+    Strategies sample clients right after that call, so this is the latest possible moment to set the seed.
+    """
 
     def __init__(self, grid: Grid, seed: str) -> None:
         self._grid = grid
@@ -278,12 +294,12 @@ class _SeededGrid:
 
 
 def _exchange(grid: Grid, messages: Iterable[Message], timeout: float) -> list[Message]:
-    """The replies in the order of their nodes, so that sums do not depend on the order of arrival."""
+    """Send the messages and return the replies sorted by node id, so that sums do not depend on arrival order."""
     return sorted(grid.send_and_receive(messages=messages, timeout=timeout), key=lambda one: one.metadata.src_node_id)
 
 
 def _failure(sent: Sequence[Message], replies: Sequence[Message]) -> str:
-    """Describes the clients that failed. Empty if none did."""
+    """Return a description of the clients that failed, or an empty string if none failed."""
     reasons = [one.error.reason or f"error {one.error.code}" for one in replies if one.has_error()]
     reasons += ["no reply before the timeout"] * (len(sent) - len(replies))
     return f"{len(reasons)} of {len(sent)} clients failed ({reasons[0].strip()[-300:]})" if reasons else ""

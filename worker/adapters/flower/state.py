@@ -1,7 +1,8 @@
-"""Captures and restores the attributes of a Flower strategy, which has no interface for its state.
+"""Captures and restores the state of a Flower strategy by inspecting its attributes.
 
-Invariant: every attribute is stored with its types, is a function, or is ignored at the user's request; anything else
-is an error. Must not know: clusters, rounds.
+Flower has no interface for saving a strategy. To make sure that no state is lost silently, every attribute must be a
+value that can be restored with its exact types, a function, or a name in the user's `ignore` list. Any other attribute
+raises an error. This module does not contact the servers.
 """
 
 from __future__ import annotations
@@ -28,12 +29,15 @@ log = logging.getLogger("paramserver")
 
 
 class _Slot(NamedTuple):
-    """One attribute, or one entry of a configuration."""
+    """A reference to one attribute of a strategy, or to one entry of a `ConfigRecord`."""
 
     values: MutableMapping[str, Any]
     key: str
     factory: Any = None
-    """The default factory of the constructor's `defaultdict`. It is not stored, so it may be any function."""
+    """The default factory, if the strategy's constructor set this attribute to a `defaultdict`.
+
+    The factory is not serialized, so it may be any function.
+    """
 
     def get(self) -> Any:
         value = self.values[self.key]
@@ -66,7 +70,7 @@ class _Slot(NamedTuple):
         return defaultdict(self.factory, stored) if self.factory and type(stored) is dict else stored
 
     def check_types(self, path: str, data: bytes) -> None:
-        """Raises InvalidArgument if a restart would turn a part of the value into something else."""
+        """Raise InvalidArgument if restoring `data` would change the type of any part of the value."""
         if self.rebuilt:
             found = difference(self.get(), loads(data), path, copied=True)
         else:
@@ -76,7 +80,10 @@ class _Slot(NamedTuple):
 
     @property
     def rebuilt(self) -> str | None:
-        """The value's type, if only the strategy's constructor can create it."""
+        """The name of the value's type if only the strategy's constructor can create such a value, and otherwise None.
+
+        Examples are random generators, paths and objects with `state_dict()`.
+        """
         value = self.values.get(self.key)
         kinds = np.random.Generator | np.random.RandomState | random.Random | os.PathLike | enum.Enum
         return type(value).__name__ if isinstance(value, kinds) or _is_stateful(value) else None
@@ -99,11 +106,14 @@ def _mutable(value: Any) -> Iterator[Any]:
 
 
 class StrategyState:
-    """Create it before the first round. Attributes that still have their values of that moment are settings: they are
-    not stored, so that a resumed run can change them."""
+    """Tracks the attributes of a strategy. Create it before the first round.
+
+    An attribute that keeps its initial value is treated as a setting. Its value is not stored, so the user can change
+    it when resuming the run.
+    """
 
     def __init__(self, strategy: Strategy, configs: Mapping[str, ConfigRecord], ignore: Collection[str]) -> None:
-        """Raises InvalidArgument for an attribute that cannot be stored."""
+        """Record the initial attributes. Raises InvalidArgument for an attribute that cannot be stored."""
         self._strategy, self._configs, self._ignore = strategy, configs, ignore
         self._factories: dict[str, Any] = {}
         self._factories = {
@@ -118,7 +128,7 @@ class StrategyState:
 
     @property
     def kind(self) -> str:
-        """The class of the strategy and of those that it wraps."""
+        """The class names of the strategy and of the strategies that it wraps, such as "Wrapper of FedAvg"."""
         return " of ".join(type(one).__name__ for _, one in _nested("strategy", self._strategy))
 
     def _owners(self) -> dict[str, MutableMapping[str, Any]]:
@@ -149,7 +159,11 @@ class StrategyState:
         return {path: value for path, value in self._attributes() if _is_code(value)}
 
     def _shared_objects(self) -> dict[int, tuple[Any, bytes, str]]:
-        """The mutable objects that are reachable twice, by id: the object, its digest and where it is."""
+        """Find the mutable objects that the attributes refer to more than once.
+
+        The result maps the `id` of each object to the object, its digest, and the names of two attributes that contain
+        it.
+        """
         first: dict[int, str] = {}
         shared = {}
         for path, value in self._attributes():
@@ -160,7 +174,11 @@ class StrategyState:
         return shared
 
     def _check_identities(self) -> None:
-        """A restart makes each attribute a separate copy, and takes functions from the constructor."""
+        """Raise InvalidArgument if a function attribute has changed, or if a shared object was modified in place.
+
+        A restart could not reproduce either case. It takes functions from the constructor, and restores each attribute
+        as a separate copy.
+        """
         code, before, self._shared = self._functions(), self._shared, self._shared_objects()
         for path in code | self._code:
             if code.get(path) != self._code.get(path):
@@ -173,7 +191,7 @@ class StrategyState:
                 raise InvalidArgument(cause, "keep it in one attribute, because a restart restores separate copies")
 
     def capture(self) -> dict[str, Any]:
-        """Raises InvalidArgument for an attribute that cannot be stored."""
+        """Return the state to store with a round. Raises InvalidArgument for an attribute that cannot be stored."""
         slots, changed = dict(self._slots()), []
         for path, data in self._encoded():
             if path in self._changed or digest([data]) != self._initial.get(path):
@@ -194,8 +212,11 @@ class StrategyState:
         return {"initial": self._initial, "changed": changed, "deleted": deleted, **generators}
 
     def other_settings(self, stored: Mapping[str, Any]) -> list[str]:
-        """The attributes whose initial values differ from the stored run's, if they are numbers or strings. Arrays and
-        generators are often not seeded."""
+        """Return the names of the attributes whose initial values differ from those of the stored run.
+
+        Only numbers, strings and None are compared. Arrays and random generators are often not seeded, so they would
+        always differ.
+        """
         plain = (path for path, slot in self._slots() if isinstance(slot.values[slot.key], int | float | str | None))
         return [path for path in plain if self._initial[path] != stored["initial"].get(path, self._initial[path])]
 
@@ -213,7 +234,8 @@ class StrategyState:
                 continue
             if path not in self._changed:
                 log.warning("%s differs from the stored run; the run continues with the new value", path)
-            elif self._rebuilt[path] is None:  # an unseeded generator or a new module always differs
+            # Rebuilt objects, such as an unseeded generator or a new module, always differ, so they get no warning.
+            elif self._rebuilt[path] is None:
                 log.warning("%s has a new initial value, which is ignored because the run has changed it", path)
         random.setstate(stored["python"])
         np.random.set_state(stored["numpy"])

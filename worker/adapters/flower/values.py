@@ -1,4 +1,4 @@
-"""Serializes the values that a Flower strategy keeps, and finds those that would not return with their types."""
+"""Serializes the attribute values of a Flower strategy, and detects values whose types would change when restored."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _FACTORIES = {
 
 
 def dumps(value: Any, name: str) -> bytes:
-    """As `plain_data.dumps`, also for Flower's records and `defaultdict`. Raises InvalidArgument."""
+    """Serialize a value like `plain_data.dumps`, with added support for Flower's records and `defaultdict`.
+
+    Raises InvalidArgument if the value cannot be serialized.
+    """
     return plain_data.dumps(_plain(value), name, sys.maxsize)
 
 
@@ -29,9 +32,11 @@ def loads(data: bytes) -> Any:
 
 
 def difference(value: Any, restored: Any, path: str, *, copied: bool = False) -> str:
-    """Describe the first part of `value` that has another type in `restored`. Empty if there is none.
+    """Describe the first part of `value` that has a different type in `restored`. Return "" if all types match.
 
-    `copied`: the value goes to `load_state_dict`, which copies tensors into those that exist."""
+    Set `copied` if the value is restored with `load_state_dict`. That method copies into existing tensors, so the
+    class, device and `requires_grad` of a tensor are then not compared.
+    """
     before, after = _kind(value, copied=copied), _kind(restored, copied=copied)
     if before != after:
         return f"{path} is a {before[1]}, and a restart would restore a {after[1]}"
@@ -49,12 +54,12 @@ def difference(value: Any, restored: Any, path: str, *, copied: bool = False) ->
 
 
 def _kind(value: Any, *, copied: bool) -> tuple[Any, str]:
-    """What a restart must preserve, and its description."""
+    """Return the type information that a restart must preserve, and its description for an error message."""
     name, torch = type(value).__name__, sys.modules.get("torch")
     if torch is not None and isinstance(value, torch.Tensor):
         place = f" on {value.device}" + " that requires gradients" * value.requires_grad
         return None, "Tensor" if copied else name + place
-    if isinstance(value, np.generic):  # NumPy has several classes for some types
+    if isinstance(value, np.generic):  # Compare dtypes, because NumPy has several scalar classes for some of them.
         return value.dtype, value.dtype.name
     if isinstance(value, defaultdict):
         return (type(value), value.default_factory), f"{name} of {getattr(value.default_factory, '__name__', 'other')}"

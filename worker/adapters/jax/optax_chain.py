@@ -1,7 +1,8 @@
-"""Reads optax transformations, so that each one either runs on the servers or is rejected.
+"""Translates an optax transformation into a server-side optimizer, or rejects it if the servers cannot run it.
 
-optax does not describe its transformations. Their kind and arguments are read from the name and the closure of their
-update function. Anything that is not recognized exactly is an error, so a change in optax cannot change a result.
+optax has no API for inspecting a transformation. This module reads the kind of a transformation from the name of its
+update function, and the arguments from that function's closure. Anything that is not recognized exactly raises an
+error, so a change in optax cannot silently change a result.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class _Link(NamedTuple):
 
 
 def _links(update: Any) -> Iterator[_Link]:
-    """The transformations that an update function applies, in their order."""
+    """Yield the transformations that an update function applies, in order."""
     kind = getattr(update, "__qualname__", type(update).__name__).partition(".")[0]
     if not inspect.isfunction(update) or not update.__module__.startswith("optax."):
         yield _Link(kind if inspect.ismethod(update) else f"the function {kind}", {})
@@ -70,15 +71,18 @@ def _links(update: Any) -> Iterator[_Link]:
 
 
 def _members(variables: Mapping[str, Any]) -> list[Any]:
-    """The update functions of a chain, from the variables of its own update function."""
+    """Return the update functions of a chain's members.
+
+    `variables` are the variables of the chain's own update function.
+    """
     return list(variables.get("update_fns") or (one.update for _, one in variables.get("transforms", ())))
 
 
 class Recipe:
-    """An optax transformation as the servers run it."""
+    """The server-side optimizer, clipping limit and schedules that are equivalent to an optax transformation."""
 
     def __init__(self, transformation: Any) -> None:
-        """Raises InvalidArgument, which names the transformation that the servers cannot run."""
+        """Parse the transformation. Raises InvalidArgument, which names the member that the servers cannot run."""
         links = list(_links(transformation.update))
 
         def take(*kinds: str) -> dict[str, Any]:
@@ -110,13 +114,13 @@ class Recipe:
             where = " at this position in the chain" if kind in _ARGUMENTS else ""
             raise InvalidArgument(f"the servers cannot run {kind}{where}", _ALTERNATIVES.get(kind, SUPPORTED))
         self._exempt: list[str] = []
-        """The leaves without weight decay."""
+        """The names of the leaves that have no weight decay."""
         self._values(0)
 
     def options(self, params: Any, names: list[str]) -> dict[str, Any]:
-        """The arguments of `Client.model` for these parameters and the names of their leaves."""
+        """Return the arguments for `Client.model`, given the parameters and the names of their leaves."""
         if (nnx := sys.modules.get("flax.nnx")) is not None and hasattr(nnx, "as_pure"):
-            # nnx.Optimizer passes bare arrays to update(), where optax evaluates the mask.
+            # optax evaluates the mask in update(), where nnx.Optimizer passes plain arrays. Use plain arrays here too.
             params = nnx.as_pure(params) if callable(self._decay.get("mask")) else params
         self._exempt = self._without_decay(params, names)
         if len(self._exempt) == len(names):
@@ -125,7 +129,7 @@ class Recipe:
         return {"optimizer": self._make(**self._values(0), **self._fixed), "param_groups": groups}
 
     def check_mask(self, grads: Any, names: list[str]) -> None:
-        """Raises InvalidArgument if the mask of the weight decay selects other leaves than it did in `options`."""
+        """Raise InvalidArgument if the weight decay mask selects different leaves in `grads` than in `options`."""
         if differing := set(self._without_decay(grads, names)) ^ set(self._exempt):
             cause = f"the mask of the weight decay treats leaf {min(differing)!r} differently in init() and in a step"
             raise InvalidArgument(cause, "pass a tree of booleans, or a function that depends only on the shapes")
@@ -134,13 +138,14 @@ class Recipe:
         import jax
 
         mask = self._decay.get("mask", True)
-        if callable(mask) and all(map(callable, jax.tree.leaves(mask))):  # a module can be a callable tree of booleans
+        # The mask may be a module that is callable but is really a tree of booleans, so check its leaves too.
+        if callable(mask) and all(map(callable, jax.tree.leaves(mask))):
             mask = mask(tree)
         spread = jax.tree.map(lambda decays, part: jax.tree.map(lambda _: bool(decays), part), mask, tree)
         return [name for name, decays in zip(names, jax.tree.leaves(spread), strict=True) if not decays]
 
     def hyperparameters(self, step: int) -> list[dict[str, float]]:
-        """Those of each parameter group in this step."""
+        """Return the hyperparameters of each parameter group for this step."""
         values = self._values(step)
         return [values | {"weight_decay": 0.0}, values] if self._exempt else [values]
 
@@ -164,13 +169,16 @@ def _require(kind: str, given: Mapping[str, Any], **allowed: tuple[Any, ...]) ->
 
 
 def check_callers(*, alone: bool, averages: bool, resumed: bool) -> None:
-    """Raises InvalidArgument if the current call comes from optax transformations that would not mean what they do in
-    optax. A chain does not tell its members about each other, so they are read from its stack frame.
+    """Raise InvalidArgument if the optimizer is called from an optax transformation that would not work as usual.
+
+    For example, a clipping transformation placed before the optimizer in a chain would clip each rank's gradient
+    instead of the mean. A member of a chain has no access to the other members, so this function reads them from the
+    chain's stack frame.
 
     Args:
-        alone: a step has only this rank's gradient.
-        averages: a step has the mean of the gradients, not their sum.
-        resumed: the model had made steps before this process opened it.
+        alone: Whether each update uses only this rank's gradient.
+        averages: Whether the gradients of the ranks are averaged instead of summed.
+        resumed: Whether the model had already been trained when this process opened it.
     """
     import jax
 

@@ -1,14 +1,17 @@
-"""For JAX: pytrees in place of names, and an optimizer like optax's whose steps the servers compute.
+"""Provides an optax-style optimizer for JAX whose updates are computed by the parameter servers.
 
     opt = paramserver.jax.optimizer(client, "mine", paramserver.adam(1e-3), ranks=2, rank=0)
     state = opt.init(params)
-    params = opt.pull()  # the model's: the initial values of rank 0, or those of the step where training stands
+    params = opt.pull()  # rank 0's initial values, or the current weights of a resumed run
     while state.step < 1000:
-        grads = gradient(params, batch(state.step))  # jitted, as ever
+        grads = gradient(params, batch(state.step))  # can be jitted as usual
         params, state = opt.step(grads, state)
 
-`step` and `pull` return the servers' bits, on the devices that the parameters of `init` were on. Calls inside `jit`
-raise an error. `pytrees.py` names the leaves, and `optax_chain.py` translates optax's transformations.
+`step` and `pull` return exact copies of the servers' weights, on the same devices as the parameters given to `init`.
+Calling the optimizer inside `jit` raises an error.
+
+The servers identify tensors by name, so `pytrees.py` gives each leaf a name. `optax_chain.py` translates optax
+transformations.
 """
 
 from __future__ import annotations
@@ -36,7 +39,10 @@ from paramserver.worker.types.spec import Asynchronous, Bsp
 __all__ = ["Optimizer", "State", "named", "optimizer", "rebuilt"]
 
 ROUNDING = 2.0**-20
-"""How far adding an update may move a weight from the servers' value, relative to the largest weight of its leaf."""
+"""The rounding error that is tolerated between a local weight and the servers' weight after `optax.apply_updates`.
+
+It is relative to the largest absolute weight of the leaf.
+"""
 
 
 class State(NamedTuple):
@@ -83,7 +89,8 @@ def optimizer(
     recipe = None
     if not isinstance(optimizer, OptimizerSpec) and hasattr(optimizer, "update"):
         recipe = Recipe(optimizer)
-        # In asynchronous training a step has one rank's gradient, so that is what optax would clip.
+        # In asynchronous training each update uses one rank's gradient, so that gradient is clipped instead of the
+        # mean.
         clipping = "clip_norm" if isinstance(mode, Asynchronous) else "max_grad_norm"
         decided = {} if recipe.max_grad_norm is None else {clipping: recipe.max_grad_norm}
         for option in ("param_groups", *decided):
@@ -127,7 +134,7 @@ class Optimizer:
         self._recipe = recipe
         self._resumed = self._mask_checked = False
         self._received: tuple[int, Mapping[str, Any]] | None = None
-        """The weights of the last step or pull, and the step that begins with them."""
+        """The model's step after the last `step` or `pull`, and the weights that the call received."""
         self._magnitudes: dict[str, float] = {}
         """The largest absolute value of each leaf before the last `update`."""
         self._run: RunIdentity
@@ -143,15 +150,15 @@ class Optimizer:
         """Open or create the model, and claim the rank. A second call with the same names and shapes changes nothing.
 
         Args:
-            params: A pytree of float32 arrays. Those of rank 0 initialize a new model, and other ranks wait for them.
-                Later weights are placed on the devices of these arrays.
+            params: A pytree of float32 arrays. Rank 0's values initialize a new model, and the other ranks wait until
+                that is done. Later calls return weights on the devices of these arrays.
 
         Returns:
             The state at the model's current step. Call `pull` for the weights.
 
         Raises:
             InvalidArgument: A leaf is not a float32 array, or the call is inside `jit`.
-            FailedPrecondition: The name belongs to an earlier run with other initial parameters.
+            FailedPrecondition: The name belongs to an earlier run with different initial parameters.
             ParameterServerError: Any error of `Client.model`.
         """
         form = TreeStructure.of(params, "init")
@@ -188,7 +195,8 @@ class Optimizer:
         return self._form_of_model().tree(self._keep(self.model.pull(timeout=timeout)))
 
     def weights(self) -> Any:
-        """Return the exact weights after the last step. Unlike `pull`, this contacts no server if they are known.
+        """Return the servers' exact weights after the last step. Unlike `pull`, this uses a cached copy if there is
+        one.
 
         Returns:
             A pytree with the structure and shapes given to `init`.
@@ -232,8 +240,9 @@ class Optimizer:
     ) -> tuple[Any, State]:
         """Run a step within the client's timeout, and return updates for `optax.apply_updates`.
 
-        The updates are the servers' weights minus `params`, so adding them rounds. The error does not accumulate, but
-        results are bit-identical after a worker restarts only if you continue with `weights()`, or use `step`.
+        The updates are the servers' weights minus `params`, so adding them to `params` causes a rounding error. The
+        error does not accumulate. For bit-identical results after a worker restarts, continue with `weights()` or use
+        `step` instead.
 
         Args:
             grads: As in `step`.
@@ -245,8 +254,8 @@ class Optimizer:
             `(updates, state)`.
 
         Raises:
-            InvalidArgument: `params` is missing or has other names or shapes, or a transformation around this optimizer
-                would not have the effect that it has in optax.
+            InvalidArgument: `params` is missing or has different names or shapes, or an optax transformation around
+                this optimizer would not have its usual effect.
             FailedPrecondition: `params` are not the servers' weights.
             ParameterServerError: Any error of `step`.
         """
@@ -259,14 +268,15 @@ class Optimizer:
         if form.shapes != expected.shapes:
             raise InvalidArgument(f"params: {difference(expected, form)}", "expected those of init()")
         values = form.host(params)
-        # A state of another step is the more likely mistake, and the push reports it.
+        # If the state belongs to a different step, skip the check. The push then reports the wrong step, which is the
+        # more likely mistake.
         magnitudes = self._check_params(values) if _step_of(state, "update") == self.model.step else {}
         weights = self._push_pull(grads, state, None, "update", hyperparameters)
         self._magnitudes = magnitudes
         pairs = zip(form.leaves(weights), form.leaves_of(params), strict=True)
         step: Any = self.model.step
         if all(name.endswith(".value") for name in form.shapes):
-            step = import_jax().numpy.asarray(step)  # nnx.Optimizer keeps only the arrays of a new state
+            step = import_jax().numpy.asarray(step)  # nnx.Optimizer drops values in the new state that are not arrays.
         return form.treedef.unflatten([after - before for after, before in pairs]), State(step)
 
     def accumulate(self, grads: Any, *, weight: float = 1.0) -> int:
@@ -301,10 +311,10 @@ class Optimizer:
         weights = self._keep(self.model.wait(timeout))
         return self._form.tree(weights), State(self.model.step)
 
-    # --- parts
+    # --- helpers
 
     def _form_of_model(self) -> TreeStructure:
-        """Raises FailedPrecondition before `init`."""
+        """Return the structure of the parameters given to `init`. Raises FailedPrecondition before `init`."""
         _ = self.model
         return self._form
 
@@ -318,7 +328,10 @@ class Optimizer:
         return self._keep(self.model.pull())
 
     def _check_params(self, params: Mapping[str, Any]) -> dict[str, float]:
-        """Returns the magnitude of each leaf. Raises FailedPrecondition if one is not the servers' beyond rounding."""
+        """Check `params` against the servers' weights, and return the largest absolute value of each leaf.
+
+        Raises FailedPrecondition if a leaf differs by more than a rounding error.
+        """
         if self.model.spec.mode.asynchronous and self._received is None:
             return {}  # other ranks may have changed the weights since this rank read them
         weights, magnitudes = self._current(), {}

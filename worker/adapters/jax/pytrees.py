@@ -1,8 +1,10 @@
 """Names the leaves of a JAX pytree, and converts its arrays between JAX and NumPy.
 
-A leaf's name is its path, joined by dots: {"dense": {"kernel": w}} is "dense.kernel", [w] is "0", and a field of a
-NamedTuple or dataclass has its own name. A slash in a key (Haiku) becomes a dot. A tree that is a single array is
-"value". JAX is imported when it is first needed.
+A leaf's name is its path, joined by dots. For example, `w` is named "dense.kernel" in `{"dense": {"kernel": w}}`, and
+"0" in `[w]`. A field of a NamedTuple or dataclass contributes its field name. A slash in a key, as used by Haiku,
+becomes a dot. A tree that is a single array is named "value".
+
+JAX is imported on first use.
 """
 
 from __future__ import annotations
@@ -24,17 +26,21 @@ MASTER_HINT = (
 
 
 class TreeStructure:
-    """Structure, names and shapes of a pytree, and the devices of its leaves."""
+    """The structure of a pytree, and the names, shapes and devices of its leaves."""
 
     def __init__(self, treedef: Any, shapes: dict[str, tuple[int, ...]], places: list[Any]) -> None:
         self.treedef = treedef
         self.shapes = shapes
         self._places = places
-        """The sharding of each leaf; None: JAX chooses."""
+        """The sharding of each leaf, or None to let JAX choose the device."""
 
     @classmethod
     def of(cls, tree: Any, call: str, like: TreeStructure | None = None) -> TreeStructure:
-        """`like`: the model's form, whose names are used for Flax variables. Raises InvalidArgument."""
+        """Return the structure of `tree`. Raises InvalidArgument, whose message names the public method `call`.
+
+        `like` is the structure of the model's parameters. If it is given, plain arrays take the names of the matching
+        Flax variables.
+        """
         jax = import_jax()
         leaves, treedef = jax.tree_util.tree_flatten_with_path(tree)
         if not leaves:
@@ -45,7 +51,7 @@ class TreeStructure:
         for path, leaf in leaves:
             name, shown = _name(path), jax.tree_util.keystr(path) or "the tree itself"
             if like is not None and name not in like.shapes and f"{name}.value" in like.shapes:
-                name += ".value"  # nnx.Optimizer passes variables to init(), and their bare arrays to update()
+                name += ".value"  # nnx.Optimizer passes variables to init(), but their plain arrays to update().
             if isinstance(leaf, jax.core.Tracer):
                 raise traced(call, f"leaf {name!r}")
             if name in shapes:
@@ -61,18 +67,20 @@ class TreeStructure:
         return cls(treedef, shapes, places)
 
     def host(self, tree: Any, *, master: bool = False) -> dict[str, npt.NDArray[Any]]:
-        """NumPy arrays by name. `master`: they must be float32, as the weights that are returned. Raises
-        InvalidArgument."""
+        """Return the leaves as NumPy arrays by name. Raises InvalidArgument if a leaf cannot be converted.
+
+        Set `master` for initial weights. They must be float32, because the servers return float32 weights.
+        """
         found, problems = {}, []
         leaves = self.leaves_of(tree)
         self.check_there(leaves)
         for leaf in leaves:
             if hasattr(leaf, "copy_to_host_async"):
-                leaf.copy_to_host_async()  # starts all copies before the first one is waited for
+                leaf.copy_to_host_async()  # Start all copies before waiting for the first one.
         for name, leaf in zip(self.shapes, leaves, strict=True):
             try:
                 array = np.asarray(leaf)
-            except Exception as error:  # a key of random numbers, an array of other hosts
+            except Exception as error:  # For example, the leaf is a PRNG key or is stored on other hosts.
                 problems.append(
                     f"leaf {name!r}: expected an array of floats, received one that cannot be read: {error}"
                 )
@@ -90,7 +98,7 @@ class TreeStructure:
         return found
 
     def check_there(self, leaves: list[Any]) -> None:
-        """Raises InvalidArgument for an array without values, because it was donated (donate_argnums of `jit`)."""
+        """Raise InvalidArgument if an array was deleted, which happens when it is donated to a jitted function."""
         gone = [
             f"leaf {name!r}: expected an array with values, received one that was deleted"
             for name, leaf in zip(self.shapes, leaves, strict=True)
@@ -103,8 +111,10 @@ class TreeStructure:
         return list(import_jax().tree_util.tree_leaves(tree))
 
     def leaves(self, weights: Mapping[str, Any]) -> list[Any]:
-        """Arrays of JAX in the order of the leaves. They may share memory with `weights`, which must not change
-        again."""
+        """Return the weights as JAX arrays, in the order of the leaves.
+
+        The arrays may share memory with `weights`, so the caller must not modify `weights` afterwards.
+        """
         return list(import_jax().device_put([weights[name] for name in self.shapes], self._places))
 
     def tree(self, weights: Mapping[str, Any]) -> Any:
@@ -114,7 +124,8 @@ class TreeStructure:
 def _name(path: Iterable[Any]) -> str:
     parts = []
     for key in path:
-        for field in ("key", "idx", "name"):  # DictKey and FlattenedIndexKey, SequenceKey, GetAttrKey
+        # DictKey and FlattenedIndexKey have `key`, SequenceKey has `idx`, and GetAttrKey has `name`.
+        for field in ("key", "idx", "name"):
             if hasattr(key, field):
                 parts.append(str(getattr(key, field)))
                 break
@@ -124,7 +135,7 @@ def _name(path: Iterable[Any]) -> str:
 
 
 def difference(expected: TreeStructure, found: TreeStructure) -> str:
-    """The differences in names and shapes, in one line."""
+    """Return a one-line description of the differences in names and shapes."""
     texts = []
     for name in {**expected.shapes, **found.shapes}:
         there, here = expected.shapes.get(name), found.shapes.get(name)

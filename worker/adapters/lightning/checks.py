@@ -1,4 +1,4 @@
-"""Rejects the Trainer settings that would train differently from DDP, or that a restart could not repeat."""
+"""Rejects Trainer settings that would give different results than DDP, or that could not be resumed after a restart."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ _CALLBACKS = {
     "WeightAveraging": _AVERAGE,
     "ModelPruning": "prune the module before or after fit()",
 }
-"""By name, because older versions of Lightning lack some of them."""
+"""The unsupported callbacks and their hints.
+
+The keys are class names, because older versions of Lightning lack some.
+"""
 
 
 def unsupported(what: str, hint: str) -> InvalidArgument:
@@ -33,7 +36,7 @@ def unsupported(what: str, hint: str) -> InvalidArgument:
 
 
 def check_fit(trainer: pl.Trainer) -> None:
-    """Raises InvalidArgument for a setting that cannot work, and warns about state that a restart loses."""
+    """Raise InvalidArgument for an unsupported setting, and warn about state that a restart would lose."""
     module = trainer.lightning_module
     if not module.automatic_optimization:
         hint = "return one optimizer, with several parameter groups if needed, and use automatic optimization"
@@ -63,7 +66,7 @@ def check_fit(trainer: pl.Trainer) -> None:
 
 
 def check_clipping(trainer: pl.Trainer, value: float, algorithm: Any) -> None:
-    """Raises InvalidArgument unless this is the clipping that the servers apply."""
+    """Raise InvalidArgument unless the servers apply this clipping. They only clip the norm to `gradient_clip_val`."""
     if value > 0 and algorithm == "value":
         raise unsupported("gradient_clip_algorithm='value'", _CLIP)
     if value != (trainer.gradient_clip_val or 0):
@@ -71,7 +74,10 @@ def check_clipping(trainer: pl.Trainer, value: float, algorithm: Any) -> None:
 
 
 def check_checkpoint(client: Client, name: str, path: object, step: int) -> None:
-    """Raises FailedPrecondition unless the servers are at the checkpoint's step. This creates no model."""
+    """Raise FailedPrecondition unless the model on the servers is at the checkpoint's step.
+
+    A model that does not exist counts as being at step 0, and is not created.
+    """
     try:
         with client.model(name) as reader:
             current = min(reader.pull(consistency=LINEARIZABLE).versions)

@@ -1,9 +1,11 @@
-"""Lightning's collective operations, built on `Model.gather` so that a rank can restart alone.
+"""Implements Lightning's collective operations with `Model.gather`, so that one rank can restart without the others.
 
-Each call has a key that names its place in the script, and a restarted rank receives the stored result of a call that
-it repeats. Calls within the training loop use the trained model, which keeps them for as long as their step can be
-repeated. Every restart also repeats the calls outside that loop, so those use a second model that never makes a step
-and therefore keeps them all.
+Each call has a key that identifies its position in the script. The servers store the result under that key, so a
+restarted rank that repeats the call receives the stored result.
+
+The servers keep a result only while a restart could repeat its step. That is enough for calls inside the training loop,
+which use the model that is being trained. Calls outside the loop are repeated after every restart, so they use an
+auxiliary model, `NAME.lightning`. It never advances to a new step, and therefore keeps all its results.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ SUFFIX = ".lightning"
 _ON_DEVICE = "paramserver.on_device"
 
 _calls: Counter[tuple[str, str]] = Counter()
-"""By model and place: the calls outside the training loop. All Trainers of a process share the count."""
+"""Counts the calls outside the training loop by (model name, position). All Trainers of a process share the counts."""
 
 
 class Collectives:
@@ -44,7 +46,10 @@ class Collectives:
 
     @contextlib.contextmanager
     def connected(self) -> Iterator[Client]:
-        """Hold this rank of the second model. Without this, each call connects for its own duration."""
+        """Connect and claim this rank of the auxiliary model for the duration of the context.
+
+        Outside this context, each call opens and closes its own connection.
+        """
         with contextlib.closing(OptimizerClient(self._servers, self._timeout, RESTART_TIMEOUT_S)) as connection:
             with once_free(lambda: self._open(connection.client)) as self._model:
                 try:
@@ -67,12 +72,12 @@ class Collectives:
         self._step_calls.clear()
 
     def within_step(self, model: Model, place: str, value: Any) -> list[Any]:
-        """The values of all ranks for a call in the training loop."""
+        """Gather a value from all ranks, for a call inside the training loop."""
         self._step_calls[place] += 1
         return self._gather(model, f"{place}/{self._step_calls[place]}", value)
 
     def outside_steps(self, place: str, value: Any) -> list[Any]:
-        """The values of all ranks for any other call."""
+        """Gather a value from all ranks, for a call outside the training loop."""
         _calls[self._name, place] += 1
         with self.connected() if self._model is None else contextlib.nullcontext():
             assert self._model is not None
@@ -88,7 +93,10 @@ class Collectives:
         return list(values)
 
     def check_repeated(self, own: Any, stored: Any, *, strict: bool) -> None:
-        """Report a stored value that differs from this rank's. `strict`: raise FailedPrecondition, do not warn."""
+        """Warn if this rank's value differs from the value that the servers stored for the same call earlier.
+
+        If `strict` is true, raise FailedPrecondition instead.
+        """
         own = apply_to_collection(own, torch.Tensor, lambda tensor: tensor.detach().cpu())
         if _similar(own, stored):
             return
@@ -100,14 +108,17 @@ class Collectives:
 
 
 def with_devices(value: Any) -> Any:
-    """The value of a broadcast, which also records which of its tensors are not on the CPU, if any."""
+    """Prepare a value for a broadcast by recording which of its tensors are on an accelerator.
+
+    The value is returned unchanged if all its tensors are on the CPU.
+    """
     marks: list[bool] = []
     apply_to_collection(value, torch.Tensor, lambda tensor: marks.append(not tensor.is_cpu))
     return {_ON_DEVICE: marks, "value": value} if any(marks) else value
 
 
 def on_device(received: Any, device: torch.device) -> Any:
-    """The value that was given to `with_devices`. The tensors that were not on the sender's CPU are on `device`."""
+    """Reverse `with_devices`. Tensors that the sender had on an accelerator are moved to `device`."""
     if not (isinstance(received, dict) and _ON_DEVICE in received):
         return received
     marks = iter(received[_ON_DEVICE])

@@ -1,4 +1,7 @@
-"""Reads and restores logged values and TorchMetrics. Schedulers and callbacks take decisions from both."""
+"""Saves and restores a Lightning Trainer's logged values and TorchMetrics state.
+
+Schedulers and callbacks make decisions based on both, so a restarted worker needs the same values as before.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Returns an ordinary DataLoader to a position within an epoch, by fetching the earlier batches again."""
+"""Restores a DataLoader's position within an epoch after a restart.
+
+An ordinary DataLoader cannot seek. This module restores the random state from the start of the epoch, and then fetches
+and discards the batches that were already trained on.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ log = logging.getLogger("paramserver")
 
 
 class DataPosition:
-    """Keeps the random states that decide the order of an epoch and the seeds of the loader's processes."""
+    """Records the random states that determine an epoch's batch order and the seeds of DataLoader workers."""
 
     def __init__(self, trainer: pl.Trainer) -> None:
         self._trainer = trainer
@@ -23,7 +27,7 @@ class DataPosition:
         self.state: dict[str, Any] = {}
 
     def loader_added(self, loader: object) -> None:
-        """Lightning creates the first iterator right after it has prepared the loaders."""
+        """Record the random state, because Lightning creates the first iterator right after it prepares the loaders."""
         self._loaders.append(loader)
         self._mark(self._loaders)
 
@@ -38,10 +42,13 @@ class DataPosition:
         if "first" not in self.state:
             self.state["first"] = random_state()  # a RandomSampler draws its seed in the first fetch
         if fetcher.length is None:
-            self.state["last"] = random_state()  # without a length, Lightning fetches one batch ahead
+            self.state["last"] = random_state()  # If the length is unknown, Lightning fetches one batch ahead.
 
     def restore(self, state: dict[str, Any], fetcher: Any, batches: int) -> None:
-        """Skip `batches`. This changes the global random state. Raises FailedPrecondition if there are fewer."""
+        """Restart the epoch from `state` and skip `batches` batches. This changes the global random state.
+
+        Raises FailedPrecondition if the loader has too few batches.
+        """
         loaders = self._trainer.fit_loop._combined_loader.flattened
         if any(getattr(loader, "persistent_workers", False) for loader in loaders):
             log.warning("with persistent_workers=True, random augmentations differ after a restart")
@@ -67,6 +74,7 @@ def _generators(loaders: list[Any]) -> list[torch.Generator]:
     owners = []
     for loader in loaders:
         sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
-        wrapped = getattr(getattr(sampler, "dataset", None), "_sampler", None)  # of a DistributedSamplerWrapper
+        # A DistributedSamplerWrapper keeps the original sampler here.
+        wrapped = getattr(getattr(sampler, "dataset", None), "_sampler", None)
         owners += [loader, sampler, wrapped]
     return [one.generator for one in owners if isinstance(getattr(one, "generator", None), torch.Generator)]

@@ -1,7 +1,10 @@
-"""The state of a Trainer at the beginning of a step, in the form that `DistributedOptimizer.track` stores.
+"""Saves and restores the state that a Lightning Trainer has at the beginning of a step.
 
-Lightning's own resuming is exact only at the end of an epoch, so it is not used. A restarted Trainer begins the stored
-epoch normally, which runs the `on_train_epoch_start` hooks, and then jumps to the stored batch.
+`DistributedOptimizer.track` stores this state on the servers with every step. Lightning's own mechanism is not used,
+because it resumes exactly only at the end of an epoch.
+
+A restarted Trainer resumes in two stages. It first begins the stored epoch normally, which runs the
+`on_train_epoch_start` hooks. It then skips ahead to the stored batch.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ from paramserver.worker.adapters.lightning.position import DataPosition
 from paramserver.worker.errors import FailedPrecondition
 
 _CHECKPOINT_FIELDS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
-"""These decide which collective calls a ModelCheckpoint makes, but are not in its state dict."""
+"""The attributes of ModelCheckpoint that affect which collective calls it makes, but are missing from its state dict.
+"""
 
 
 class FitProgress:
@@ -38,21 +42,25 @@ class FitProgress:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Keep the state for `enter_epoch` and `enter_step`."""
+        """Remember the state. `enter_epoch` and `enter_step` apply it later."""
         self._stored = state
 
     def enter_epoch(self) -> None:
-        """Make the Trainer begin the stored epoch, if there is one."""
+        """Make the Trainer begin the stored epoch. Do nothing if no state was loaded."""
         if self._stored is not None:
             self._restore(copy.deepcopy(self._stored))
             epochs = self._trainer.fit_loop.epoch_progress
             for counts in (epochs.total, epochs.current):
                 counts.ready = counts.started = counts.processed
             self._trainer._logger_connector._first_loop_iter = None
-            self._trainer.fit_loop.epoch_loop._results.clear()  # reading them in a hook would be a collective call
+            # Clear the logged results, because a hook that reads them would trigger a collective call.
+            self._trainer.fit_loop.epoch_loop._results.clear()
 
     def enter_step(self, fetcher: Any) -> None:
-        """Move to the stored batch, if there is one, and undo the effects of the hooks since `enter_epoch`."""
+        """Skip to the stored batch, and undo the changes that hooks made since `enter_epoch`.
+
+        Do nothing if no state was loaded.
+        """
         if self._stored is not None:
             batches = self._stored["objects"]["batches"]["current"]["ready"]
             self.position.restore(self._stored["position"], fetcher, batches)
@@ -69,7 +77,8 @@ class FitProgress:
         for name, value in state["objects"].items():
             objects[name].load_state_dict(value)
         for name, place in self._fields().items():
-            if name in state["fields"] and name != "reloaded":  # the loader must first be created for this epoch
+            # `enter_step` restores "reloaded" later, because Lightning must first create the loader for this epoch.
+            if name in state["fields"] and name != "reloaded":
                 setattr(*place, state["fields"][name])
         frozen, evaluating = set(state["frozen"]), set(state["evaluating"])
         for index, parameter in enumerate(module.parameters()):

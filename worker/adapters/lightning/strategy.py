@@ -1,7 +1,10 @@
-"""`ParamServerStrategy`: connects Lightning's Trainer to a `DistributedOptimizer`.
+"""Defines `ParamServerStrategy`, which connects Lightning's Trainer to a `DistributedOptimizer`.
 
-The Trainer keeps the module's own optimizer, so schedulers and callbacks see what they expect. Only its step is
-replaced. Lightning has no hook before a batch is fetched, so two methods of its epoch loop are wrapped during `fit()`.
+The Trainer keeps the module's own optimizer, so schedulers and callbacks work as usual. The strategy replaces only the
+optimizer's step, and runs it on the servers.
+
+A step must begin before its batch is fetched, but Lightning has no hook at that point. The strategy therefore wraps
+`on_run_start` and `advance` of Lightning's epoch loop during `fit()`.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class ParamServerStrategy(ParallelStrategy):
 
     strategy_name = "paramserver"
     is_distributed = True
-    """Makes Lightning add a DistributedSampler."""
+    """This flag makes Lightning add a DistributedSampler."""
 
     def __init__(
         self,
@@ -69,14 +72,14 @@ class ParamServerStrategy(ParallelStrategy):
         """Read this worker's rank from the environment. The strategy connects when the Trainer starts.
 
         Args:
-            name: the model's name on the servers. A run with the same name resumes. The strategy also creates the
+            name: The model's name on the servers. If the model exists, training resumes. The strategy also creates the
                 small model `NAME.lightning` for collective calls outside the training loop.
-            servers: as for `paramserver.connect`, or a `paramserver.Client`. None reads `PARAMSERVER_SERVERS`.
-            timeout: how many seconds to wait for the servers or for another worker. The default is 600.
-            **options: passed to `DistributedOptimizer`, such as `local_update`, `codec` or `overlap`.
+            servers: The servers' addresses, or a `paramserver.Client`. None reads `PARAMSERVER_SERVERS`.
+            timeout: How many seconds to wait for the servers or for another worker. The default is 600.
+            **options: Arguments for `DistributedOptimizer`, such as `local_update`, `codec` or `overlap`.
 
         Raises:
-            InvalidArgument: an option is one that the launcher or the Trainer sets, or the environment is not valid.
+            InvalidArgument: An option is reserved for the launcher or the Trainer, or the environment is not valid.
         """
         super().__init__()
         if reserved := sorted(options.keys() & {"rank", "ranks", "max_grad_norm"}):
@@ -92,9 +95,9 @@ class ParamServerStrategy(ParallelStrategy):
         self.distributed_optimizer: DistributedOptimizer | None = None
         self._progress: FitProgress | None = None
         self._begun: int | None = None
-        """The step that began last. None outside the training loop."""
+        """The step that began most recently, or None outside the training loop."""
         self._phase = "new"
-        """Names the part of the script outside the training loop, in the same way before and after a restart."""
+        """The prefix of the keys of collective calls outside the training loop. It must be the same after a restart."""
 
     # --- ranks and devices
 
@@ -129,7 +132,7 @@ class ParamServerStrategy(ParallelStrategy):
         return {"num_replicas": self._ranks, "rank": self._rank}
 
     def set_world_ranks(self) -> None:
-        """Tell Lightning's `rank_zero_only` the rank."""
+        """Set the rank that Lightning's `rank_zero_only` uses."""
         rank_zero_only.rank = self._rank
 
     def model_to_device(self) -> None:
@@ -141,7 +144,7 @@ class ParamServerStrategy(ParallelStrategy):
     def setup_environment(self) -> None:
         """Check the Trainer's settings and connect. Raises InvalidArgument for a setting that cannot work."""
         super().setup_environment()
-        reset_seed()  # as DDP does, so that both draw the same random numbers
+        reset_seed()  # DDP does this too, so both strategies draw the same random numbers.
         trainer = self.lightning_module.trainer
         if trainer.state.fn == TrainerFn.FITTING:
             checks.check_fit(trainer)
@@ -172,13 +175,16 @@ class ParamServerStrategy(ParallelStrategy):
                 "the ranks have different weights to evaluate",
                 "call seed_everything() before creating the module, or load the same checkpoint on every rank",
             )
-        self._phase = own[:16]  # results that are stored for other weights do not apply
+        # Key later calls by the digest, so that they never reuse results stored for different weights.
+        self._phase = own[:16]
 
     def _setup_fit(self, trainer: pl.Trainer, progress: FitProgress) -> None:
-        check_no_tables(self.lightning_module, "the Lightning strategy")  # its checkpoints would lack the rows
+        # Lightning's checkpoints would not contain the rows of embedding tables.
+        check_no_tables(self.lightning_module, "the Lightning strategy")
         if checkpoint := trainer._checkpoint_connector._loaded_checkpoint:
             checks.check_checkpoint(self._client, self._name, trainer.ckpt_path, checkpoint.get("global_step", 0))
-            trainer._checkpoint_connector._loaded_checkpoint = {}  # the servers' state is more complete
+            # Ignore the checkpoint, because the servers' state is more complete.
+            trainer._checkpoint_connector._loaded_checkpoint = {}
         optimizer = DistributedOptimizer(
             self.optimizers[0],
             self.lightning_module,
@@ -219,17 +225,18 @@ class ParamServerStrategy(ParallelStrategy):
             exception.code = 128 + signal.SIGTERM
 
     def teardown(self) -> None:
-        """Free the rank and disconnect."""
+        """Release the rank and disconnect."""
         if self._progress is not None:
             self._phase = f"end{self.lightning_module.trainer.global_step}"
         self.distributed_optimizer = self._progress = self._begun = None
         self._closing.close()
-        Strategy.teardown(self)  # ParallelStrategy would also remove WORLD_SIZE, which a later Trainer needs
+        # Skip ParallelStrategy.teardown, because it removes WORLD_SIZE, which a later Trainer needs.
+        Strategy.teardown(self)
 
     # --- the training loop
 
     def process_dataloader(self, dataloader: object) -> object:
-        """Return the loader unchanged, and note the random state with which a training loader starts."""
+        """Return the loader unchanged. For a training loader, also record the current random state."""
         if self._progress is not None and self.lightning_module.trainer.training:
             self._progress.position.loader_added(dataloader)
         return dataloader
@@ -251,13 +258,14 @@ class ParamServerStrategy(ParallelStrategy):
         for owner in filter(None, (self.lightning_module, trainer.datamodule)):
             run.note({f"hparams.{key}": value for key, value in plain_settings(owner.hparams).items()})
         run.note({key: getattr(trainer, key) for key in ("gradient_clip_val", "limit_train_batches")})
-        if not trainer.reload_dataloaders_every_n_epochs:  # otherwise each epoch may have other data
+        # If the loaders are reloaded, each epoch may have different data.
+        if not trainer.reload_dataloaders_every_n_epochs:
             loaders = trainer.fit_loop._combined_loader.flattened
             sizes = [getattr(one, "batch_size", None) for one in loaders]
             run.expect({DATA: data_digest(*loaders), "the batch size": sizes})
 
     def on_train_end(self) -> None:
-        """Raises FailedPrecondition if a new run has found the model finished, and has therefore trained nothing."""
+        """Raise FailedPrecondition if a new experiment trained nothing because it reused the name of a finished run."""
         self._check_run(RunIdentity.check_finished)
         super().on_train_end()
 
@@ -281,7 +289,7 @@ class ParamServerStrategy(ParallelStrategy):
         advance(fetcher)
 
     def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
-        """Run the step on the servers. Raises what `DistributedOptimizer.step` raises."""
+        """Run the step on the servers. Raises the same errors as `DistributedOptimizer.step`."""
         return super().optimizer_step(self.distributed_optimizer, closure, model, **kwargs)
 
     @contextlib.contextmanager
@@ -302,7 +310,8 @@ class ParamServerStrategy(ParallelStrategy):
         Raises:
             DeadlineExceeded: a rank did not make the call.
         """
-        # A restarted rank creates its loaders at other points than the running ranks.
+        # Skip the barriers around the creation of loaders. A restarted rank creates its loaders at a different time
+        # than the other ranks, so these barriers would not match.
         if not (name or "").endswith("_dataloader()"):
             self._gather("barrier", None)
 
@@ -358,7 +367,8 @@ class ParamServerStrategy(ParallelStrategy):
             InvalidArgument: an argument is not supported.
             DeadlineExceeded: a rank did not make the call.
         """
-        # Lightning adds up the lengths of each new loader, only to report an empty one. See `barrier`.
+        # Lightning sums the lengths of each new loader over the ranks, only to report an empty loader. Skip that call
+        # for the same reason as in `barrier`.
         if not torch.is_tensor(tensor) or sys._getframe(1).f_code is has_len_all_ranks.__code__:
             return tensor
         operation = "sum" if reduce_op is None else str(getattr(reduce_op, "name", reduce_op)).lower()
@@ -373,14 +383,17 @@ class ParamServerStrategy(ParallelStrategy):
         return [one.to(tensor.device) for one in self._gather(operation, tensor) or [tensor.detach()]]
 
     def _gather(self, operation: str, value: Any) -> list[Any] | None:
-        """The values of all ranks. None while an exception is handled, because the other ranks do not take part."""
+        """Gather a value from all ranks.
+
+        Return None while the Trainer is handling an exception, because the other ranks do not make the same call then.
+        """
         trainer = None if self.lightning_module is None else self.lightning_module.trainer
         if trainer is not None and trainer.interrupted:
             return None
         if trainer is None or self.distributed_optimizer is None:
             values = self._collectives.outside_steps(f"{self._phase}/{operation}", value)
         elif (epochs := trainer.fit_loop.epoch_progress.current).ready != epochs.started:
-            # Every restart within an epoch repeats its `on_train_epoch_start` hooks.
+            # This call comes from an `on_train_epoch_start` hook, which every restart within the epoch repeats.
             values = self._collectives.outside_steps(f"epoch{epochs.started}/{operation}", value)
         elif self._begun is None:
             values = self._collectives.outside_steps(f"{self._phase}/{operation}", value)

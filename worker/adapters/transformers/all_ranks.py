@@ -1,7 +1,8 @@
-"""The `Accelerator` as the training loop sees it: one that spans all ranks, as under DDP.
+"""Makes a single-process `Accelerator` behave as if it spanned all ranks, as it does under DDP.
 
-Trainers such as those of TRL gather their metrics through it. Each call is a `Model.gather` that is named by its step
-and its position in that step, so a restarted rank receives the stored result of a call that it repeats.
+Trainers such as those of TRL gather their metrics through the `Accelerator`. Here each collective call becomes a
+`Model.gather`, whose key is the step and the number of the call within that step. The servers store the result, so a
+restarted rank that repeats a call receives the same result.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from paramserver.worker.errors import InvalidArgument
 
 
 class AllRanks:
-    """Replaces the ranks and the collective methods of a single-process `Accelerator`, and forwards everything else."""
+    """Wraps an `Accelerator`. It overrides the rank attributes and collective methods, and forwards everything else."""
 
     def __init__(self, accelerator: Any, args: transformers.TrainingArguments, optimizer: DistributedOptimizer) -> None:
         self._accelerator, self._optimizer = accelerator, optimizer
@@ -39,7 +40,8 @@ class AllRanks:
             return [value]
         self._calls += 1
         found = self._optimizer.model.gather(value, step=self._step, key=f"accelerator {self._calls}")
-        # A rank is missing only in a repeated step, whose result is discarded, if it restarted past this call.
+        # A rank is missing if it restarted at a point after this call. That happens only while this rank repeats a step
+        # whose result is discarded, so it is safe to substitute this rank's own value.
         by_rank = dict(zip(found.ranks, found, strict=True))
         return [by_rank.get(rank, value) for rank in range(self.num_processes)]
 
@@ -60,7 +62,10 @@ class AllRanks:
         )
 
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
-        """The samples that fill up the last batch of an epoch are included, as they are in the loss."""
+        """Gather data from all ranks.
+
+        The samples that pad the last batch of an epoch are included, as they are in the loss.
+        """
         if self.num_processes == 1:
             return input_data
         if not use_gather_object and _has_only_tensors(input_data):

@@ -1,4 +1,8 @@
-"""Training arguments that report the launcher's ranks and device, but start no process group."""
+"""Defines `TrainingArguments` that take their rank and device from the launcher without starting a process group.
+
+A restarted worker could not rejoin a `torch.distributed` process group. Accelerate starts one when it sees the
+launcher's environment variables, so this module hides them while Accelerate initializes.
+"""
 
 from __future__ import annotations
 
@@ -37,30 +41,33 @@ _OF_THE_RUN = (
     "train_sampling_strategy",
     "warmup_steps",
 )
-"""The arguments of Transformers that change the result, other than those of the optimizer and the batches."""
+"""The arguments that affect the training result, apart from the settings of the optimizer and the batches."""
 
 _hidden: dict[str, str] = {}
-"""The launcher's variables while they are removed from the environment."""
+"""Holds the launcher's variables while `launcher_hidden` has removed them from the environment."""
 
 
 class TrainingArguments(transformers.TrainingArguments):
-    """`transformers.TrainingArguments` that never start a process group. All arguments are the same.
+    """A subclass of `transformers.TrainingArguments` that takes the same arguments but never starts a process group.
 
     `process_index`, `local_process_index` and `world_size` come from the launcher's environment.
 
     Raises:
-        InvalidArgument: an option such as `deepspeed` or `fsdp` is not supported. The error names it.
+        InvalidArgument: An option such as `deepspeed` or `fsdp` is not supported. The error names the option.
     """
 
     def __post_init__(self) -> None:
         check_arguments(self)
         with launcher_hidden():
             super().__post_init__()
-            _ = self.device  # creates Accelerate's state
+            _ = self.device  # reading this property creates Accelerate's state
         assign_rank(self)
 
     def main_process_first(self, local: bool = True, desc: str = "work") -> contextlib.AbstractContextManager[None]:
-        """Raises FailedPrecondition with several ranks, because a rank that restarts alone cannot pass a barrier."""
+        """Do nothing if there is one rank, and raise FailedPrecondition if there are several.
+
+        Ordering the ranks would need a barrier, and a rank that restarts alone would wait at that barrier forever.
+        """
         if self.world_size > 1:
             raise FailedPrecondition(
                 f"main_process_first() cannot order the ranks for {desc}, because there are no barriers",
@@ -70,7 +77,7 @@ class TrainingArguments(transformers.TrainingArguments):
 
 
 def settings_of(args: transformers.TrainingArguments) -> dict[str, Any]:
-    """The arguments that distinguish two trials, including all that a subclass adds."""
+    """Return the arguments that distinguish one experiment from another, including all fields that a subclass adds."""
     stock = {field.name for field in dataclasses.fields(transformers.TrainingArguments)}
     added = [field.name for field in dataclasses.fields(args) if field.name not in stock]
     return {name: getattr(args, name, None) for name in (*_OF_THE_RUN, *added)}
@@ -100,7 +107,10 @@ def launcher_hidden() -> Iterator[None]:
 
 
 def assign_rank(args: transformers.TrainingArguments) -> None:
-    """Make the arguments report the launcher's ranks, while Accelerate itself remains a single process."""
+    """Set the rank, world size and device of `args` from the launcher.
+
+    Accelerate itself still sees a single process.
+    """
     device = args.device
     if args.distributed_state.distributed_type != DistributedType.NO:
         raise FailedPrecondition(
@@ -117,6 +127,7 @@ def assign_rank(args: transformers.TrainingArguments) -> None:
         backend.set_device(device)
         args.distributed_state.device = vars(args)["_setup_devices"] = device
         args._n_gpu = 1
-    args.distributed_state = state = copy.copy(args.distributed_state)  # a copy does not share Accelerate's state
+    # Modify a copy, so that Accelerate's shared state stays unchanged.
+    args.distributed_state = state = copy.copy(args.distributed_state)
     state.num_processes, state.process_index = ranks, rank
     state.local_process_index = rank if local_rank is None else local_rank

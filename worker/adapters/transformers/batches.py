@@ -1,4 +1,7 @@
-"""Batches that depend only on the seed, the epoch, their position and the rank."""
+"""Samples and loads training batches reproducibly, so that a restarted worker sees the same data.
+
+A batch depends only on the seed, the epoch, the batch's position in the epoch, and the rank.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class _Indices(list[Any]):
 
 
 class RankBatchSampler:
-    """A batch sampler that yields the batches that Accelerate gives this rank under DDP."""
+    """A batch sampler that yields the same batches that Accelerate would give this rank under DDP."""
 
     def __init__(self, batches: Any, args: transformers.TrainingArguments) -> None:
         self._seed, self._rank, self._epoch = data_seed(args), args.process_index, 0
@@ -52,8 +55,11 @@ class RankBatchSampler:
 
 
 class SeededDataset:
-    """Loads and collates each batch with its own seed. Random masking or augmentation is then the same after a
-    restart, however far the loader's worker processes have read ahead."""
+    """Wraps a dataset, and loads and collates each batch with the batch's own seed.
+
+    Random masking or augmentation is then the same after a restart, no matter how far the loader's worker processes
+    have read ahead.
+    """
 
     def __init__(self, dataset: Any, collate: Callable[[list[Any]], Any]) -> None:
         self._dataset = dataset

@@ -1,4 +1,7 @@
-"""The state of the Trainer's loop that is stored with every step."""
+"""Saves and restores the state of the Hugging Face Trainer's loop.
+
+The servers store this state with every step, so a restarted worker can resume in the middle of an epoch.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ if TYPE_CHECKING:
     from transformers import Trainer
 
 LOG_ENTRIES_KEPT = 200
-"""How many entries of `TrainerState.log_history` survive a restart. They are stored with every step."""
+"""The number of recent entries of `TrainerState.log_history` that are stored with each step and survive a restart."""
 
 _STATE_FIELDS = (
     "epoch",
@@ -30,14 +33,14 @@ _COUNTERS = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos")
 
 
 class TrainerProgress:
-    """The state of the training loop that is stored with every step."""
+    """Provides the Trainer's `state_dict` and `load_state_dict` for `DistributedOptimizer.track`."""
 
     def __init__(self, trainer: Trainer, batches_per_epoch: int) -> None:
         self._trainer = trainer
         self._batches_per_epoch = batches_per_epoch
         self.epoch = 0
         self.batches = 0
-        """How many batches of this epoch were fetched."""
+        """The number of batches fetched so far in this epoch."""
 
     def _layout(self) -> dict[str, int]:
         args = self._trainer.args
@@ -90,7 +93,7 @@ class TrainerProgress:
 
 
 def _metrics_of(trainer: Trainer) -> dict[str, Any]:
-    """The values that a trainer of TRL collects between two log entries, by mode and name."""
+    """Return the metrics that a TRL trainer has collected since its last log entry, by mode and name."""
     from_trl = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)
     metrics = getattr(trainer, "_metrics", {}) if from_trl else {}
     return {mode: values for mode, values in metrics.items() if isinstance(values, dict)}

@@ -1,4 +1,7 @@
-"""Ports subclasses of the Trainer and of its arguments, by inserting our classes into their bases."""
+"""Makes third-party subclasses of `Trainer` and `TrainingArguments` use the parameter servers.
+
+`fault_tolerant` creates a new class that inherits from both the third-party class and this package's class.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +25,15 @@ _MUST_CALL_SUPER = (
     "get_batch_samples",
     "set_initial_training_values",
 )
-"""An override that replaces one of these methods would train alone, or resume at another batch."""
+"""The methods whose overrides must call `super()`. Otherwise, a rank would train alone or resume at the wrong batch."""
 
 
 def fault_tolerant(*classes: type) -> Any:
-    """Port subclasses of `transformers.Trainer` and `transformers.TrainingArguments`, such as those of TRL.
+    """Create fault-tolerant versions of subclasses of `transformers.Trainer` and `transformers.TrainingArguments`.
 
-    The ported trainer behaves as if it had been derived from `paramserver.transformers.Trainer`, and also accepts its
-    arguments `name`, `servers` and `optimizer_options`. The original classes are not changed.
+    Use this function for trainers such as those of TRL. The new trainer class behaves as if it were derived from
+    `paramserver.transformers.Trainer`. It also accepts the arguments `name`, `servers` and `optimizer_options`. The
+    original classes are not changed.
 
     Example:
         ```python
@@ -37,13 +41,14 @@ def fault_tolerant(*classes: type) -> Any:
         ```
 
     Args:
-        *classes: The classes of trainers and of their arguments.
+        *classes: Subclasses of `transformers.Trainer` or `transformers.TrainingArguments`.
 
     Returns:
-        The ported classes in the same order, or a single class if one was passed.
+        The new classes in the same order, or a single class if one was passed.
 
     Raises:
-        InvalidArgument: A class is of another kind, or replaces the training loop. The error names the method.
+        InvalidArgument: An argument is not such a subclass, or it overrides a method of the training loop without
+            calling `super()`. The error names the method.
     """
     for one in classes:
         if not (isinstance(one, type) and issubclass(one, transformers.Trainer | transformers.TrainingArguments)):
@@ -67,7 +72,7 @@ def _trainer(original: Any) -> type:
     @functools.wraps(original.__init__)
     def construct(self: Any, *positional: Any, **keywords: Any) -> None:
         self._given = {key: keywords.pop(key) for key in _OPTIONS if key in keywords and key not in own}
-        with launcher_hidden():  # the subclass may create arguments, or Accelerate's state
+        with launcher_hidden():  # The subclass's constructor may create TrainingArguments or initialize Accelerate.
             original.__init__(self, *positional, **keywords)
 
     return _derived(original, (original, Trainer), __init__=construct)
@@ -92,11 +97,15 @@ def _arguments(original: Any) -> type:
         return TrainingArguments
 
     def reduce(self: Any, _protocol: int) -> Any:
-        """A checkpoint's `training_args.bin` names the original class, because pickle cannot import this one."""
+        """Pickle the arguments as the original class, because the generated class cannot be imported.
+
+        This applies to `training_args.bin` in checkpoints.
+        """
         kind = original if type(self) is ported else type(self)
         return object.__new__, (kind,), self.__getstate__()
 
-    fields = original.__dataclass_fields__  # otherwise a further dataclass would get the defaults of Transformers
+    # Without these fields, a dataclass derived from the new class would get the defaults of Transformers.
+    fields = original.__dataclass_fields__
     ported = _derived(original, (TrainingArguments, original), __reduce_ex__=reduce, __dataclass_fields__=fields)
     return ported
 

@@ -1,8 +1,10 @@
-"""A `Trainer` that trains through the servers and resumes from them.
+"""Defines a Hugging Face `Trainer` that trains through the parameter servers and resumes from them.
 
-Accelerate runs as a single process on every rank, so there is no process group and no DDP wrapper. This package does
-what they would do: it shards the batches, and combines losses and metrics with `Model.gather`. The training loop
-remains that of Transformers. A step begins in `get_batch_samples`, which is where a restarted worker resumes.
+Accelerate runs as a single process on every rank, so there is no process group and no DDP wrapper. Instead, this
+package shards the batches itself, and combines losses and metrics with `Model.gather`.
+
+The training loop is still the one in Transformers. Each step begins in `get_batch_samples`, which is also where a
+restarted worker resumes.
 """
 
 from __future__ import annotations
@@ -50,11 +52,11 @@ _PRIVATE_METHODS_OF_A_STEP = ("_clip_grad_norm", "_get_grad_norm", "_track_num_i
 class Trainer(transformers.Trainer):
     """A fault-tolerant, data-parallel replacement for `transformers.Trainer`.
 
-    The servers average and clip the gradients and run the optimizer. `train()` resumes at the servers' step, with the
-    data position, the random state, the scheduler and the `TrainerState` that this rank had there.
+    The servers average and clip the gradients and run the optimizer. `train()` resumes at the servers' current step. It
+    restores this rank's data position, random state, scheduler and `TrainerState` from that step.
 
     Attributes:
-        name: the model's name on the servers.
+        name: The model's name on the servers.
     """
 
     accelerator: Any
@@ -76,17 +78,21 @@ class Trainer(transformers.Trainer):
     ) -> None:
         """Create the trainer. It connects to the servers in `train()`.
 
+        Arguments that are not described here are the same as for `transformers.Trainer`.
+
         Args:
-            model: as for `transformers.Trainer`, like all arguments that are not listed here.
-            args: `paramserver.transformers.TrainingArguments`. Those of Transformers are accepted unless they have
-                started a process group.
-            name: the model's name on the servers; the same name resumes. None uses the last part of `output_dir`.
-            servers: as for `paramserver.connect`, or a `paramserver.Client`. None reads the environment.
-            optimizer_options: passed to `paramserver.torch.DistributedOptimizer`, such as `local_update` or `codec`.
+            model: The model to train.
+            args: A `paramserver.transformers.TrainingArguments`. A `transformers.TrainingArguments` is also accepted if
+                it has not started a process group.
+            name: The model's name on the servers. If the model exists, training resumes. The default is the last
+                component of `output_dir`.
+            servers: The servers' addresses, or a `paramserver.Client`. None reads `PARAMSERVER_SERVERS`.
+            optimizer_options: Arguments for `paramserver.torch.DistributedOptimizer`, such as `local_update` or
+                `codec`.
 
         Raises:
-            InvalidArgument: an option is not supported. The error names it.
-            FailedPrecondition: a process group was started, or this version of Transformers is not supported.
+            InvalidArgument: An option is not supported. The error names the option.
+            FailedPrecondition: A process group was started, or this version of Transformers is not supported.
         """
         for method in (*_PRIVATE_METHODS, *_PRIVATE_METHODS_OF_A_STEP):
             if not hasattr(transformers.Trainer, method):
@@ -96,7 +102,8 @@ class Trainer(transformers.Trainer):
                 )
         if not transformers.__version__.startswith(f"{TESTED_VERSION}."):
             log.warning("the Trainer is tested with transformers %s, not %s", TESTED_VERSION, transformers.__version__)
-        given = getattr(self, "_given", {})  # by `fault_tolerant`, past the constructor of a subclass
+        # `fault_tolerant` passes these options in `_given`, because a subclass's constructor does not forward them.
+        given = getattr(self, "_given", {})
         name, servers = given.get("name", name), given.get("servers", servers)
         optimizer_options = given.get("optimizer_options", optimizer_options)
         of_subclass = set(vars(self))
@@ -126,16 +133,17 @@ class Trainer(transformers.Trainer):
         """Train the model, or resume training if the servers already have a model of this name.
 
         Args:
-            resume_from_checkpoint: not needed. If it is given, the checkpoint must be of the servers' step.
-            trial: not supported.
+            resume_from_checkpoint: Not needed for resuming. If it is given, the checkpoint's step must equal the
+                servers' step.
+            trial: Not supported.
 
         Returns:
             A `TrainOutput`, as in Transformers.
 
         Raises:
-            InvalidArgument: the optimizer, the data set or the sampler is not supported.
-            FailedPrecondition: the checkpoint, the arguments or the data do not match the run on the servers.
-            DeadlineExceeded: another rank or the servers did not respond in time.
+            InvalidArgument: The optimizer, the data set or the sampler is not supported.
+            FailedPrecondition: The checkpoint, the arguments or the data do not match the run on the servers.
+            DeadlineExceeded: Another rank or the servers did not respond in time.
         """
         if trial is not None:
             raise InvalidArgument(
@@ -161,7 +169,7 @@ class Trainer(transformers.Trainer):
         return self._distributed
 
     def _changed_attributes(self) -> dict[str, Any]:
-        """The numbers that a subclass keeps as attributes and has changed during training, such as counters."""
+        """Return the numeric attributes of a subclass, such as counters, that have changed during training."""
         pairs = ((key, old, vars(self).get(key)) for key, old in (self._initial_attributes or {}).items())
         return {key: new for key, old, new in pairs if type(new) in (bool, int, float) and new is not old}
 
@@ -184,12 +192,13 @@ class Trainer(transformers.Trainer):
             prefetch_factor=stock.prefetch_factor,
             persistent_workers=stock.persistent_workers,
             multiprocessing_context=stock.multiprocessing_context,
-            # Persistent workers draw a seed only once per process, which must not affect the global generator.
+            # A loader with persistent workers draws its seed only once, and again after a restart. A separate generator
+            # keeps that draw from changing the global random state.
             generator=torch.Generator() if stock.persistent_workers else None,
         )
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
-        """As in Transformers. Raises InvalidArgument for a data loader that is not sharded by this class."""
+        """Call the base method. Raises InvalidArgument if this class did not shard the data loader."""
         if not isinstance(getattr(dataloader, "batch_sampler", None), RankBatchSampler):
             raise InvalidArgument(
                 "get_train_dataloader() was overridden, so every rank could receive the same batches",
@@ -223,8 +232,9 @@ class Trainer(transformers.Trainer):
         return self._progress.epoch, self._progress.batches
 
     def _connect(self) -> DistributedOptimizer:
-        check_no_tables(self.model, "the Trainer")  # its checkpoints would lack the rows
-        self.create_optimizer()  # an override may set the attribute without returning it
+        # The Trainer's checkpoints would not contain the rows of embedding tables.
+        check_no_tables(self.model, "the Trainer")
+        self.create_optimizer()  # An override may set `self.optimizer` without returning it.
         stock = self.optimizer
         self.optimizer = self._distributed = optimizer = DistributedOptimizer(
             stock,
@@ -253,7 +263,8 @@ class Trainer(transformers.Trainer):
         for adapter, config in getattr(self.model, "peft_config", {}).items():
             numbers = {key: value for key, value in vars(config).items() if isinstance(value, int | float)}
             settings |= {f"{key} of the adapter {adapter!r}": value for key, value in numbers.items()}
-        run.note({"warmup_steps": settings.pop("warmup_steps", None)})  # it may grow when a run is extended
+        # `warmup_steps` is only recorded and not required to match, because it may grow when a run is extended.
+        run.note({"warmup_steps": settings.pop("warmup_steps", None)})
         run.require_hyperparameters()
         run.expect({DATA: data_digest(self.train_dataset), **settings})
         if finished:
@@ -276,7 +287,8 @@ class Trainer(transformers.Trainer):
             )
 
     def _prepare_for_training(self, *positional: Any, **keywords: Any) -> Any:
-        created, self._created_lr_scheduler = self._created_lr_scheduler, False  # keeps the tracked scheduler
+        # Clear the flag, so that Transformers does not replace the scheduler that the optimizer tracks.
+        created, self._created_lr_scheduler = self._created_lr_scheduler, False
         try:
             return super()._prepare_for_training(*positional, **keywords)
         finally:
@@ -286,7 +298,8 @@ class Trainer(transformers.Trainer):
         train_dataloader.batch_sampler.set_epoch(epoch)
         if epoch != self._progress.epoch:
             self._progress.epoch, self._progress.batches = epoch, 0
-        # Transformers skips the batches that are done only if a checkpoint is named. It reads only the random state.
+        # Transformers skips completed batches only if it is given a checkpoint name. Any name works, because
+        # Transformers uses it only to call `_load_rng_state`, which does nothing here.
         keywords["resume_from_checkpoint"] = self.name
         self._all_ranks = AllRanks(self._local_accelerator, self.args, self._connected)
         with self._using(self._all_ranks):
@@ -301,12 +314,12 @@ class Trainer(transformers.Trainer):
             self.accelerator = before
 
     def _load_rng_state(self, checkpoint: str | None) -> None:
-        """`begin_step` restores the random state."""
+        """Do nothing, because `DistributedOptimizer.begin_step` restores the random state."""
 
-    # --- a step
+    # --- the training step
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> tuple[list[Any], Any]:
-        """Begin a step and return its batches, with the number of labels of all ranks. Raises DeadlineExceeded."""
+        """Begin a step, and return its batches and the total number of labels on all ranks. Raises DeadlineExceeded."""
         self._connected.begin_step()
         self._all_ranks.begin_step(self.state.global_step)
         batches, labels = super().get_batch_samples(epoch_iterator, num_batches, device)
@@ -320,18 +333,18 @@ class Trainer(transformers.Trainer):
             counts = self._gather(state.num_input_tokens_seen - before, state.global_step, "inputs")
             state.num_input_tokens_seen = before + sum(counts)
         if labels is not None and self.args.average_tokens_across_devices and self.args.n_gpu > 1:
-            # With DataParallel, Transformers multiplies the loss by the number of GPUs, but not by that of the ranks.
+            # With DataParallel, Transformers multiplies the loss by the number of GPUs, but not by the number of ranks.
             labels = labels / self.args.world_size
         return batches, labels
 
     def _track_num_input_tokens(self, inputs: Any) -> None:
-        """`get_batch_samples` has counted them."""
+        """Do nothing, because `get_batch_samples` has already counted the tokens."""
 
     def _clip_grad_norm(self, model: Any) -> None:
-        """The servers clip the mean gradient."""
+        """Do nothing, because the servers clip the mean gradient."""
 
     def _get_grad_norm(self, model: Any, grad_norm: Any = None) -> None:
-        """The norm is known only after the step."""
+        """Return None, because the norm is known only after the step."""
 
     # --- logging, evaluation and checkpoints
 
@@ -356,29 +369,38 @@ class Trainer(transformers.Trainer):
                 return super()._evaluate(*positional, **keywords)
 
     def evaluation_loop(self, *positional: Any, **keywords: Any) -> Any:
-        """As in Transformers, but every rank evaluates all batches, also when a callback evaluates during training."""
+        """Evaluate all batches on every rank.
+
+        This also applies when a callback starts an evaluation during training.
+        """
         with self._using(self._local_accelerator):
             return super().evaluation_loop(*positional, **keywords)
 
     def _save_checkpoint(self, *positional: Any, **keywords: Any) -> None:
         self._combine_totals()
         super()._save_checkpoint(*positional, **keywords)
-        # This also makes the other ranks wait until the checkpoint is complete, because they may load it at the end.
+        # The gather also makes the other ranks wait until the checkpoint is complete. They may load it when training
+        # ends.
         state = self.state
         state.best_model_checkpoint = self._gather(state.best_model_checkpoint, state.global_step - 1, "saved")[0]
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        """The servers store both. A file without the moments would only appear to be complete."""
+        """Do nothing, because the servers store the optimizer and the scheduler.
+
+        A local optimizer file would look complete, but would lack state such as Adam's moments.
+        """
 
     def _save_rng_state(self, output_dir: str) -> None:
-        """The servers store the random state."""
+        """Do nothing, because the servers store the random state."""
 
     def _finalize_training(self, *positional: Any, **keywords: Any) -> Any:
-        self._connected._participant.check_run(RunIdentity.check_finished)  # a run may have stopped early
-        self._connected.flush()  # before the best model replaces the last one
+        # Check here too, because a run that stopped early is finished before it reaches `max_steps`.
+        self._connected._participant.check_run(RunIdentity.check_finished)
+        self._connected.flush()  # Finish the last step before Transformers loads the best model.
         if steps := self.state.global_step:
             self._combine_totals()
-            # Transformers divides by the steps of this process, but the total includes those before a restart.
+            # Transformers divides the total loss by the number of steps that this process ran. The total also includes
+            # the steps before a restart, so scale it down to get the correct mean.
             share = (steps - self._initial_global_step) / steps
             self._total_loss_scalar = (self._total_loss_scalar + self._tr_loss.item()) * share
             self._tr_loss.zero_()
@@ -386,7 +408,10 @@ class Trainer(transformers.Trainer):
 
 
 class _Sections(transformers.TrainerCallback):
-    """Tells the "paramserver" backend of `torch.distributed` where the code that a restart repeats begins."""
+    """Reports the start of each epoch and the end of training to the "paramserver" backend of `torch.distributed`.
+
+    The backend uses these events to identify the collective calls that a restarted worker repeats.
+    """
 
     def __init__(self, optimizer: DistributedOptimizer) -> None:
         self._model = optimizer.model
