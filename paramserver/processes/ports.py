@@ -19,7 +19,7 @@ class ReservedPorts:
     host = "127.0.0.1"
 
     def __init__(self, count: int, preferred: Sequence[int] = ()) -> None:
-        """Reserve the `preferred` ports, if given. Any free port replaces a preferred port that is in use."""
+        """Reserve the `preferred` ports, if given. If a preferred port is in use, reserve a free port instead."""
         self._sockets: list[socket.socket] = []
         try:
             for index in range(count):

@@ -140,7 +140,10 @@ class VersionFollower:
         return None
 
     def _reconnect(self) -> None:
-        """Switch to a new client if it finds a different cluster. A client reconnects to its own cluster itself."""
+        """Open a new client, and switch to it if the servers now form a different cluster.
+
+        If the cluster is the same, keep the current client, which reconnects automatically.
+        """
         if self._ended.is_set():
             return
         with contextlib.suppress(ParameterServerError), contextlib.ExitStack() as unused:

@@ -61,7 +61,7 @@ class Counts:
 
     Attributes:
         rejected: Gradients that raised `NonFinite` or `NormTooLarge`.
-        skipped: Gradients that were not finite and made their step change nothing.
+        skipped: Gradients that caused their step to be skipped, because they contained a non-finite value.
         clipped: Gradients that were scaled down to `clip_norm`.
     """
 
@@ -128,8 +128,8 @@ class GradientPreparer:
     def piecewise(self) -> bool:
         """Whether blocks may be sent before the gradient is complete.
 
-        They may not if the norm has a limit, or if one non-finite value skips the step in all blocks (S10
-        whole-gradient-decisions).
+        This is false if the norm has a limit, or if the model's policy is to skip a step that has a non-finite value.
+        Both decisions affect all blocks, so they need the complete gradient (S10 whole-gradient-decisions).
         """
         whole = self._norms.clip, self._norms.reject
         return whole == (None, None) and self._layout.spec.non_finite is not NonFinite.SKIP

@@ -43,8 +43,8 @@ def bounded(age_ms: int) -> Consistency:
     """Return a consistency level with bounded staleness, for `Model.pull`.
 
     Each block includes every update that was acknowledged `age_ms` milliseconds before the call, or earlier. Any
-    replica usually responds immediately, even without a quorum until the limit has passed. `Tensors.age_ms` reports the
-    actual age.
+    replica can serve the read, usually immediately. Without a quorum, a replica still responds until its state is older
+    than `age_ms`. `Tensors.age_ms` reports the actual age.
 
     Args:
         age_ms: An integer from 1 to 86,400,000 (one day).

@@ -52,7 +52,10 @@ class Progress:
     def __init__(self, replica: ReplicaId, *, next_index: int) -> None:
         self.replica = replica
         self.contact = False
-        """The peer has responded since the last check-quorum, and is not forgetful."""
+        """Whether the peer has responded since the last check-quorum, and is not forgetful.
+
+        A peer is *forgetful* while it reports that it may have lost acknowledged entries.
+        """
         self.silence_ms = 0
         """The time since the peer's last response, or since this leadership began."""
         self.round = 0
@@ -64,7 +67,7 @@ class Progress:
         self.beat_index = next_index - 1
         """The value of `sent_index` when the last heartbeat was due."""
         self.commit_sent = 0
-        """The highest commit index that the peer was sent along with the entries up to that index."""
+        """The highest commit index sent to the peer. A request counts only up to the index at which it ends."""
         self.forget(next_index)
 
     def forget(self, next_index: int) -> None:
@@ -118,7 +121,10 @@ class Progress:
         self.untold_ms = 0
         """How long the peer has gone without being told of the latest commit."""
         self.streak = 0
-        """The number of commit announcements since the last extended wait expired (see `replication.STREAK`)."""
+        """The number of requests that were sent only to announce the commit index.
+
+        When it reaches `replication.STREAK`, the leader waits longer before the next announcement, which resets it.
+        """
 
     def wait_for_snapshot(self) -> None:
         self.state = ProgressState.SNAPSHOT
@@ -153,7 +159,7 @@ class Progress:
             while self.window and self.window[0][0] <= index:
                 self.window_bytes -= self.window.popleft()[1]
         if self.state is ProgressState.REPLICATE:
-            # A late response to a request from before the probe may report more than the probe assumed.
+            # A delayed response to a request sent before the probe can move `match_index` to `next_index` or beyond.
             self.next_index = max(self.next_index, self.match_index + 1)
         elif self.state is ProgressState.PROBE and self.match_index >= self.next_index - 1 and (probed or news):
             self._replicate()

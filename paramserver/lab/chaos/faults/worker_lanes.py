@@ -33,7 +33,9 @@ def lane_trickle(scene: Scene, draw: Draw) -> Injection:
 
 def _strike(scene: Scene, draw: Draw, how: str, bytes_per_s: float | None = None) -> Injection:
     group, node = scene.leader(draw)
-    direction = tuple(DIRECTIONS)[draw.seed % 2]  # `draw.choice` would correlate the direction with the group.
+    # `draw.choice` restarts from the same seed on every access, and it has already picked the group. Using it again
+    # would correlate the direction with the group.
+    direction = tuple(DIRECTIONS)[draw.seed % 2]
     faults = scene.cluster.faults(node)
     scene.begins()
     lanes = scene.until(

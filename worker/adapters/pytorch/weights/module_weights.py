@@ -112,8 +112,8 @@ class ModuleWeights:
         The last layer comes first, because its gradient is ready first and blocks are sent in this order.
 
         If the model has parameter groups, parameters with a less common dtype come later, and frozen parameters come
-        after those. Few blocks then mix different kinds of parameter. The frozen parameters are sorted from small to
-        large, because one that shares a block with a trained parameter is copied in every step.
+        after those. Few blocks then mix different kinds of parameter. A frozen parameter that shares a block with a
+        trained parameter is copied in every step. To keep that copy small, the smallest frozen parameters come first.
         """
         frozen = set(self.frozen())
         elements: Counter[torch.dtype] = Counter()
