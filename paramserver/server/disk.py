@@ -50,8 +50,9 @@ class Disk:
     def cluster(self) -> ClusterIdentity:
         """Return the cluster identity against which incoming calls are checked.
 
-        It lists no data directories until this node is activated, because the node does not know before then which
-        instance of the cluster it will join.
+        A recreated cluster has the same id as the old one, so only the UUIDs of the data directories distinguish them.
+        The identity omits these UUIDs until this node is activated, which means that every member has stored its UUID.
+        Before then, the node does not know which of the clusters it will join.
         """
         folder = self.identity
         folders = {folder.uuid, *folder.peers.values()} if folder.activated else ()
@@ -127,7 +128,10 @@ def _moved(
 
 
 def _tell_damage(recovery: Recovery) -> None:
-    """Log the corruption that recovery found, and its consequences. Replicas that cannot run report that elsewhere."""
+    """Log the corruption that recovery found, and its consequences.
+
+    This skips replicas that are too corrupt to run, because the consensus runtime reports them.
+    """
     hit = {number: group for number, group in sorted(recovery.groups.items()) if group.damage}
     costs = "" if hit or recovery.damage else "; no needed data was lost"
     for warning in recovery.warnings:

@@ -243,7 +243,8 @@ class Saver:
                 updated = {block for block, version in enumerate(versions) if version == pinned}
                 with contextlib.suppress(Gone):  # training has resumed
                     blocks = await first_of(read(pinned - 1, updated), changed(versions))
-                    # The pin does not protect the tracked state of that step once training continues.
+                    # The pin does not cover step `pinned - 1`. If training resumed during the read, the servers may
+                    # have dropped the state that the ranks saved for that step, so check the versions again.
                     if blocks is not None and await reader.versions() == versions:
                         return blocks
 

@@ -1,7 +1,11 @@
 """A Paxos acceptor in phase 1: it promises a ballot, and serves its log to that ballot's proposer.
 
-Invariants: a promise is sent only once it is durable, and never by a forgetful replica (X1 durable-promises). The log
-does not change between a promise and the next leader or ballot, so every response describes the same log.
+Invariants:
+
+* A promise is sent only once it is durable. A forgetful replica, which may have lost acknowledged entries, never
+  promises (X1 durable-promises).
+* After a promise, the acceptor's log does not change until the acceptor follows a leader or adopts a higher ballot.
+  Every response to the proposer therefore describes the same log.
 """
 
 from __future__ import annotations

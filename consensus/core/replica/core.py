@@ -155,7 +155,8 @@ class ReplicaCore(ABC, Generic[E]):
         if reason:
             state.drop(reason)
             if reason == FROM_REMOVED and not isinstance(message, Removed):
-                # A sleeping group gets no ticks, so the rate limit on notices would never expire.
+                # Tell the sender that it was removed. These notices are rate-limited, but a sleeping (quiesced) group
+                # gets no ticks to advance its clock, so it must skip the limit.
                 self._reconfiguration.tell(message.sender, at_once=self._quiescence.asleep)
             return
         if self._election.is_foreign(message):
@@ -271,9 +272,10 @@ class ReplicaCore(ABC, Generic[E]):
     # --- leaving the group ------------------------------------------------------------------------------------------
 
     def _handle_removed(self, message: Removed) -> None:
-        """Stop if the notice refers to a configuration after the last one that this replica knows to be committed.
+        """Handle a notice that this replica was removed from the group.
 
-        Also stop if the local log confirms the removal. The notice's term is not adopted.
+        The notice names a committed configuration. Stop if it is newer than this replica's last committed
+        configuration, or if the local log confirms the removal. The notice's term is not adopted.
         """
         membership, commit_index = self._state.membership, self._commit.index
         if message.index > membership.committed(commit_index)[0] or membership.left(commit_index=commit_index):

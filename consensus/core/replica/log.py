@@ -241,8 +241,8 @@ class Log:
         """Stop writes in progress from marking entries above `last_index` as durable (bug: late_acknowledgement).
 
         Example: batch 5 is writing entries 8 to 10 when a new leader overwrites entry 9. When batch 5 completes,
-        `flushed` rises only to 8, because the new entry 9 is not on disk yet. This holds even if the same entries
-        return later.
+        `flushed` rises only to 8, because the new entry 9 is not on disk yet. The limit of 8 remains even if a later
+        leader sends the original entries 9 and 10 again.
         """
         for batch in self._writing:
             batch.last_index = min(batch.last_index, last_index)

@@ -10,8 +10,8 @@ and returns index 10 once a quorum responds to that round in term 2.
 Invariants:
 
 * Only a round that starts after the read arrives can confirm the read (bug: read_rides_on_an_old_round).
-* The leader's own term and round number identify the round. The reader's token does not (bug:
-  read_confirmed_by_its_own_number).
+* The leader identifies a round by its own term and round number. It never uses the token that the caller passed with
+  the read, because tokens can repeat (bug: read_confirmed_by_its_own_number).
 * The leader registers no read before it commits an entry of its own term, or during a leadership transfer (bug:
   read_before_own_commit).
 * Each read gets exactly one result (bug: reads_dropped_in_silence).

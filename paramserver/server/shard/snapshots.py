@@ -62,15 +62,18 @@ from paramserver.wire.protos import view_from_proto, view_to_proto
 from paramserver.wire.records import Record
 
 MAGIC_8 = b"PSSHARD\x08"
-"""Format 7 with revised tables. Older servers must reject it, because they would update those tables differently."""
+"""The same layout as format 7, used if a table follows the revised rules for FTRL, `admit_after` or expiry.
+
+Older servers must reject it, because they would update such a table differently.
+"""
 MAGIC_7 = b"PSSHARD\x07"
 MAGIC_6 = b"PSSHARD\x06"
 MAGIC_4 = b"PSSHARD\x04"
 MAGIC = b"PSSHARD\x03"
 MAGIC_2 = b"PSSHARD\x02"
-"""An older format without loaded or deleted models."""
+"""An older format that records neither which models were loaded from a checkpoint nor which were deleted."""
 MAGIC_1 = b"PSSHARD\x01"
-"""The oldest format, which also lacks holds, learning rate changes and pins."""
+"""The oldest format, which also lacks holds (`StepBarrier`), learning rate changes and pins."""
 SHARDS_MAX = 1 << 20
 """The maximum number of shards in a group. It limits the work that a corrupt count can cause."""
 PART_BYTES_MAX = 64 << 20
@@ -91,8 +94,8 @@ def dump(
 ) -> Iterator[Chunk]:
     """Capture the current state and return it as chunks, which any thread may consume later.
 
-    Each block's buffers stay borrowed until its chunks are consumed. A chunk counts as consumed when the next chunk is
-    requested.
+    The chunks share each block's buffers instead of copying them, so updates must not overwrite those buffers until
+    the block's chunks are consumed. A chunk counts as consumed when the next chunk is requested.
     """
     captured = [
         (one.info, list(zip(one.published, one.private, one.kept, one.staged, one.lend(snapshot_cost), strict=True)))
@@ -323,7 +326,10 @@ def _load_kept(reader: _Reader, shard: Shard, index: int) -> PinnedBlock:
 
 
 class _Reader:
-    """Reads exact byte counts from chunks of any size. It allocates at most one array beyond the data received."""
+    """Reads exact byte counts from chunks of any size.
+
+    Only `floats` allocates memory before the data arrives, and only for one array at a time.
+    """
 
     def __init__(self, chunks: Iterator[memoryview]) -> None:
         self._chunks = chunks

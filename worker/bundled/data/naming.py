@@ -98,7 +98,10 @@ def split_of(name: str) -> tuple[str | None, str]:
 
 
 def pairs(paths: Iterable[Path]) -> list[tuple[Path, Path | None]]:
-    """Pair each training path with the test (or else validation) sibling whose name is otherwise equal."""
+    """Pair each training path with its test path in the same directory, such as `x_train.npy` with `x_test.npy`.
+
+    If there is no test path, use the validation path. If there is neither, use None.
+    """
     named = {(path.parent, *split_of(path.name)): path for path in paths}
     return [
         (path, named.get((folder, "test", rest)) or named.get((folder, "val", rest)))
