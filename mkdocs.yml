@@ -26,6 +26,7 @@ plugins:
             docstring_style: google
             docstring_section_style: list
             docstring_options: {returns_multiple_items: false, returns_named_value: false}
+            extensions: [tools/docs_api.py]
             filters: ["!^_"]
             inherited_members: true
             line_length: 88
@@ -36,6 +37,7 @@ plugins:
             show_root_heading: true
             show_signature_annotations: true
             show_source: false
+            signature_crossrefs: true
             show_symbol_type_toc: true
 
 markdown_extensions:
@@ -150,6 +152,7 @@ nav:
           - reference/trainers.md
           - reference/jax.md
           - reference/aio.md
+          - reference/types.md
           - reference/errors.md
       - reference/commands.md
       - operate/limits.md

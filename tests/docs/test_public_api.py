@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import builtins
 import difflib
+import importlib
 import re
+import typing
 
 from paramserver.numerics.optimizers import OPTIMIZERS
 from tools import api
@@ -53,11 +56,36 @@ def test_timeouts_say_their_unit() -> None:
     assert [one.name for one in blocking if not re.search("second|as of|as in|future", one.doc, re.IGNORECASE)] == []
 
 
-def test_every_public_name_is_in_the_reference() -> None:
+def in_reference() -> set[str]:
     pages = "".join(page.read_text() for page in (api.ROOT / "docs/reference").glob("*.md"))
-    listed = set(re.findall(r"^::: (\S+)$", pages, re.MULTILINE))
+    return set(re.findall(r"^::: (\S+)$", pages, re.MULTILINE))
+
+
+def test_every_public_name_is_in_the_reference() -> None:
+    listed = in_reference()
     modules = {entry.name for entry in ENTRIES if entry.shown == entry.name}
     missing = [entry.name for entry in ENTRIES if not {entry.name, entry.name.rpartition(".")[0]} & listed]
     assert set(missing) <= modules, "add them to a page in docs/reference/"
     checked = {name for name in listed if name.rpartition(".")[0] in modules}
     assert checked <= {entry.name for entry in ENTRIES}, "these names are not exported, so `make docs` fails"
+
+
+def test_every_type_that_a_public_call_returns_is_in_the_reference() -> None:
+    returned = set()
+    for line in api.LOCK.read_text().splitlines():
+        # A line is either `call(arguments) -> type` or `property: type`.
+        if not line.startswith("class ") and (found := re.search(r"(?:\) -> |^[\w.]+: )(.*)$", line)):
+            returned |= set(re.findall(r"[A-Za-z_][\w.]*", found[1]))
+    ours = {name.rpartition(".")[2] for name in returned if not name.startswith(("np.", "npt.", "torch."))}
+    ours -= {*dir(builtins), *typing.__all__, "Array", "Flat", "T"}
+    assert {"Description", "Saved", "ModelSpec"} <= ours
+    listed = in_reference()
+    listed |= {entry.name for entry in ENTRIES if entry.name.rpartition(".")[0] in listed}
+    assert ours - {name.rpartition(".")[2] for name in listed} == set(), "add them to docs/reference/types.md"
+
+
+def test_the_returned_types_in_the_reference_exist() -> None:
+    """These entries name internal modules, so moving a class would otherwise break only `make docs`."""
+    for path in re.findall(r"^::: (\S+)$", (api.ROOT / "docs/reference/types.md").read_text(), re.MULTILINE):
+        module, _, name = path.rpartition(".")
+        assert getattr(importlib.import_module(module), name).__module__ == module
