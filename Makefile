@@ -175,12 +175,16 @@ demo: install ## Train, kill a leader, compare the bits; pass flags with ARGS="-
 	@$(BIN)/paramserver demo $(ARGS)
 
 .PHONY: bench
-bench: install ## Every benchmark of this project alone, figures as JSON
-	@for name in client_overhead codecs commit core_step failover overlap push_pull terms; do echo "== $$name"; $(BIN)/python -m benchmarks.$$name $(ARGS) || exit 1; done
+bench: install ## The short benchmarks that need no other system; prints JSON
+	@for name in codecs commit failover kernels push_pull; do echo "== $$name"; $(BIN)/python -m benchmarks.$$name $(ARGS) || exit 1; done
 
 .PHONY: bench-push-pull
-bench-push-pull: install install-peers ## Push and pull beside peers: every suite, tables and plots of docs/benchmarks (about 40 minutes)
+bench-push-pull: install install-peers ## Push and pull compared with other systems; rewrites the tables and charts (about 5 minutes)
 	@tools/bench_push_pull.sh $(ARGS)
+
+.PHONY: bench-failover
+bench-failover: install ## How long training stalls after a leader is lost; rewrites the table and chart (about 6 minutes)
+	@tools/bench_failover.sh
 
 .PHONY: bench-faults
 bench-faults: install install-peers ## The drill of docs/benchmarks/faults.md for us and for peers: kills and pauses, tables (about 15 minutes)

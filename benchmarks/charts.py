@@ -1,8 +1,6 @@
 """Draws the charts of docs/benchmarks from the stored results.
 
-    python -m benchmarks.charts
-
-Must not know: how anything is measured.
+python -m benchmarks.charts
 """
 
 from __future__ import annotations
@@ -19,7 +17,6 @@ from benchmarks.common.results import ROOT, stored
 from benchmarks.faults import report as faults
 from benchmarks.network import report as links
 from benchmarks.network import sizing
-from benchmarks.pushpull import report as push_pull
 from benchmarks.recipe import failures
 
 OURS, OTHER = "#1f6fb2", "#9aa3ab"
@@ -49,14 +46,13 @@ def overview() -> Figure:
     names = {system: system.replace(" every", "\nevery") for system in goodput["recovery"]}
     phases = {"no faults": "Training without faults", "with kills": "Training, a worker killed every 30 s"}
     for axes, (phase, title) in zip(panels, phases.items(), strict=False):
-        rates = {
-            name: goodput["measurements"][f"useful steps per minute, {phase}, {system}"]["mean"]
-            for system, name in names.items()
-        }
-        _bars(axes, rates, title, "useful steps per minute (higher is better)")
+        best = goodput["comparison"][phase]
+        ddp = f"DDP, checkpoint\nevery {best['interval']} steps" + "\n(calculated)" * best["calculated"]
+        rates = {"paramserver": best["paramserver"], ddp: best["ddp"]}
+        _bars(axes, rates, title, "mean useful steps per minute (higher is better)")
     panels[1].set_xlim(panels[0].get_xlim())
     stalls = {name: goodput["recovery"][system]["longest_stall_s"] for system, name in names.items()}
-    _bars(panels[2], stalls, "Longest stall after a worker is killed", "seconds (lower is better)", 1)
+    _bars(panels[2], stalls, "Longest stall after a worker is killed", "seconds (lower is better)", 2)
     steps: dict[str, float] = {}
     for row in stored("push_pull-figures")["rows"]:
         name = {("paramserver", 3): "paramserver", ("gloo", 1): "gloo all-reduce"}.get((row["system"], row["replicas"]))
@@ -100,13 +96,13 @@ def break_even() -> Figure:
 
 
 def failover() -> Figure:
-    figure, (axes,) = _figure(1, 1, 4.2, "How long training stalls when the leader changes")
+    figure, (axes,) = _figure(1, 1, 4.2, "How long training stalls when a leader is lost or changes")
     found = faults.series()
     for at, one in enumerate(found):
         first = at == 0
         axes.scatter(one.stalls_ms, [at] * len(one.stalls_ms), color=OURS, alpha=0.4, label="one fault" * first)
         axes.scatter(median(one.stalls_ms), at, color="black", marker="|", s=300, label="median" * first)
-        axes.annotate(f"{max(one.stalls_ms):.0f}", (max(one.stalls_ms), at), (7, -3), textcoords="offset points")
+        axes.annotate(f"{max(one.stalls_ms):,.0f}", (max(one.stalls_ms), at), (7, -3), textcoords="offset points")
     axes.set_yticks(range(len(found)), [f"{one.fault} ({one.workload})" for one in found])
     axes.invert_yaxis()
     axes.margins(0.07)
@@ -121,39 +117,6 @@ def commit() -> Figure:
     for axes, pair in zip(panels, pairs, strict=True):
         title = "{bytes:,} bytes, {in_flight} in flight".format(**pair[0])
         _bars(axes, {row["system"]: row["ops_per_s"] for row in pair}, title, "commits per second")
-    return figure
-
-
-def throughput() -> Figure:
-    figure, panels = _figure(1, 3, 2.8, "Push and pull of a 64 MB model in fp32", sharex=True)
-    rows = [row for row in stored("push_pull-lanes")["rows"] if (row["model_mb"], row["codec"]) == (64, "fp32")]
-    for axes, workers in zip(panels, (1, 2, 4), strict=True):
-        rates: dict[str, float] = {}
-        for row in sorted(rows, key=lambda row: row["system"]):
-            if row["workers"] == workers and row.get("log_codec", "fp32") == "fp32":
-                rates.setdefault(push_pull.label(row), row["mb_per_s"])
-        _bars(axes, rates, f"{workers} worker{'s' * (workers > 1)}", "MB/s, all workers")
-        axes.tick_params(labelleft=workers == 1)
-    return figure
-
-
-SWEEPS = (
-    ("workers", "workers", "workers (64 MB)"),
-    ("sizes", "model_mb", "model size, MB (1 worker)"),
-    ("groups", "groups", "data groups (64 MB, 2 workers)"),
-    ("delay", "delay_ms", "delay between nodes, ms (16 MB, 2 workers)"),
-)
-
-
-def scaling() -> Figure:
-    figure, panels = _figure(2, 2, 5.4, "Push and pull throughput, 3 replicas", sharey=True)
-    every = stored("push_pull-sweep")["rows"]
-    for axes, (sweep, key, what) in zip(panels, SWEEPS, strict=True):
-        rows = [row for row in every if (row["sweep"], row["system"]) == (sweep, "paramserver")]
-        bars = axes.bar([f"{row[key]:g}" for row in rows], [row["mb_per_s"] for row in rows], 0.6, color=OURS)
-        axes.bar_label(bars, fmt="{:,.0f}")
-        axes.margins(y=0.12)
-        axes.set(xlabel=what, ylabel="MB/s, all workers")
     return figure
 
 
@@ -177,7 +140,7 @@ def network() -> Figure:
     return figure
 
 
-CHARTS: tuple[Callable[[], Figure], ...] = (overview, break_even, failover, commit, throughput, scaling, network)
+CHARTS: tuple[Callable[[], Figure], ...] = (overview, break_even, failover, commit, network)
 
 if __name__ == "__main__":
     for draw in CHARTS:

@@ -1,6 +1,6 @@
 """How fast commands commit, and how long a change of leader is felt; etcd and PySyncObj beside it.
 
-    python -m benchmarks.commit --out benchmarks/results/commit.json
+    python -m benchmarks.commit --parts ours,etcd,pysyncobj,idle --out benchmarks/results/commit.json
 
 Three nodes as processes on loopback, fsync on; a client in another process; each command acknowledged. The state
 machine is an append-only counter behind the real log, transport and runtime (benchmarks/commits/server.py). Peers:

@@ -8,18 +8,24 @@ from __future__ import annotations
 import argparse
 import statistics
 import tempfile
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 import paramserver
 from benchmarks.common import machine, markdown, results
-from benchmarks.models import trained
+from paramserver.lab.simulation.reference import Block
+from paramserver.model.layout import Layout
 from paramserver.model.spec import NonFinite
+from paramserver.worker.bundled.training.config import TrainConfig, parse_optimizer
 from paramserver.worker.publish.compression import Compression
 from paramserver.worker.publish.contents import NamedTensors, packed
 from paramserver.worker.publish.export import export
 
 SEEDS = (1, 2, 3, 4, 5)
+STEPS = 400
 KINDS = {
     "none": Compression(),
     "--dtype bf16": Compression("bf16"),
@@ -30,9 +36,33 @@ KINDS = {
 }
 
 
+def trained(name: str, seed: int) -> tuple[Mapping[str, Any], Callable[[Mapping[str, Any]], float]]:
+    """Train a bundled network without servers. Return its weights and a function that measures held-out accuracy."""
+    ranks = 2
+    given: dict[str, Any] = {"seed": seed, "ranks": ranks, "network": name, "optimizer": parse_optimizer("adam", name)}
+    config = TrainConfig(servers="127.0.0.1:1", **given)
+    network, data, layout = config.build(), config.load(), Layout(config.spec())
+    sources = [TrainConfig(servers="127.0.0.1:1", rank=rank, **given).batches(data) for rank in range(ranks)]
+    images, labels = data.held_out_images(), data.held_out.labels
+    weights = layout.flatten(network.initial(seed))
+    block = Block(config.optimizer, weights)
+
+    def accuracy(of: Mapping[str, Any]) -> float:
+        return round(float((network.logits(of, images).argmax(axis=1) == labels).mean()), 4)
+
+    for step in range(STEPS):
+        total = np.zeros_like(weights)
+        for source in sources:
+            batch = source.make(step)
+            _, gradient = network.loss_and_gradient(layout.unflatten(weights), batch.images, batch.labels)
+            total += layout.flatten(gradient)
+        weights = block.update(weights, total / np.float32(ranks))
+    return layout.unflatten(weights), accuracy
+
+
 def measure(seed: int, path: Path) -> list[dict[str, Any]]:
-    *_, (step, arrays, accuracy) = trained("cnn", seed)
-    weights = paramserver.Weights(NamedTensors(packed(arrays, None, NonFinite.ALLOW).raw), step, 1, "")
+    arrays, accuracy = trained("cnn", seed)
+    weights = paramserver.Weights(NamedTensors(packed(arrays, None, NonFinite.ALLOW).raw), STEPS, 1, "")
     rows = []
     for flags, how in KINDS.items():
         export(weights, path, how)

@@ -1,6 +1,6 @@
 """How long workers stall when a data group's leader is killed with kill -9, again and again.
 
-    python -m benchmarks.failover --kills 200 --out benchmarks/results/failover.json
+    python -m benchmarks.failover --kills 200 --out failover.json
 
 Three servers, two workers that train on digits through the public API, on loopback, fsync on. Each time the leader of
 a data group that holds a part of the model is killed, training goes on without it, and it is brought back and catches

@@ -19,9 +19,9 @@ def headline(recipe: Result, figures: Result) -> str:
     links = stored("network")
     separate = network.speed_against_ddp(links, "training", training.LOCAL)
     colocated = network.speed_against_ddp(links, "training-colocated", training.REMOTE)
-    kills = [one for one in faults.series() if one.fault == faults.KILLED]
-    small = next(one.stalls_ms for one in kills if one.workload == "small model")
-    stalls = [stall for one in kills for stall in one.stalls_ms]
+    stalls = {(one.fault, one.workload): one.stalls_ms for one in faults.series()}
+    kills, large = (found for (fault, _), found in stalls.items() if fault == faults.KILLED)
+    silent = stalls[faults.PAUSED, faults.SMALL] + stalls[faults.CUT_OFF, faults.SMALL]
     return (
         f"- **Training.** A two-layer GPT-2 on two workers runs at {calm:.2f} times the speed of DDP, or {killed:.2f} "
         "times when a worker is killed every 30 s. DDP uses its best checkpoint interval in each case.\n"
@@ -32,8 +32,9 @@ def headline(recipe: Result, figures: Result) -> str:
         f"with AdamW and clipping runs at {separate:.2f} times the speed of DDP with six servers and "
         f"`local_update=True`, or {colocated:.2f} times with a server on each worker's host. The accelerator is "
         "emulated.\n"
-        f"- **Failover.** Killing the leader stalls a 17,226-parameter model for a median of {median(small):.0f} ms, "
-        f"and at worst {max(small):.0f} ms ({len(small)} kills). The worst of all {len(stalls)} kills in "
-        f"[{len(kills)} workloads](docs/benchmarks/faults.md), with models of up to 64 MB, is {max(stalls):.0f} ms. "
-        "Two of these workloads predate a fix for overlapping elections."
+        "- **[Failover](docs/benchmarks/faults.md).** When the leader's process is killed, a small model stalls for a "
+        f"median of {median(kills):.0f} ms, and at worst {max(kills):.0f} ms ({len(kills)} kills). A lost machine "
+        f"closes no connections, so it costs an election timeout: a median of {median(silent):.0f} ms, and at worst "
+        f"{max(silent):,.0f} ms ({len(silent)} leaders frozen or cut off). With a 64 MB model, the worst of "
+        f"{len(large)} kills costs {max(large):,.0f} ms."
     )

@@ -1,7 +1,7 @@
 """What a cluster does under ten times the load that it takes, or under workers that push as fast as they can.
 
-    python -m benchmarks.overload --seconds 120 --out benchmarks/results/overload.json
-    python -m benchmarks.overload --workers 8 --seconds 120 --out benchmarks/results/overload_workers.json
+    python -m benchmarks.overload --seconds 120 --out overload.json
+    python -m benchmarks.overload --workers 8 --seconds 120 --out overload_workers.json
     python -m benchmarks.overload --quick
 
 Three servers, fsync on, clients that use the public API alone. Without `--workers`: for a sixth of the time as many

@@ -2,7 +2,7 @@
 
     python -m benchmarks.protocols
 
-It runs the measurements of `benchmarks.commit` and `benchmarks.failover` on both protocols in turns, and writes
+It runs the measurements of `benchmarks.commit` on both protocols in turns, and writes
 benchmarks/results/protocols.json. `--parts` replaces only those parts of the stored result.
 docs/benchmarks/protocols.md describes the method.
 """
@@ -22,7 +22,7 @@ from typing import Any
 import numpy as np
 
 import paramserver
-from benchmarks import commit, failover
+from benchmarks import commit
 from benchmarks.commits import changes
 from benchmarks.commits.cluster import Servers
 from benchmarks.common import machine, markdown, results
@@ -63,14 +63,6 @@ def commit_gaps(folder: Path, options: argparse.Namespace) -> Samples:
     for number, protocol in enumerate(turns(2)):
         found = changes.kills(folder / str(number), options.kills // 2, protocol)
         add(samples, "Leader killed: gap in commits", protocol, *found["gaps_ms"])
-    return samples
-
-
-def training_stalls(_folder: Path, options: argparse.Namespace) -> Samples:
-    samples: Samples = {}
-    for protocol in turns(2):
-        kills, _, _ = failover.measure(options.kills // 2, 2, protocol=protocol)
-        add(samples, "Leader killed: stall in training", protocol, *(kill["stall_ms"] for kill in kills))
     return samples
 
 
@@ -129,17 +121,17 @@ def lagging_hub(cluster: Cluster, number: int, *, killed: bool) -> float | None:
 
 
 PARTS: dict[str, Callable[[Path, argparse.Namespace], Samples]] = {
-    part.__name__: part for part in (throughput, commit_gaps, training_stalls, partitions)
+    part.__name__: part for part in (throughput, commit_gaps, partitions)
 }
 
 
 def table(result: dict[str, Any]) -> str:
     rates, times = [], []
     for row, samples in result.get("throughput", {}).items():
-        raft, paxos = (statistics.median(samples[protocol]) for protocol in PROTOCOLS)
-        ranges = (f"{min(samples[one]):,.0f} to {max(samples[one]):,.0f}" for one in PROTOCOLS)
-        rates.append((row, len(samples["paxos"]), round(raft), round(paxos), round(paxos / raft, 2), *ranges))
-    faults = ("commit_gaps", "training_stalls", "partitions")
+        ratios = [paxos / raft for raft, paxos in zip(samples["raft"], samples["paxos"], strict=True)]
+        spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
+        rates.append((row, len(ratios), f"{statistics.median(ratios):.2f}", spread))
+    faults = ("commit_gaps", "partitions")
     for row, samples in (item for part in faults for item in result.get(part, {}).items()):
         for protocol in PROTOCOLS:
             found = samples[protocol]
@@ -149,7 +141,7 @@ def table(result: dict[str, Any]) -> str:
                 )
             else:
                 times.append((row, protocol, len(found), round(statistics.median(found), 1), max(found)))
-    head = ("Commands", "Runs", "Raft, commits/s", "Paxos, commits/s", "Ratio", "Range, Raft", "Range, Paxos")
+    head = ("Commands", "Runs", "Median throughput, Paxos / Raft", "Range")
     lines = [*markdown.grid(head, rates), ""] if rates else []
     lines += markdown.grid(("Fault", "Protocol", "Samples", "Median, ms", "Worst, ms"), times)
     return markdown.sourced(lines, result)

@@ -1,24 +1,13 @@
-"""How much goes through a replicated cluster when every step pushes a gradient and pulls the new weights, beside what
-others move unreplicated.
+"""Measures the throughput of a replicated cluster when every step pushes a gradient and pulls the new weights.
 
-    python -m benchmarks.push_pull --model-mb 64 --workers 1,2,4 --codec fp32 --replicas 3 \\
-        --peers torch-rpc,gloo,redis,ray --out FILE
+    python -m benchmarks.push_pull --model-mb 64 --workers 2,4 --peers torch-rpc,gloo,redis,ray --out FILE
 
-Loopback TCP, fsync on; worker processes that use the public API alone. MB/s by F2 model-bytes: bytes pushed and
-pulled, counted as fp32 model bytes, over wall time, summed over workers. A model of N MB has N * 2**20 bytes; MB/s and
-GB are powers of ten. CPU seconds are those of all server and worker processes. All systems of a case are started, with
-the same malloc environment, and take turns of a few seconds in several rounds; rows hold medians over rounds, and a
-ratio is the median over rounds of ours over theirs. A peer that is not installed is named in the result instead of its
-rows:
+docs/benchmarks/push-pull.md describes the method. The suite `figures` compares paramserver with other systems, `tls`
+measures the cost of encryption, and `stalls` measures event loop lag and failovers under full load. `--quick` only
+checks that a suite works. The result names any peer that is not installed. To install all of them, run:
 
     make install-peers
     apt-get install --no-install-recommends redis-server
-
-Suites: `figures` are the cases that are named, or without any those that targets are set for; `sweep` goes over
-workers, sizes, groups and delays; `tensors`, `pulls`, `memory`, `stalls` and `tls` ask what their files say. `--quick`
-goes through a suite in seconds, and measures nothing worth knowing.
-
-Owns the command line and the result's head. Must not know: how anything is measured.
 """
 
 from __future__ import annotations
@@ -37,17 +26,13 @@ from benchmarks.common import machine, results
 from benchmarks.pushpull.comparing import Found
 from benchmarks.pushpull.peers.known import PEERS
 from benchmarks.pushpull.profiling import profiled
-from benchmarks.pushpull.suites import figures, memory, pulls, stalls, sweep, tensors, tls
+from benchmarks.pushpull.suites import figures, stalls, tls
 from benchmarks.pushpull.trees import MALLOC
 from benchmarks.pushpull.turns import SETTLE_S, WARM_UP_MB, Effort
 from paramserver.numerics import kernels
 
 SUITES: dict[str, Callable[[argparse.Namespace, Effort], Found]] = {
     "figures": figures.run,
-    "sweep": sweep.run,
-    "tensors": tensors.run,
-    "pulls": pulls.run,
-    "memory": memory.run,
     "stalls": stalls.run,
     "tls": tls.run,
     "profile": profiled,
@@ -83,8 +68,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
 def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--suite", default="figures", choices=list(SUITES))
-    parser.add_argument("--parts", type=names(list(sweep.PARTS)), help="of the sweep: " + ",".join(sweep.PARTS))
-    parser.add_argument("--model-mb", type=numbers(1, 1 << 16), metavar="MB,...", help="of figures [64], memory, tls")
+    parser.add_argument("--model-mb", type=numbers(1, 1 << 16), metavar="MB,...", help="of figures [64], stalls, tls")
     parser.add_argument("--workers", type=numbers(1, 64), metavar="N,...", help="of figures [1,2,4], of tls [2]")
     parser.add_argument(
         "--codec", type=names(CODECS), metavar="CODEC,...", help="of figures [fp32]: " + ",".join(CODECS)

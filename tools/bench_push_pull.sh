@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# All suites of push and pull, then the tables and plots of docs/benchmarks. Flags go to every suite (--rounds 3). Wants
+# The throughput of push and pull, then the tables and plots of docs/benchmarks. Flags go to every suite (--rounds 5). Wants
 # the machine to itself. A suite that fails keeps its older result, and the rest is still made.
 set -u
 cd "$(dirname "$0")/.."
@@ -13,18 +13,9 @@ suite() {
     echo "== $name" >&2
     .venv/bin/python -m benchmarks.push_pull --suite "$name" --out "$out/push_pull-$name.json" "$@" >/dev/null || status=1
 }
-suite figures --peers torch-rpc,gloo,redis,ray "$@"
-suite tls "$@"
-suite tensors "$@"
-suite pulls "$@"
-suite memory "$@"
-suite sweep --peers torch-rpc "$@"
-echo "== adamw" >&2
-.venv/bin/python -m benchmarks.push_pull --optimizer adamw --workers 4 --peers torch-rpc,torch-rpc-fused --no-against-one \
-    --warm-up-mb 2560 --out "$out/push_pull-optimizer.json" "$@" >/dev/null || status=1
+suite figures --workers 2,4 --peers torch-rpc,gloo,redis,ray --rounds 3 --seconds 2 "$@"
+suite tls --rounds 3 --seconds 2 "$@"
 .venv/bin/python -m benchmarks.kernels --out "$out/kernels.json" >/dev/null || status=1
-echo "== terms" >&2
-.venv/bin/python -m benchmarks.terms --out "$out/terms.json" >/dev/null || status=1
 .venv/bin/python -m benchmarks.charts || status=1
 .venv/bin/python -m tools.tables write || status=1
 exit "$status"

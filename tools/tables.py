@@ -31,15 +31,12 @@ from benchmarks.tables import report as embedding_tables
 from tests.mutations import catalogue
 
 ROOT = Path(__file__).resolve().parents[1]
-PUSH_PULL = ROOT / "docs/benchmarks"
 BLOCK = re.compile(r"<!-- (\S+): begin -->\n(.*?)<!-- \1: end -->", re.DOTALL)
 
 
 BLOCKS: dict[str, Callable[[], str]] = {
     "headline": lambda: headline(stored("recipe"), stored("push_pull-figures")),
-    "ddp": lambda: report.ddp(stored("recipe"), stored("push_pull-figures")),
     "failover": faults.failover,
-    "soak": faults.soak,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "recovery": lambda: recovery.table(stored("recovery")),
     "tables-speed": lambda: embedding_tables.speed(stored("tables")),
@@ -47,17 +44,10 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "scale-resize": lambda: resizing(stored("scale")),
     "commit": lambda: commits.table(stored("commit")),
     "protocols": lambda: protocols.table(stored("protocols")),
-    "push-pull": lambda: push_pull.table(stored("push_pull-lanes")),
-    "push-pull-small": lambda: push_pull.table(stored("push_pull-small")),
-    "push-pull-optimizer": lambda: push_pull.table(stored("push_pull-optimizer")),
+    "push-pull": lambda: push_pull.table(stored("push_pull-figures")),
     "kernels": lambda: kernels.table(stored("kernels")),
-    "push-pull-peers": lambda: push_pull.peers(stored("push_pull-figures")),
     "push-pull-tls": lambda: push_pull.table(stored("push_pull-tls")),
     "push-pull-stalls": lambda: push_pull.table(stored("push_pull-stalls")),
-    "push-pull-tensors": lambda: push_pull.table(stored("push_pull-tensors")),
-    "push-pull-pulls": lambda: push_pull.table(stored("push_pull-pulls")),
-    "push-pull-memory": lambda: push_pull.table(stored("push_pull-memory")),
-    "push-pull-terms": lambda: push_pull.table(stored("terms")),
     **{f"diloco-{name}": lambda name=name: diloco.block(name, stored("diloco")) for name in diloco.BLOCKS},
     **{f"network-{name}": lambda make=make: make(stored("network")) for name, make in network.BLOCKS.items()},
     "lora": lambda: lora.table(stored("lora")),
@@ -65,17 +55,9 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "modes-throughput": lambda: modes.throughput(stored("modes")),
     "modes-tables": lambda: modes.tables(stored("modes")),
     "modes-accuracy": lambda: modes.accuracy(stored("modes")),
-    "overload": lambda: report.overload([stored("overload"), stored("overload_workers")]),
-    "client-overhead": lambda: report.client_overhead(stored("client_overhead")),
-    "overlap": lambda: report.overlap(stored("overlap")),
     "publish": lambda: report.publish(stored("publish")),
-    "credentials": lambda: report.credentials(stored("credentials")),
-    "scrapes": lambda: report.scrapes(stored("scrapes")),
     "many-models": lambda: report.many_models(stored("many_models")),
     "codecs": lambda: report.codecs(stored("codecs")),
-    "core-step": lambda: report.core_step(stored("core_step")),
-    "models": lambda: report.models(stored("models")),
-    "learned": lambda: report.learned(stored("models_learned")),
     "export": lambda: export.table(stored("export")),
     "gallery": lambda: gallery.page(stored("gallery")),
     "gallery-seeds": lambda: gallery.table(stored("gallery")),

@@ -23,24 +23,13 @@ def _cell(value: Any) -> str:
     return number(value) if isinstance(value, int | float) or value is None else str(value)
 
 
-def provenance(result: dict[str, Any]) -> str:
-    """The command and the machine behind a table. Where the command wrote its result says nothing about it."""
-    machine, versions = result["machine"], result["versions"] | result.get("peers", {})
-    seconds = f", {result['wall_s']} s in all" if "wall_s" in result else ""
-    named = ", ".join(f"{name} {version}" for name, version in versions.items() if isinstance(version, str))
-    command = re.sub(r" --out \S+", "", result["command"])
-    return (
-        f"`{command}`{seconds}; {machine['cpu']}, {machine['cores']} cores, {machine['memory_gb']} GB, "
-        f"Linux {machine['kernel']}; {named}."
-    )
-
-
 def source(result: dict[str, Any]) -> str:
-    """A shorter `provenance`: the command, the processor, and the versions of the other systems."""
+    """Return the line that names a result's command, paramserver version, processor and other systems."""
     machine, versions = result["machine"], result["versions"] | result.get("peers", {})
     others = "".join(f", {name} {version}" for name, version in versions.items() if name not in ("python", *PACKAGES))
     command = re.sub(r" --out \S+", "", result["command"])
-    return f"Source: `{command}` ({machine['cpu']}, {machine['cores']} cores{others})."
+    measured = f"paramserver {versions['paramserver']}, {machine['cpu']}, {machine['cores']} cores"
+    return f"Source: `{command}` ({measured}{others})."
 
 
 def sourced(lines: Iterable[str], result: dict[str, Any]) -> str:

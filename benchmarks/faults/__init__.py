@@ -1,1 +1,1 @@
-"""Claims about faults: what a cluster of ours, and its peers, lose and how long they stand still."""
+"""Measures how long faults stall paramserver and other systems, and which updates they lose."""

@@ -1,22 +1,17 @@
-"""What a leader change costs, from every stored run that measured it.
-
-Invariant: no run is left out because its worst case is worse. Must not know: how anything is measured.
-"""
+"""Summarizes how long training stalls after a leader change, over every stored run that measured it."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from statistics import median
-from typing import Any
 
-from benchmarks.common.markdown import grid
+from benchmarks.common.markdown import grid, sourced
 from benchmarks.common.results import stored
-from benchmarks.faults import claims
 from paramserver.lab.chaos.result import from_json
 
-KILLED = "Leader killed"
-LONG_STALL_MS = 750
-CHAOS_RUNS = ("chaos_kill_leader", "chaos_handed_over_and_silent", "faults_ours", "chaos_soak")
+KILLED, PAUSED, CUT_OFF = "Leader killed", "Leader frozen", "Leader cut off"
+SMALL = "small model"
+CHAOS_RUNS = ("chaos_kill_leader", "chaos_handed_over_and_silent", "faults_ours")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,16 +22,19 @@ class Series:
 
 
 def series() -> list[Series]:
-    kills, silent, drill = ([one for one in from_json(stored(name)).faults if one.valid] for name in CHAOS_RUNS[:3])
+    faults = [one for name in CHAOS_RUNS for one in from_json(stored(name)).faults if one.valid]
     loaded = next(row for row in stored("push_pull-stalls")["rows"] if "kills" in row)
+    transfers = [stall for one in faults for stall in one.parameters.get("stalls_ms", ())]
+
+    def stalls(kind: str) -> list[float]:
+        return [one.stall_ms for one in faults if one.kind == kind and one.stall_ms is not None]
+
     return [
-        Series(KILLED, "small model", [kill["stall_ms"] for kill in stored("failover")["kills"]]),
-        Series(KILLED, "chaos", claims.stalls(kills, "kill_leader")),
-        Series(KILLED, "chaos, comparison run", claims.stalls(drill, "kill_leader")),
-        Series(KILLED, "64 MB model", [kill["stall_ms"] for kill in loaded["kills"]]),
-        Series("Leader paused", "chaos", claims.stalls(silent, "pause_leader")),
-        Series("Leader's packets dropped", "chaos", claims.stalls(silent, "black_hole")),
-        Series("Planned transfer", "chaos", claims.transfers(silent)),
+        Series(KILLED, SMALL, stalls("kill_leader")),
+        Series(KILLED, f"{loaded['model_mb']} MB model", [kill["stall_ms"] for kill in loaded["kills"]]),
+        Series(PAUSED, SMALL, stalls("pause_leader")),
+        Series(CUT_OFF, SMALL, stalls("black_hole")),
+        Series("Planned transfer", SMALL, transfers),
     ]
 
 
@@ -45,21 +43,14 @@ def failover() -> str:
         [one.fault, one.workload, len(one.stalls_ms), round(median(one.stalls_ms)), round(max(one.stalls_ms))]
         for one in series()
     )
-    return "\n".join(grid(("Fault", "Workload", "Samples", "Median stall, ms", "Worst, ms"), rows))
-
-
-def soak() -> str:
-    """The kinds of fault with the longest stalls in the mixed run, and the checks of all chaos runs."""
-    kinds: dict[str, Any] = stored("chaos_soak")["summary"]["stall_ms"]
-    rows = [[f"`{kind}`", one["n"], round(one["p50"]), round(one["max"])] for kind, one in kinds.items()]
-    rows = sorted((row for row in rows if row[-1] > LONG_STALL_MS), key=lambda row: -row[-1])
 
     def total(key: str) -> int:
         return sum(stored(name)["summary"][key] for name in CHAOS_RUNS)
 
     checks = (
-        f"All stored chaos runs together injected {total('faults')} faults, with {total('lost')} lost updates, "
-        f"{total('duplicated')} duplicated updates, {total('stale_reads')} stale reads, {total('hangs')} hangs and "
-        f"{total('not_identical')} differences from the weights of a run without faults."
+        f"The runs of the small model had {total('lost')} lost updates, {total('duplicated')} duplicated updates, "
+        f"{total('stale_reads')} stale reads, {total('hangs')} hangs and {total('not_identical')} differences from the "
+        "weights of a run without faults."
     )
-    return "\n".join([*grid(("Fault", "Samples", "Median stall, ms", "Worst, ms"), rows), "", checks])
+    head = ("Fault", "Workload", "Samples", "Median stall, ms", "Worst, ms")
+    return sourced([*grid(head, rows), "", checks], stored(CHAOS_RUNS[0]) | {"command": "make bench-failover"})

@@ -40,9 +40,10 @@ def accuracy(result: dict[str, Any]) -> str:
 def tables(result: dict[str, Any]) -> str:
     if (row := result["rows"].get("tables")) is None:
         return "Not measured."
-    *_, peer = row["samples"].values()
-    lines = []
-    for system, found in row["samples"].items():
-        ratio = median(one / other for one, other in zip(found, peer, strict=True))
-        lines.append((system, len(found), f"{median(found):.2f}", f"{min(found):.2f}", f"{ratio:.2f}"))
-    return sourced(grid(("System", "Turns", "Median million rows/s", "Worst", "Ratio to torch RPC"), lines), row)
+    samples = row["samples"]
+    ratios = [one / other for one, other in zip(samples["paramserver, ASP"], samples["paramserver, BSP"], strict=True)]
+    found = (
+        f"In {len(ratios)} turns, ASP updates a median of {median(ratios):.2f} times as many rows per second as BSP "
+        f"({min(ratios):.2f} to {max(ratios):.2f})."
+    )
+    return sourced([found], row | {"peers": {}})

@@ -21,7 +21,7 @@ from paramserver.lab.cluster import wait_for
 from paramserver.lab.hosts import Hosts
 
 SETTING = Setting(workers=4, servers=3, model_mb=12, mbit=200, block_bytes=512 << 10)
-RELEASE = "8a74d9f"
+RELEASE, COMMIT = "0.2.0", "8a74d9f"
 STEPS = 3
 TRICKLE_MBIT = 0.2
 
@@ -30,9 +30,9 @@ Row = dict[str, Any]
 
 @contextmanager
 def old_release() -> Iterator[Mapping[str, str]]:
-    """The environment in which a process runs the previous release."""
+    """The environment in which a process runs that older release."""
     with tempfile.TemporaryDirectory() as directory:
-        with tarfile.open(ROOT / f"tests/compat/release-{RELEASE}.tar.xz") as stored:
+        with tarfile.open(ROOT / f"tests/compat/release-{COMMIT}.tar.xz") as stored:
             stored.extractall(directory, filter="data")
         yield {"PYTHONPATH": f"{directory}:{ROOT}", "PYTHONSAFEPATH": "1"}
 

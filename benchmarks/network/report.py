@@ -7,9 +7,9 @@ from statistics import median
 from typing import Any
 
 from benchmarks.common.markdown import grid, sourced
-from benchmarks.common.results import stored
 from benchmarks.network import sizing, training
 from benchmarks.network.steps import DEFAULT_BLOCKS, GLOO, OURS, TCP, TLS, UNCONTROLLED, Row
+from paramserver.admin.sizing import SERVER_BYTES_PER_S
 
 Result = dict[str, Any]
 COMPARED = ("4x3", "4x6", "8x8")
@@ -110,15 +110,13 @@ def large(_: Result) -> str:
     """64 workers and a model of 4 GB."""
     workers, model_gb, disk_gb_per_s, counts = 64, 4, 0.6, (16, 32, 48, 64)
     blocks = model_gb * 1e9 / (2 << 20)
-    # That figure is of one server among three, per GB that all three exchange with the workers.
-    gil_s_per_gb = 3 * stored("push_pull-stalls")["rows"][0]["interpreter_held_s_per_gb"]
     lines = []
     for gbit in (25, 100):
         transfer_s = model_gb * 8 / gbit
         ours = [sizing.expected(workers, servers, blocks) * transfer_s for servers in counts]
         lines.append((f"Links of {gbit} Gbit/s", *ours, sizing.HEADERS * sizing.ring_limit(workers) * transfer_s))
     disk = [sizing.DISK_WRITES * model_gb / servers / disk_gb_per_s for servers in counts]
-    cpu = [2 * workers * model_gb / servers * gil_s_per_gb for servers in counts]
+    cpu = [2 * workers * model_gb * 1e9 / servers / SERVER_BYTES_PER_S for servers in counts]
     lines += [("Disks that sync 600 MB/s", *disk, None), ("Server CPU (the GIL)", *cpu, None)]
     head = ("Seconds per step, by limit", *(f"{servers} servers" for servers in counts), "Ring all-reduce")
     table = grid(head, ([name, *(one and f"{one:.2f}" for one in times)] for name, *times in lines))

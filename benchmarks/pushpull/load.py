@@ -22,24 +22,19 @@ def main() -> None:
     parser.add_argument("--rank", type=int, required=True)
     parser.add_argument("--ranks", type=int, required=True)
     parser.add_argument("--elements", type=int, required=True)
-    parser.add_argument("--tensors", type=int, required=True)
     parser.add_argument("--codec", required=True)
     parser.add_argument("--log-codec", required=True)
     parser.add_argument("--transport", required=True)
-    parser.add_argument("--optimizer", required=True, choices=("sgd", "adam", "adamw"))
-    parser.add_argument("--block-kib", type=int, required=True)
-    parser.add_argument("--arrays", action="store_true")
+    parser.add_argument("--optimizer", required=True, choices=("sgd", "adamw"))
     parser.add_argument("--gate", type=Path, required=True)
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
-    shapes = shapes_of(options.elements, options.tensors)
+    shapes = {"weights": (options.elements,)}
     more: dict[str, Any] = {}
     if options.codec != "fp32":
         more |= {"codec": options.codec, "weights_codec": options.codec}
     if options.log_codec != "fp32":
         more["log_codec"] = options.log_codec
-    if options.block_kib:
-        more["block_bytes"] = options.block_kib << 10
     pace = Pace(options.gate, options.record)
     with paramserver.connect(options.servers, timeout=TIMEOUT_S, transport=options.transport) as client:
         model = client.model(
@@ -52,23 +47,11 @@ def main() -> None:
             **more,
         )
         draw = np.random.default_rng(SEED + options.rank)
-        values = {name: draw.standard_normal(shape, dtype=np.float32) for name, shape in shapes.items()}
-        gradient: Any = values
-        if not options.arrays:
-            gradient = model.buffer()
-            for name, value in values.items():
-                gradient[name][:] = value
-            del values
+        gradient = model.buffer()
+        gradient["weights"][:] = draw.standard_normal(options.elements, dtype=np.float32)
         weights = model.pull()
         for _ in pace.steps():
             model.push_pull(gradient, out=weights).result()
-
-
-def shapes_of(elements: int, tensors: int) -> dict[str, tuple[int, ...]]:
-    """So many tensors of equal size, the rest in the last."""
-    size = elements // tensors
-    sizes = [size] * (tensors - 1) + [elements - size * (tensors - 1)]
-    return {f"weights.{at}": (one,) for at, one in enumerate(sizes)}
 
 
 if __name__ == "__main__":

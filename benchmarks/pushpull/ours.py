@@ -22,18 +22,11 @@ CODEC_MISSING = "Client.model() takes no codec in this version, so only fp32 can
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OurOptions:
-    """`log_codec`: in which sums are logged and replicated; the case's codec is that of gradients and of weights coming
-    back. `arrays`: the gradient is handed over as a dictionary of arrays of the caller's own, not as a `buffer()`.
-    `optimizer` replaces the case's. `block_kib` 0: the default. `server_flags` are of every server."""
+    """The servers log and replicate sums in `log_codec`. The case's codec applies to gradients and weights."""
 
     replicas: int = 3
     log_codec: str = "fp32"
     transport: str = "auto"
-    tensors: int = 1
-    arrays: bool = False
-    optimizer: str = ""
-    block_kib: int = 0
-    server_flags: tuple[str, ...] = ()
     tls: bool = False
 
     @property
@@ -56,9 +49,6 @@ class Ours(System):
         self.variant = self.options.variant
         self._cluster: Cluster | None = None
 
-    def new_cluster(self, options: ServerOptions) -> Cluster:
-        return Cluster(self.options.replicas, folder=self.folder / "cluster", options=options)
-
     @property
     def cluster(self) -> Cluster:
         if self._cluster is None:
@@ -77,8 +67,8 @@ class Ours(System):
             environment |= secured.environment(self.certificates, secured.HOST)
             shown = secured.environment(self.certificates, secured.CLIENT)
             self.tree.environment |= shown
-        options = ServerOptions(flags=(*LEASE_FLAGS, *self.options.server_flags), environment=environment)
-        self._cluster = self.new_cluster(options)
+        options = ServerOptions(flags=LEASE_FLAGS, environment=environment)
+        self._cluster = Cluster(self.options.replicas, folder=self.folder / "cluster", options=options)
         with secured.shown(shown):
             self._cluster.start()
         self.children += self._cluster.servers.values()
@@ -88,11 +78,10 @@ class Ours(System):
     def start_rank(self, rank: int) -> None:
         case, options = self.case, self.options
         flags: list[object] = ["--servers", self.cluster.endpoints, "--rank", rank, "--ranks", case.workers]
-        flags += ["--elements", case.elements, "--tensors", options.tensors, "--codec", case.codec]
+        flags += ["--elements", case.elements, "--codec", case.codec]
         flags += ["--log-codec", options.log_codec, "--transport", options.transport]
-        flags += ["--optimizer", options.optimizer or case.optimizer, "--block-kib", options.block_kib]
+        flags += ["--optimizer", case.optimizer]
         flags += ["--gate", self.gate_file, "--record", self.record_file(rank)]
-        flags += ["--arrays"] if options.arrays else []
         self.module(f"load {rank}", "benchmarks.pushpull.load", *flags)
 
     def server_pids(self) -> list[int]:

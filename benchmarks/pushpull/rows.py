@@ -43,8 +43,6 @@ def row(one: Turns, **more: Any) -> Row:
     }
     if case.optimizer != "sgd":
         found["optimizer"] = case.optimizer
-    if system.note:
-        found["note"] = system.note
     return found
 
 
@@ -68,9 +66,4 @@ def ratios(ours: Turns, others: Sequence[Turns]) -> dict[str, float]:
         value = ratio(ours, other)
         if value is not None:
             found[f"{case.name}{ours.system.variant}_{against}"] = value
-        if other.system.is_bound:
-            cost = _median_ratio(
-                [turn.cpu_s_per_gb for turn in ours.turns], [turn.cpu_s_per_gb for turn in other.turns]
-            )
-            found |= {} if cost is None else {f"cpu_{case.name}{ours.system.variant}_{against}": cost}
     return found

@@ -24,9 +24,6 @@ class System(Processes):
     transport = "tcp"
     variant = ""
     """What sets it apart from another of the same name and case, as names of ratios have it."""
-    note = ""
-    is_bound = False
-    """It shows what could be reached, so CPU time is compared with it, too."""
     replicas = 1
     codecs: tuple[str, ...] = ("fp32",)
     optimizers: tuple[str, ...] = ("sgd",)

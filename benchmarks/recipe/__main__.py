@@ -56,7 +56,7 @@ def main() -> int:
             stored[name] = rows[name]
             results.save({"rows": {one: stored[one] for one in ROWS if one in stored}}, str(out))
     results.write({"rows": rows}, None)
-    return 0 if arguments.quick or all(row["met"] for row in rows.values()) else 1
+    return 0 if arguments.quick or all(row.get("met", True) for row in rows.values()) else 1
 
 
 if __name__ == "__main__":

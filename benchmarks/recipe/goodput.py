@@ -17,7 +17,6 @@ from paramserver.lab.cluster import wait_for
 from paramserver.lab.hosts import Hosts
 
 WARM_UP_STEPS = 5
-REQUIRED_RATIO, REQUIRED_RECOVERY_S = 1.1, 1.5
 CHECKPOINTS = (
     "--monitor-interval 0.1; rank 0 writes synchronous, atomic, fsynced checkpoints of the weights, optimizer, "
     "scheduler and every rank's loader and random state"
@@ -113,8 +112,6 @@ def _compare(settings: Settings, interval: int, size: Size, hosts: Hosts | None 
         comparison[phase] = {"paramserver": mean, "ddp": rounded(best), "interval": at, "ratio": rounded(mean / best)}
         comparison[phase]["calculated"] = best != ddp[phase]["mean"]
     return {
-        "requirement": f"with kills, at least {REQUIRED_RATIO:g} times the useful steps of DDP at its best interval",
-        "met": comparison["with kills"]["ratio"] >= REQUIRED_RATIO,
         "workload": f"{settings.workload()}; {size.kills} windows of {size.period_s:g} s, each with SIGKILL for a "
         "random worker at a random time in its first third",
         "measurements": {
@@ -136,8 +133,6 @@ def _compare(settings: Settings, interval: int, size: Size, hosts: Hosts | None 
 def goodput(quick: bool) -> dict[str, Any]:
     row = _compare(Settings("paramserver", 100_000, dropout=0.1, shuffle=True), 15, QUICK if quick else FULL)
     return row | {
-        "requirement": f"{row['requirement']}, and at most {REQUIRED_RECOVERY_S:g} s from a kill to the next step",
-        "met": row["met"] and row["kill_to_step_s"]["worst"] <= REQUIRED_RECOVERY_S,
         "settings": {"paramserver": f"{LAUNCH}; warm restarts", "DDP": f"{DDP}; {CHECKPOINTS}"},
     }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from benchmarks.common.markdown import grid, provenance
+from benchmarks.common.markdown import grid, source
 from benchmarks.recipe import failures
 
 TITLES = {
@@ -54,15 +54,15 @@ def _finding(name: str, row: dict[str, Any]) -> str:
     if name == "agreement":
         return f"The loss went from {row['first_loss']} to {row['last_loss']}; {row['clipped_steps']} steps clipped."
     if name == "optimizers":
-        return f"For {row['identical']} of {len(row['measurements'])} optimizers, the final weights have DDP's bits."
+        return f"{row['identical']} of {len(row['measurements'])} optimizers end with weights bit-identical to DDP's."
     if name == "optimizer_recovery":
         return f"The final weights and their average {'are bit-identical' if row['weights_identical'] else 'differ'}."
     if name in ("recovery", "host_loss"):
         return f"The final weights {'are bit-identical' if row['weights_identical'] else 'differ'}."
     if name in ("goodput", "hosts"):
         return " ".join(
-            f"{phase.capitalize()}: paramserver is {'slower' if one['ratio'] < 1 else 'not slower'}, at "
-            f"{one['ratio']:.2f} times DDP's mean rate with its best interval ({one['interval']} steps"
+            f"{phase.capitalize()}: paramserver's mean rate is {one['ratio']:.2f} times that of DDP at its best "
+            f"checkpoint interval ({one['interval']} step{'s' * (one['interval'] > 1)}"
             f"{', calculated' * one.get('calculated', False)})."
             for phase, one in row["comparison"].items()
         ) + (_calculation(row["costs"]) if "costs" in row else "")
@@ -76,17 +76,15 @@ def _section(name: str, row: dict[str, Any] | None) -> list[str]:
     if row is None:
         return ["Not measured yet."]
     cells = [[what, one["samples"], one["median"], one["worst"]] for what, one in row["measurements"].items()]
-    verdict = ("Met" if row["met"] else "Not met") + (" at the quick size" if row["quick"] else "")
     return [
-        f"Requirement: {row['requirement']}. **{verdict}.**",
         _finding(name, row),
         "",
-        *grid(["measurement", "samples", "median", "worst"], cells),
+        *grid(["Measurement", "Samples", "Median", "Worst"], cells),
         "",
         f"- Workload: {row['workload']}.",
         *(f"- Settings, {side}: {text}." for side, text in row["settings"].items()),
         "",
-        provenance(row),
+        source(row),
     ]
 
 

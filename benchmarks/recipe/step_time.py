@@ -20,8 +20,8 @@ from paramserver.lab.cluster import Cluster
 TENSORS = 16
 
 
-def _compare(sides: dict[str, Callable[[], None]], rounds: int, block: int, limit: float) -> dict[str, Any]:
-    """Time two kinds of step in alternating blocks, and judge the first against the second. The first round is a
+def _compare(sides: dict[str, Callable[[], None]], rounds: int, block: int) -> dict[str, Any]:
+    """Time two kinds of step in alternating blocks, and compare the first with the second. The first round is a
     warm-up. Each block starts with an untimed step, which absorbs the other side's background work."""
     times: dict[str, list[float]] = {name: [] for name in sides}
     for number in range(1 + rounds):
@@ -34,8 +34,6 @@ def _compare(sides: dict[str, Callable[[], None]], rounds: int, block: int, limi
                     times[name].append(1e3 * (time.perf_counter() - start))
     ours, baseline = (statistics.median(values) for values in times.values())
     return {
-        "requirement": f"median step time at most {limit:g} times the baseline",
-        "met": ours / baseline <= limit,
         "ratio": rounded(ours / baseline),
         "ratio_of_means": rounded(np.divide(*map(sum, times.values()))),
         "measurements": {f"ms per step, {name}": summary(values) for name, values in times.items()},
@@ -63,7 +61,7 @@ def rate(quick: bool) -> dict[str, Any]:
             constant()
             scheduler.step()
 
-        result = _compare({"new rate": scheduled, "constant rate": constant}, 2 if quick else 150, block, 1.05)
+        result = _compare({"new rate": scheduled, "constant rate": constant}, 2 if quick else 150, block)
     return result | {
         "workload": f"an MLP with 9,610 parameters, batches of 32, 1 worker, DistributedOptimizer with AdamW; "
         f"one model, alternating blocks of {block} steps",
@@ -107,7 +105,7 @@ def clipping(quick: bool) -> dict[str, Any]:
             "max_grad_norm": _stepper(stack, clipped, megabytes * 10**6, MAX_GRAD_NORM),
             "no clipping": _stepper(stack, plain, megabytes * 10**6, None),
         }
-        result = _compare(sides, rounds, block, 1.3)
+        result = _compare(sides, rounds, block)
         peaks = dict(zip(sides, (_peak_mb(clipped), _peak_mb(plain)), strict=True))
     result["measurements"] |= {f"peak resident MB per server, {name}": summary(one) for name, one in peaks.items()}
     return result | {

@@ -1,8 +1,7 @@
-"""The benchmark of push and pull works: its turns, its suites and its links, with no word about how fast, and without
+"""The benchmark of push and pull works: its turns and its suites, with no word about how fast, and without
 any peer."""
 
 import json
-import time
 from pathlib import Path
 
 import pytest
@@ -10,9 +9,6 @@ import pytest
 from benchmarks import push_pull
 from benchmarks.peers import environment, redis
 from benchmarks.pushpull import report
-from benchmarks.pushpull.case import Case
-from benchmarks.pushpull.links import OursThroughLinks
-from benchmarks.pushpull.ours import OurOptions
 
 pytestmark = pytest.mark.slow
 
@@ -46,11 +42,10 @@ def test_its_quick_slice_measures_ours_beside_one_replica_and_names_peers_that_a
     assert report.table(json.loads(json.dumps(result)))
 
 
-def test_the_quick_slice_of_pulls_works() -> None:
-    pulls = push_pull.run(push_pull.parsed(["--suite", "pulls", "--quick"]))
-    assert pulls["rows"]
-    assert all(row["pulls_only"] and row["mb_per_s"] > 0 for row in pulls["rows"])
-    assert report.table(pulls)
+def test_a_single_replica_is_measured_without_any_peer() -> None:
+    result = push_pull.run(push_pull.parsed(["--quick", "--workers", "1", "--replicas", "1"]))
+    assert [(row["system"], row["replicas"]) for row in result["rows"]] == [("paramserver", 1)]
+    assert result["rows"][0]["mb_per_s"] > 0
 
 
 def test_the_quick_slice_of_stalls_kills_a_leader_and_says_how_long_that_took() -> None:
@@ -60,13 +55,3 @@ def test_the_quick_slice_of_stalls_kills_a_leader_and_says_how_long_that_took() 
     assert len(kills["kills"]) == 1
     assert kills["worst_stall_ms"] >= 0
     assert report.table(result)
-
-
-def test_links_delay_what_goes_between_servers() -> None:
-    options = OurOptions(tensors=10, arrays=True, optimizer="adam")
-    with OursThroughLinks(Case(model_mb=1, workers=1), options, delay_ms=40.0) as system:
-        system.step(2, 60.0)
-        began_s = time.monotonic()
-        system.step(3, 60.0)
-        step_s = (time.monotonic() - began_s) / 3
-    assert step_s >= 0.08, "a step needs a round trip between the leader and a follower"

@@ -72,7 +72,9 @@ def page(result: dict[str, Any], ours: dict[str, Any] | None) -> str:
         lines += [f"### {heading(fault, result)}", "", *grid(head, rows), ""]
     lines += [f"Not run: {name}: `{how}`." for name, how in result["missing"].items()]
     lines += [f"Invalid: {one['peer']}, {one['fault']}, seed {one['seed']}." for one in every if "invalid" in one]
-    return "\n".join([*lines, source(result | {"peers": {}})])
+    # The other systems' runs execute no paramserver code, so the version that matters is that of our own run.
+    versions = result["versions"] | {"paramserver": (ours or result)["versions"]["paramserver"]}
+    return "\n".join([*lines, source(result | {"peers": {}, "versions": versions})])
 
 
 def heading(fault: str, result: dict[str, Any]) -> str:

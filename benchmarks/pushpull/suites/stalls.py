@@ -1,8 +1,7 @@
-"""What full load does to everything else: how late the event loops get, how long a server's threads hold its
-interpreter, and for how long a killed leader holds workers up.
+"""Measures event loop lag, the time that a server holds the GIL, and the stall after a leader is killed, at full load.
 
-All ranks push and pull without a pause. First nothing is done to them; then the leader of a data group is killed with
-kill -9, again and again, and brought back. The stall is that of F1 stall. Must not know: other systems.
+All ranks push and pull without a pause. The first row has no faults. For the second, the leader of a data group is
+repeatedly killed with SIGKILL and restarted. The stall is defined in F1 stall.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from benchmarks.diloco.__main__ import stored
 ABOUT: dict[str, Any] = {
     "command": "python -m benchmarks.diloco --out x.json",
     "machine": {"cpu": "any", "cores": 2, "memory_gb": 1, "kernel": "6"},
-    "versions": {"python": "3.11"},
+    "versions": {"paramserver": "0.4.0", "python": "3.11"},
 }
 
 

@@ -1,10 +1,10 @@
-"""What benchmarks make of recorded steps: rates, ratios, the floor, batches that fit into memory."""
+"""What benchmarks make of recorded steps: rates, ratios, batches that fit into memory."""
 
 from pathlib import Path
 
 import pytest
 
-from benchmarks import push_pull, terms
+from benchmarks import push_pull
 from benchmarks.peers import environment
 from benchmarks.peers.environment import Unavailable
 from benchmarks.peers.processes import SystemFailed
@@ -91,12 +91,6 @@ def test_a_ratio_is_the_median_over_rounds_of_what_happened_in_the_same_round() 
     }
 
 
-def test_cpu_time_is_compared_with_a_bound_only() -> None:
-    ours, theirs = turns("paramserver", [100, 50], 3), turns("skeleton", [200, 200], 3)
-    theirs.system.is_bound = True
-    assert rows.ratios(ours, [theirs]) == {"fp32_64mb_w2_vs_skeleton": 0.375, "cpu_fp32_64mb_w2_vs_skeleton": 1.0}
-
-
 def test_a_row_has_what_is_promised() -> None:
     row = rows.row(turns("paramserver", [100, 300, 200]))
     assert row["mb_per_s"] == 200
@@ -140,16 +134,6 @@ def test_a_gate_lets_no_rank_go_further_than_was_granted(tmp_path: Path) -> None
     assert first.begin_s <= first.end_s
 
 
-def test_the_floor_is_the_sum_of_its_shares_and_falls_with_workers() -> None:
-    found = {"transport": 0.45, "sum": 0.1, "wal": 0.25, "apply_sgd": 0.1, "apply_adam": 0.4, "digest": 0.05}
-    for workers in (1, 2, 4):
-        shares = terms.shares(found, workers)
-        assert sum(shares.values()) == pytest.approx(terms.floor(found, workers), abs=0.005)
-    # 0.45 + 0.1 + 2 x 0.45 + 0.45 + 3 x (0.25 + 0.1 + 0.05) per GB of model, pushed and pulled.
-    assert terms.floor(found, 1) == pytest.approx(3.1 / 2)
-    assert terms.floor(found, 1) > terms.floor(found, 2) > terms.floor(found, 4)
-
-
 @pytest.mark.parametrize(
     "flags", [["--model-mb", "0"], ["--workers", "65"], ["--codec", "int8"], ["--peers", "mpi"], ["--suite", "profile"]]
 )
@@ -159,12 +143,11 @@ def test_flags_that_mean_nothing_are_refused(flags: list[str]) -> None:
     assert ended.value.code == 2
 
 
-def test_a_table_shows_each_case_with_the_systems_that_took_turns_with_it() -> None:
-    def row(system: str, rate: float, replicas: int) -> dict[str, object]:
-        return rows.row(turns(system, [rate], replicas=replicas, workers=1)) | {"model_mb": 1}
-
-    first = [row("paramserver", 100.0, 3), row("paramserver", 200.0, 1), row("gloo", 300.0, 1)]
-    second = [row("paramserver", 400.0, 1), row("gloo", 500.0, 1)]
-    head, _, *lines = (line.strip("| ").split(" | ") for line in report.figures({"rows": first + second}))
-    assert head[-2:] == ["paramserver, 1 replica: MB/s", "gloo: MB/s"]
-    assert [(line[4], *line[-2:]) for line in lines] == [("100", "200", "300"), ("400", "-", "500")]
+def test_a_table_has_one_line_per_system() -> None:
+    systems = [turns("paramserver", [100.0], 3), turns("paramserver", [200.0], 1), turns("gloo", [300.0], 1)]
+    _, _, *lines = report.figures({"rows": [rows.row(one) for one in systems]})
+    assert [line.strip("| ").split(" | ")[:3] for line in lines] == [
+        ["2", "paramserver, 3 replicas", "100"],
+        ["2", "paramserver, 1 replica", "200"],
+        ["2", "gloo", "300"],
+    ]
