@@ -1,4 +1,4 @@
-/* The codecs bf16 and fp16 of codecs.py, and int8 of gradient_codecs.py. */
+/* Implements the bf16 and fp16 codecs of codecs.py, and the int8 codec of gradient_codecs.py. */
 #include "values.h"
 
 VECTORIZED(void, encode_all, (int codec, const f32 *values, u16 *out, Py_ssize_t n), (codec, values, out, n)) {
@@ -11,14 +11,14 @@ VECTORIZED(void, encode_all, (int codec, const f32 *values, u16 *out, Py_ssize_t
 
 VECTORIZED(void, decode_all, (Values values, f32 *out, Py_ssize_t n), (values, out, n)) { tile_of(values, 0, n, out); }
 
-/* An int8 payload has one fp32 scale per group, followed by one byte per element. */
+/* An int8 payload has one fp32 scale per group of 1,024 elements, followed by one byte per element. */
 enum { GROUP = 1024, LARGEST_BYTE = 127 };
 
 INLINE Py_ssize_t scale_bytes(Py_ssize_t elements) { return (elements + GROUP - 1) / GROUP * 4; }
 
 VECTORIZED(void, encode_groups, (const f32 *values, int8_t *payload, Py_ssize_t elements), (values, payload, elements)) {
     const float largest_scale = float_of(bits_of(FLT_MAX / LARGEST_BYTE) - 1);
-    const float rounder = 0x1.8p23f; /* adding it rounds to an integer, ties to even */
+    const float rounder = 0x1.8p23f; /* adding this constant rounds to an integer, with ties to even */
     for (Py_ssize_t at = 0; at < elements; at += GROUP) {
         Py_ssize_t n = Py_MIN(GROUP, elements - at);
         int8_t *bytes = payload + scale_bytes(elements) + at;
@@ -45,7 +45,7 @@ VECTORIZED(void, decode_groups, (const int8_t *payload, f32 *out, Py_ssize_t ele
     }
 }
 
-/* Parses (codec, source, target), where one side is fp32 and the other is in a 16-bit codec. */
+/* Convert between fp32 and a 16-bit codec. The Python arguments are (codec, source, target). */
 static PyObject *convert(PyObject *args, bool encoding) {
     int codec;
     PyObject *source, *target;
@@ -60,7 +60,8 @@ static PyObject *convert(PyObject *args, bool encoding) {
     return Py_NewRef(Py_None);
 }
 
-/* Parses (floats, payload). The number of floats determines the size that the payload must have. */
+/* Convert between fp32 and int8. The Python arguments are (floats, payload). The number of floats determines the
+ * required size of the payload. */
 static PyObject *convert_int8(PyObject *args, bool encoding) {
     PyObject *floats, *encoded;
     if (!PyArg_ParseTuple(args, "OO", &floats, &encoded)) return NULL;

@@ -1,4 +1,6 @@
-/* Shared by all C files of the extension. Each NAME.c exports its functions in `PyMethodDef NAME_methods[]`. */
+/* Declares the types and helpers that all C files of the extension share.
+ *
+ * Each file NAME.c exports its functions to Python in the array `PyMethodDef NAME_methods[]`. */
 #pragma once
 
 #define Py_LIMITED_API 0x030B0000
@@ -15,7 +17,7 @@
 #error "bit-identical results need IEEE 754 arithmetic on a little-endian CPU"
 #endif
 
-/* Elements of buffers. A payload can start at any address, so these types assume no alignment. */
+/* The element types of Python buffers. A received payload can start at any address, so they assume no alignment. */
 typedef float f32 __attribute__((aligned(1), may_alias));
 typedef double f64 __attribute__((aligned(1), may_alias));
 typedef uint16_t u16 __attribute__((aligned(1), may_alias));
@@ -37,10 +39,11 @@ INLINE float float_of(uint32_t bits) {
     return value;
 }
 
-/* Stored state has one form of NaN, because the sign and payload of a computed NaN depend on the CPU. */
+/* Replace any NaN with one fixed bit pattern, because the sign and payload of a computed NaN depend on the CPU. */
 INLINE float canonical(float value) { return value != value ? float_of(0x7FC00000) : value; }
 
-/* The buffers of one call. Declare them with BUFFERS(name); they are released when the function returns. */
+/* The Python buffers that one call uses. Declare this with BUFFERS(name), which releases them when the function
+ * returns. */
 typedef struct {
     Py_buffer views[12];
     int count;
@@ -53,12 +56,16 @@ void release(Buffers *buffers);
 enum { READ = PyBUF_SIMPLE, WRITE = PyBUF_WRITABLE };
 enum { ANY = -1 };
 
-/* The memory of a contiguous buffer with exactly `*items` items of `item_bytes` each. If `*items` is ANY, it is set.
- * On failure this sets an exception and `buffers->failed`, and later calls do nothing, so check once after the last. */
+/* Return the memory of a contiguous Python buffer, which must hold exactly `*items` items of `item_bytes` bytes
+ * each. If `*items` is ANY, any count is accepted and stored in `*items`.
+ *
+ * A failure sets a Python exception and `buffers->failed`. Later calls then do nothing, so the caller needs to check
+ * the flag only after its last call. */
 void *borrow(Buffers *buffers, PyObject *object, int access, Py_ssize_t item_bytes, Py_ssize_t *items);
 
-/* VECTORIZED(type, name, (parameters), (arguments)) { body } defines a function that is compiled once per instruction
- * set and runs the selected one. Functions that the body calls must be INLINE. */
+/* `VECTORIZED(type, name, (parameters), (arguments)) { body }` defines a function whose body is compiled once per
+ * instruction set. A call runs the version for the selected instruction set. Any function that the body calls must
+ * be INLINE. */
 enum { BASELINE, AVX2, AVX512 };
 extern int instruction_set;
 
@@ -79,10 +86,12 @@ extern int instruction_set;
 #define VECTORIZED(type, name, parameters, arguments) static type name parameters
 #endif
 
-/* Precedes a loop whose iterations are independent. An output may be an input, but must not overlap one partly. */
+/* Put this before a loop whose iterations are independent, so that the compiler vectorizes it. An output array may
+ * be the same as an input array, but the two must not overlap partially. */
 #define INDEPENDENT _Pragma("omp simd")
 
-/* Releases the GIL around a statement that handles `bytes` bytes. Taking the GIL back can cost more than a short loop. */
+/* Run a statement that processes `bytes` bytes, and release the GIL if that is at least 32 KiB. For a shorter loop,
+ * reacquiring the GIL can cost more than the loop itself. */
 #define WITHOUT_GIL(bytes, ...)                                                                                        \
     do {                                                                                                               \
         PyThreadState *thread = (bytes) >= 32768 ? PyEval_SaveThread() : NULL;                                         \

@@ -1,4 +1,5 @@
-/* The module: checked access to buffers, the choice of an instruction set, and the functions of all C files. */
+/* Defines the Python module. This file checks buffer arguments, selects the instruction set, and registers the
+ * functions of all C files. */
 #include "kernels.h"
 
 void *borrow(Buffers *buffers, PyObject *object, int access, Py_ssize_t item_bytes, Py_ssize_t *items) {

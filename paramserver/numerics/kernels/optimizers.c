@@ -1,8 +1,9 @@
-/* The optimizers of optimizers/, each in one pass over memory. Every line rounds as its NumPy reference does. */
+/* Implements the optimizers of numerics/optimizers/, each in a single pass over memory. The operations and their
+ * order match the NumPy code, so the results are bit-identical. */
 #include "checksum.h"
 #include "values.h"
 
-/* The first numbers are common to all optimizers. */
+/* Indexes into `Update.numbers`. Every optimizer receives COUNT, DECAY and RATE. Its own numbers start at OWN. */
 enum { COUNT, DECAY, RATE, OWN, NUMBERS_MAX = OWN + 6, SLOTS_MAX = 2 };
 
 typedef struct {
@@ -14,7 +15,7 @@ typedef struct {
     Crc *crc;
 } Update;
 
-/* A tile of gradient / count + decay * weights, as `mean` in interface.py. */
+/* Return gradient / count + decay * weights for one tile (a cache-sized piece), like `mean` in interface.py. */
 INLINE const f32 *mean(const Update *u, Py_ssize_t start, Py_ssize_t n, f32 *scratch) {
     const f32 *g = tile_of(u->gradient, start, n, scratch), *weights = u->weights + start;
     float count = u->numbers[COUNT], decay = u->numbers[DECAY];
@@ -29,7 +30,8 @@ INLINE const f32 *mean(const Update *u, Py_ssize_t start, Py_ssize_t n, f32 *scr
     return g;
 }
 
-/* OPTIMIZER(name) { body } defines the loop `name`. The body updates `n` elements from `at` on with the gradient `g`. */
+/* `OPTIMIZER(name) { body }` defines the function `name`, which runs the body for each tile. The body must update
+ * the `n` elements that start at index `at`, using their gradient `g`. */
 #define OPTIMIZER(name)                                                                                                \
     INLINE void name##_tile(Update u, const f32 *g, Py_ssize_t at, Py_ssize_t n);                                      \
     VECTORIZED(void, name, (Update u), (u)) {                                                                          \

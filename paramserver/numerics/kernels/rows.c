@@ -1,11 +1,15 @@
-/* The loops of a table's row store. The NumPy references are in server/shard/tables/store/ and numerics/tables/. */
+/* Implements the inner loops of embedding tables: looking up, reading, inserting and updating rows, and summing
+ * their gradients. The equivalent NumPy code is in server/shard/tables/store/ and numerics/tables/.
+ *
+ * A key is represented by its 64-bit hash. A stored row has `width` floats, which are `dim` weights followed by the
+ * optimizer state. The row number -1 means that a key has no stored row. */
 #include "kernels.h"
 
 typedef int32_t i32 __attribute__((aligned(1), may_alias));
 
 #define GOLDEN 0x9E3779B97F4A7C15ull
 #define WIDTH_MAX 49152
-/* Rows are scattered in memory, so each loop requests the row that it will need this many iterations later. */
+/* Rows are scattered in memory, so each loop prefetches the row that it will need this many iterations later. */
 #define AHEAD 12
 
 INLINE uint64_t mixed(uint64_t x) {
@@ -32,8 +36,10 @@ VECTORIZED(bool, all_between, (const i32 *rows, Py_ssize_t n, int32_t least, Py_
     return low >= least && high < end;
 }
 
-/* --- the index: a cell holds a row number plus one, or 0 --- */
+/* --- the index --- */
 
+/* A hash table with linear probing that maps a key's hash to its row number. A cell holds the row number plus one,
+ * or 0 if it is empty. */
 typedef struct {
     u32 *cells;
     const u64 *hashes;
@@ -42,7 +48,8 @@ typedef struct {
 
 INLINE Py_ssize_t home(const Index *index, uint64_t hash) { return ((hash * GOLDEN) >> 32) * index->size >> 32; }
 
-/* The cell that holds the hash, or the empty cell that ends its search. -1 if the index is corrupt or full. */
+/* Return the cell that holds the hash, or the first empty cell in its probe sequence. Return -1 if the index is
+ * corrupt or full. */
 INLINE Py_ssize_t cell_of(const Index *index, uint64_t hash) {
     Py_ssize_t cell = home(index, hash);
     for (Py_ssize_t left = index->size; left; left--) {
@@ -133,7 +140,7 @@ typedef struct {
     float unit;
 } Table;
 
-/* `arrays` is RowArrays._native. */
+/* Unpack `arrays`, which is the tuple `RowArrays._native` of server/shard/tables/store/arrays.py. */
 static Table borrow_table(Buffers *held, PyObject *arrays) {
     Table table = {.capacity = ANY, .width = ANY};
     PyObject *a, *b, *c, *d;
@@ -166,6 +173,7 @@ INLINE void initial(const Table *table, uint64_t hash, f32 *row) {
     }
 }
 
+/* Hash a row's key, step and values. The "fingerprint" of a table is the sum of these hashes over its rows. */
 INLINE uint64_t fingerprint(const u32 *multipliers, Py_ssize_t width, uint64_t hash, int64_t step, const f32 *row) {
     const u32 *words = (const u32 *)row;
     uint64_t sum = (uint64_t)step * GOLDEN;
@@ -223,7 +231,7 @@ VECTORIZED(uint64_t, insert,
     return change;
 }
 
-/* Returns the change of the fingerprint. */
+/* Store new rows, and return the amount to add to the table's fingerprint. */
 static PyObject *rows_insert(PyObject *module, PyObject *args) {
     PyObject *arrays, *a, *b, *c, *d;
     Py_ssize_t columns, n = ANY;
@@ -243,7 +251,7 @@ static PyObject *rows_insert(PyObject *module, PyObject *args) {
     return PyLong_FromUnsignedLongLong(change);
 }
 
-/* --- optimizers: `Formula`, `Rule` and `updated` of numerics/tables/optimizers.py --- */
+/* --- optimizers (see `Formula`, `RowUpdateRule` and `updated` in numerics/tables/optimizers.py) --- */
 
 enum { SGD, ADAGRAD, ROWWISE_ADAGRAD, ADAM, FTRL, FTRL_ANY_RATE };
 
@@ -332,7 +340,7 @@ VECTORIZED(uint64_t, update,
     return change;
 }
 
-/* Returns the change of the fingerprint. */
+/* Apply one optimizer step to stored rows, and return the amount to add to the table's fingerprint. */
 static PyObject *rows_update(PyObject *module, PyObject *args) {
     PyObject *arrays, *a, *b, *c, *d;
     Rule r;
@@ -388,7 +396,8 @@ static PyObject *rows_fingerprint(PyObject *module, PyObject *args) {
 
 /* --- batches --- */
 
-/* Returns the number of distinct hashes, which it writes to `found` in the order of their first occurrence. */
+/* Write the distinct keys to `found` in the order of their first occurrence, and return their number. `inverse[i]`
+ * receives the index of `keys[i]` in `found`. */
 static Py_ssize_t distinct(Index index, const u64 *keys, Py_ssize_t n, u64 *found, i32 *inverse) {
     Py_ssize_t count = 0;
     for (Py_ssize_t i = 0; i < n; i++) {
@@ -445,10 +454,11 @@ static PyObject *moved(PyObject *args, bool adding) {
     return Py_NewRef(Py_None);
 }
 
-/* (dim, source, rows, out): out[i] = source[rows[i]] */
+/* Set out[i] = source[rows[i]] for each i. The Python arguments are (dim, source, rows, out). */
 static PyObject *rows_take(PyObject *module, PyObject *args) { return moved(args, false); }
 
-/* (dim, sums, rows, gradients): sums[rows[i]] += gradients[i], in the order of i */
+/* Compute sums[rows[i]] += gradients[i] in ascending order of i. The Python arguments are (dim, sums, rows,
+ * gradients). */
 static PyObject *rows_add_at(PyObject *module, PyObject *args) { return moved(args, true); }
 
 typedef struct {
@@ -478,7 +488,11 @@ VECTORIZED(Py_ssize_t, merge, (Py_ssize_t dim, Batch a, Batch b, Batch out), (di
     return n;
 }
 
-/* (dim, left, right, out), each a tuple of hashes, gradients and counts or None. Returns the number of merged keys. */
+/* Merge two batches that are sorted by hash, adding the gradients of equal keys. Return the number of keys in the
+ * result.
+ *
+ * The Python arguments are (dim, left, right, out). Each batch is a tuple (hashes, gradients, counts), in which
+ * counts may be None. */
 static PyObject *rows_merge(PyObject *module, PyObject *args) {
     PyObject *o[9];
     Py_ssize_t dim, count;

@@ -1,4 +1,4 @@
-/* Sums and checks of blocks. One pass yields the values, their largest magnitude and their checksum. */
+/* Adds and scans arrays of floats. A single pass computes the values, their largest magnitude and their checksum. */
 #include "checksum.h"
 #include "values.h"
 
@@ -27,7 +27,8 @@ VECTORIZED(uint32_t, add_all, (Values left, Values right, f32 *out, Py_ssize_t e
 
 enum { LANES = 1024, ROWS = 64, COLUMNS = 64 };
 
-/* The order of additions is that of `_squares` in norms.py. A few columns are done at a time, to stay in the cache. */
+/* Add the squares of the values to the 1,024 sums in `lanes`, in the same order as `_squares` in norms.py. The loop
+ * handles 64 columns at a time, so that its scratch array stays in the CPU cache. */
 VECTORIZED(int, add_squares, (const f32 *values, Py_ssize_t elements, f64 *lanes), (values, elements, lanes)) {
     float scratch[ROWS][COLUMNS];
     for (; elements > 0; elements -= ROWS * LANES, values += ROWS * LANES) {

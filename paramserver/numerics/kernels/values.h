@@ -1,11 +1,12 @@
-/* Blocks of floats in one of the codecs of codecs.py, read a tile at a time. */
+/* Reads arrays of fp32, bf16 or fp16 values in small pieces, called tiles. The codecs are defined in codecs.py. */
 #pragma once
 #include "kernels.h"
 
-/* The numbers of `Codec` in spec.py. */
+/* These values must match `Codec` in numerics/types.py. */
 enum { FP32 = 1, BF16 = 2, FP16 = 3 };
 
-/* Elements per tile. A tile stays in the first-level cache, so several short loops over it read memory only once. */
+/* The number of elements per tile. A tile stays in the L1 cache, so several loops over it read main memory only
+ * once. */
 enum { TILE = 256 };
 #define TILES(start, count, elements)                                                                                  \
     for (Py_ssize_t start = 0, count; (count = Py_MIN(TILE, (elements) - start)) > 0; start += TILE)
@@ -18,7 +19,7 @@ typedef struct {
 
 INLINE Py_ssize_t item_bytes(int codec) { return codec == FP32 ? 4 : 2; }
 
-/* Like `borrow`. An unknown codec fails as an item size of 0. */
+/* Call `borrow` for an array in the given codec. An unknown codec passes an item size of 0, which `borrow` rejects. */
 static inline Values borrow_values(Buffers *buffers, int codec, PyObject *object, Py_ssize_t *elements) {
     bool known = codec == FP32 || codec == BF16 || codec == FP16;
     return (Values){codec, borrow(buffers, object, READ, known ? item_bytes(codec) : 0, elements)};
@@ -27,7 +28,8 @@ static inline Values borrow_values(Buffers *buffers, int codec, PyObject *object
 INLINE uint32_t magnitude(float value) { return bits_of(value) & 0x7FFFFFFF; }
 enum { INFINITE = 0x7F800000 };
 
-/* Magnitudes are compared as integers, which ranks infinity above all numbers and NaN above infinity. */
+/* Return the maximum of `peak` and the tile's magnitudes, as a bit pattern. Comparing bit patterns as integers ranks
+ * infinity above all numbers, and NaN above infinity. */
 INLINE uint32_t peak_of(const f32 *tile, Py_ssize_t n, uint32_t peak) {
     for (Py_ssize_t i = 0; i < n; i++) peak = Py_MAX(peak, magnitude(tile[i]));
     return peak;
@@ -40,7 +42,8 @@ INLINE uint16_t bf16_of(float value) {
 
 INLINE float from_bf16(uint16_t bits) { return float_of((uint32_t)bits << 16); }
 
-/* `_encode_fp16` and `_decode_fp16` in codecs.py explain these two. The CPU's conversions would alter NaN payloads. */
+/* The next two functions are explained at `_encode_fp16` and `_decode_fp16` in codecs.py. They avoid the CPU's
+ * conversion instructions, which would change the payload bits of a NaN. */
 INLINE uint16_t fp16_of(float value) {
     uint32_t size = Py_MIN(magnitude(value), bits_of(65536.0f));
     uint32_t lift = Py_MAX(size & INFINITE, 113u << 23) + (13u << 23);
@@ -50,12 +53,13 @@ INLINE uint16_t fp16_of(float value) {
 
 INLINE float from_fp16(uint16_t half) {
     uint32_t sign = (uint32_t)(half & 0x8000) << 16, rest = (uint32_t)(half & 0x7FFF) << 13;
-    /* Subnormal halves are converted as integers, because multiplying a subnormal float is slow. */
+    /* Subnormal fp16 values are converted through an integer, because multiplying a subnormal float is slow. */
     uint32_t small = bits_of((float)(half & 0x3FF) * 0x1p-24f), exponent = half & 0x7C00;
     return float_of(sign | (exponent == 0x7C00 ? rest | INFINITE : exponent ? rest + (112u << 23) : small));
 }
 
-/* `count` elements from `start` on: in place if they are fp32, otherwise decoded into `scratch`. */
+/* Return `count` elements, beginning at `start`, as fp32. Values in a 16-bit codec are decoded into `scratch`, and
+ * fp32 values are not copied. */
 INLINE const f32 *tile_of(Values values, Py_ssize_t start, Py_ssize_t count, f32 *scratch) {
     if (values.codec == FP32) return (const f32 *)values.data + start;
     const u16 *shorts = (const u16 *)values.data + start;
