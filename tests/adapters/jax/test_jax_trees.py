@@ -154,7 +154,7 @@ def test_what_was_donated_is_named_before_anything_is_sent(opt: Optimizer) -> No
     state = opt.init(params_of())
     gone = params_of()
     gone["scale"].delete()  # as donate_argnums does
-    words = "leaf 'scale': expected an array with values, received one that was deleted; was it donated"
+    words = "leaf 'scale': expected an array with values, received one that was deleted; if it was donated"
     for call in (
         lambda: opt.step(gone, state),
         lambda: opt.accumulate(gone),
@@ -265,7 +265,7 @@ def test_inside_jit_it_says_where_it_belongs(opt: Optimizer, call: str) -> None:
     }
     shown = "step" if call == "state" else call
     leaf = "the state" if call == "state" else "leaf 'layers.0.kernel'"
-    words = rf"{shown}\(\) inside jit.*{leaf}: expected an array, received a tracer; jit what computes the gradients"
+    words = rf"{shown}\(\) inside jit.*{leaf}: expected an array, received a tracer; jit only the function"
     with pytest.raises(errors.InvalidArgument, match=words):
         jax.jit(lambda tree, there: calls[call](tree, there) and 0)(params_of(), state)
     assert opt.model.step == 0
@@ -365,7 +365,7 @@ def test_row_12_the_state_of_another_step(opt: Optimizer) -> None:
     with pytest.raises(errors.InvalidArgument, match="step -1"):
         opt.step(params_of(1), State(-1))
     for state in (None, params_of(), optax.EmptyState(), State("3")):  # type: ignore[arg-type]
-        with pytest.raises(errors.InvalidArgument, match=r"state: \w+; expected what init\(\)"):
+        with pytest.raises(errors.InvalidArgument, match=r"state: \w+; expected a state returned by init\(\)"):
             opt.step(params_of(1), state)
 
 
@@ -413,12 +413,14 @@ def test_row_15_deadlines(opt: Optimizer) -> None:
 def test_before_init(opt: Optimizer) -> None:
     calls = (opt.pull, lambda: opt.step(params_of(), State(0)), lambda: opt.accumulate(params_of()), lambda: opt.model)
     for call in calls:
-        with pytest.raises(errors.FailedPrecondition, match=r"'demo' is not open yet; init\(params\) first"):
+        with pytest.raises(errors.FailedPrecondition, match=r"'demo' is not open yet; call init\(params\) first"):
             call()
 
 
 def test_options_that_there_are_not(client: paramserver.Client) -> None:
-    with pytest.raises(errors.InvalidArgument, match=r"options 'lr'; expected some of block_bytes, clip_norm, codec"):
+    with pytest.raises(
+        errors.InvalidArgument, match=r"options 'lr'; the valid options are block_bytes, clip_norm, codec"
+    ):
         optimizer(client, "demo", paramserver.sgd(RATE), lr=0.1)
 
 

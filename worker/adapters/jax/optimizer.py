@@ -81,7 +81,7 @@ def optimizer(
     unknown = sorted(set(options) - OPTIONS)
     if unknown:
         raise InvalidArgument(
-            f"options {listed(map(repr, unknown), ', ')}", f"expected some of {', '.join(sorted(OPTIONS))}"
+            f"options {listed(map(repr, unknown), ', ')}", f"the valid options are {', '.join(sorted(OPTIONS))}"
         )
     if not isinstance(mode := options.get("mode") or Bsp(), Asynchronous) and mode != Bsp():
         raise InvalidArgument(f"mode {mode}", "expected paramserver.bsp(), asp() or ssp()")
@@ -143,7 +143,7 @@ class Optimizer:
     def model(self) -> Model:
         """The underlying `paramserver.Model`. Reading it before `init` raises `FailedPrecondition`."""
         if self._model is None:
-            raise FailedPrecondition(f"model {self._name!r} is not open yet", "init(params) first")
+            raise FailedPrecondition(f"model {self._name!r} is not open yet", "call init(params) first")
         return self._model
 
     def init(self, params: Any) -> State:
@@ -166,7 +166,7 @@ class Optimizer:
             if form.shapes != self._form.shapes:
                 raise FailedPrecondition(
                     f"model {self._name!r} was opened with other parameters: {difference(self._form, form)}",
-                    "make another optimizer for these, of another name",
+                    "create a second optimizer with a different name for these parameters",
                 )
             return State(self._model.step)
         values = form.host(params, master=True)
@@ -266,7 +266,9 @@ class Optimizer:
         check_callers(alone=alone, averages=spec.reduction is Reduction.MEAN, resumed=self._resumed)
         form = TreeStructure.of(params, "update", expected)
         if form.shapes != expected.shapes:
-            raise InvalidArgument(f"params: {difference(expected, form)}", "expected those of init()")
+            raise InvalidArgument(
+                f"params: {difference(expected, form)}", "expected the structure that was passed to init()"
+            )
         values = form.host(params)
         # If the state belongs to a different step, skip the check. The push then reports the wrong step, which is the
         # more likely mistake.
@@ -411,5 +413,5 @@ def _step_of(state: Any, call: str) -> int:
         return int(step.__index__())  # type: ignore[union-attr]
     except (AttributeError, TypeError):
         raise InvalidArgument(
-            f"state: {type(state).__name__}", "expected what init(), step() or update() gave"
+            f"state: {type(state).__name__}", "expected a state returned by init(), step() or update()"
         ) from None

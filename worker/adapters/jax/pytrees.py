@@ -20,9 +20,7 @@ from paramserver.worker.errors import InvalidArgument
 
 ALONE = "value"
 """The name of a tree that is a single array."""
-MASTER_HINT = (
-    "the servers keep float32: convert the parameters once (x.astype(jnp.float32)), and compute in what you like"
-)
+MASTER_HINT = "the servers keep float32: convert the parameters once (x.astype(jnp.float32)), and compute in any dtype"
 
 
 class TreeStructure:
@@ -44,7 +42,7 @@ class TreeStructure:
         jax = import_jax()
         leaves, treedef = jax.tree_util.tree_flatten_with_path(tree)
         if not leaves:
-            raise InvalidArgument(f"{call}(): a pytree without leaves", "expected one of arrays")
+            raise InvalidArgument(f"{call}(): a pytree without leaves", "expected a pytree of arrays")
         shapes: dict[str, tuple[int, ...]] = {}
         paths: dict[str, str] = {}
         places, problems = [], []
@@ -55,7 +53,7 @@ class TreeStructure:
             if isinstance(leaf, jax.core.Tracer):
                 raise traced(call, f"leaf {name!r}")
             if name in shapes:
-                problems.append(f"leaves {paths[name]} and {shown}: expected names of their own, received {name!r}")
+                problems.append(f"leaves {paths[name]} and {shown}: expected distinct names, received {name!r}")
             shape = getattr(leaf, "shape", () if isinstance(leaf, int | float) else None)
             if shape is None or isinstance(leaf, jax.ShapeDtypeStruct):
                 problems.append(f"leaf {name!r}: expected an array, received {type(leaf).__name__}")
@@ -105,7 +103,7 @@ class TreeStructure:
             if hasattr(leaf, "is_deleted") and leaf.is_deleted()
         ]
         if gone:
-            raise InvalidArgument(listed(gone), "was it donated to a jitted function? use what that returned")
+            raise InvalidArgument(listed(gone), "if it was donated to a jitted function, use that function's result")
 
     def leaves_of(self, tree: Any) -> list[Any]:
         return list(import_jax().tree_util.tree_leaves(tree))
@@ -140,7 +138,7 @@ def difference(expected: TreeStructure, found: TreeStructure) -> str:
     for name in {**expected.shapes, **found.shapes}:
         there, here = expected.shapes.get(name), found.shapes.get(name)
         if there is None:
-            texts.append(f"leaf {name!r}: expected none of this name, received shape {here}")
+            texts.append(f"leaf {name!r}: expected no leaf with this name, received shape {here}")
         elif here != there:
             texts.append(
                 f"leaf {name!r}: expected shape {there}, received {'nothing' if here is None else f'shape {here}'}"
@@ -151,7 +149,7 @@ def difference(expected: TreeStructure, found: TreeStructure) -> str:
 def traced(call: str, what: str) -> InvalidArgument:
     return InvalidArgument(
         f"{call}() inside jit, grad or another transformation: {what}: expected an array, received a tracer",
-        f"jit what computes the gradients, and call {call}() with its results",
+        f"jit only the function that computes the gradients, and call {call}() with its results",
     )
 
 

@@ -85,8 +85,8 @@ def check_checkpoint(client: Client, name: str, path: object, step: int) -> None
         current = 0
     if step != current:
         raise FailedPrecondition(
-            f"ckpt_path {str(path)!r} is of step {step}, which is {'older' if step < current else 'newer'} than model "
-            f"{name!r} at step {current} on the servers",
+            f"ckpt_path {str(path)!r} is from step {step}, which is {'older' if step < current else 'newer'} than "
+            f"model {name!r} at step {current} on the servers",
             "remove ckpt_path to resume from the servers; to start from the file's weights, use "
             "load_from_checkpoint() and a new model name",
         )
