@@ -333,7 +333,8 @@ class Introductions:
             others = sorted(set(self._members) - {folder.node})
             return (
                 f"node: {request.node}, expected another member: {others}; that node was removed or replaced, or never "
-                "added; start it with an empty data directory and --join, and then admit it (paramserver node add)"
+                "added; start it with an empty data directory and --join, and then admit it (paramserver node add). "
+                "If that node was added a moment ago, do nothing: this member will learn of it shortly"
             )
         if len(request.node_uuid) != UUID_BYTES or request.incarnation >= NUMBER_MAX:
             return f"node_uuid, incarnation: expected {UUID_BYTES} bytes and less than {NUMBER_MAX}"

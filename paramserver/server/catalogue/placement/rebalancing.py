@@ -235,5 +235,6 @@ def _outcome(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout
         capacity = f" of {gigabytes(survey.memory[node])}" if survey.memory.get(node) else ""
         leads = f", leads {sum(final[group][0] == node for group in held)}" * led
         zone = f" (zone {host.zone})" if host.zone else ""
-        lines.append(f"node {node}{zone}: holds {len(held)} data groups{leads}, needs {size}{capacity}")
+        groups = f"{len(held)} data group{'s' * (len(held) != 1)}"
+        lines.append(f"node {node}{zone}: holds {groups}{leads}, needs {size}{capacity}")
     return lines

@@ -265,12 +265,13 @@ class Mover:
     async def _end(self, move: Move, observed: ObservedGroup, *, done: bool) -> None:
         members = GroupMembers(observed.index, observed.configuration)
         await self._commit(MoveEnded(move.move, move.group, members, done))
+        removed = f", and replica {move.old} was removed" if move.old else ""
         log.info(
             "group %d: replica %d at node %d %s",
             move.group,
             move.replica,
             move.to_node,
-            f"is now a voter, and replica {move.old} was removed" if done else "was cancelled",
+            f"is now a voter{removed}" if done else "was cancelled",
         )
         self.poke()
 
