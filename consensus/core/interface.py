@@ -189,8 +189,11 @@ class AppendRequest(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prepare(Message):
-    """Paxos phase 1a: a proposer asks for a promise in its ballot, `term`. It repeats the request until it leads, which
-    keeps the acceptors from campaigning. `transfer` is as in `VoteRequest`."""
+    """Paxos phase 1a: a proposer asks for a promise in its ballot, `term`.
+
+    The proposer repeats the request until it leads, which keeps the acceptors from campaigning. `transfer` has the same
+    meaning as in `VoteRequest`.
+    """
 
     transfer: bool = False
 
@@ -211,7 +214,10 @@ class Promise(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fetch(Message):
-    """A Paxos proposer asks an acceptor that promised for the entries after (`previous_term`, `previous_index`)."""
+    """A Paxos proposer's request for the entries after (`previous_term`, `previous_index`).
+
+    It is sent to an acceptor that has promised the proposer's ballot.
+    """
 
     previous_index: int
     previous_term: int

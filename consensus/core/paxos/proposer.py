@@ -36,7 +36,8 @@ from paramserver.consensus.core.replica.state import ReplicaState
 
 STALL_TIMEOUTS = 10
 """A recovery without progress for this many election timeouts is abandoned. If no other donor is left, the proposer
-then waits equally long, so that it does not keep the others from trying."""
+then waits equally long before it campaigns again, so that other replicas can try.
+"""
 
 
 class Proposer(Election):
@@ -78,9 +79,10 @@ class Proposer(Election):
     # --- which replica proposes -------------------------------------------------------------------------------------
 
     def _supports(self, request: VoteRequest) -> bool:
-        """Support a sender with an older log only after a delay, during which this replica tries to lead instead.
+        """Return whether to grant a pre-vote. A sender with an older log is supported only after a delay.
 
-        This avoids the fetch that the sender would need.
+        During the delay, this replica tries to become the leader itself. Unlike the sender, it would not have to fetch
+        the newer entries.
         """
         state = self._state
         if self._up_to_date(request):

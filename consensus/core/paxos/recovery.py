@@ -1,8 +1,10 @@
-"""A proposer copies the log of one acceptor, the donor.
+"""Copy the log of one acceptor, called the donor, to a Paxos proposer before the proposer leads.
 
-One request is outstanding at a time, and is repeated with exponential backoff. Invariants: entries keep the ballot in
-which they were first proposed, and come only from the log that the donor's promise described (X3 one-donor). The
-proposer's log changes exactly as a follower's would, so a crash at any point leaves a valid log.
+One request is outstanding at a time, and is repeated with exponential backoff.
+
+Invariants: entries keep the ballot in which they were first proposed. They come only from the log that the donor's
+promise described (X3 one-donor). The proposer's log changes exactly as a follower's would, so a crash at any point
+leaves a valid log.
 """
 
 from __future__ import annotations
@@ -44,8 +46,10 @@ class LogRecovery:
         self._retry_ms = self._state.config.nudge_ms
 
     def is_source(self, message: Promise | Suffix) -> bool:
-        """Return whether the donor sent the message without restarting since its promise, which could change its
-        log."""
+        """Return whether the donor sent the message and has not restarted since its promise.
+
+        A restart could have changed the donor's log.
+        """
         return (message.sender, message.incarnation) == (self.promise.sender, self.promise.incarnation)
 
     def tick(self, elapsed_ms: int) -> None:

@@ -1,8 +1,10 @@
 """A replica that elects its leader by Raft.
 
 A voter supports only a candidate whose log is at least as up to date as its own (section 5.4.1), so entries flow only
-from a leader. The only sufficient log may belong to a distrusted replica, whose state machine is known to be wrong.
-That replica must win although it cannot serve. It then replicates its log and transfers leadership (X4
+from a leader.
+
+A replica is distrusted if its state machine is known to be wrong. Such a replica cannot serve, but it may be the only
+replica whose log is recent enough to win. In that case it must win, replicate its log, and then transfer leadership (X4
 sound-log-is-usable).
 """
 

@@ -79,8 +79,10 @@ def refusal(state: ReplicaState, message: AnyMessage, *, commit_index: int) -> s
 
 
 def _finishes(state: ReplicaState, message: Message) -> bool:
-    """Return whether the sender is the current term's leader, which is still transferring leadership after its
-    removal."""
+    """Return whether a removed sender is still the leader of the current term.
+
+    A removed leader stays in office while it transfers leadership.
+    """
     return message.sender == state.leader and message.term == state.term
 
 

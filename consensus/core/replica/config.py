@@ -34,8 +34,9 @@ class RaftConfig:
     hint_retry_ms_max: int = 20
     """A refused pre-vote is repeated after a time in [min, max] while the leader's connection stays closed."""
     recover_after_ms: int = 150
-    """Paxos only. An acceptor refuses the pre-vote of a proposer with an older log for this long and campaigns itself,
-    so that an ordinary failover fetches no entries. 0: it never refuses for that reason."""
+    """Paxos only. For this long, an acceptor rejects the pre-vote of a proposer with an older log and campaigns itself.
+    An ordinary failover therefore fetches no entries. With 0, an older log is never a reason to reject.
+    """
     announce_ms: int = 0
     """A peer that receives no new entries is told of a commit at the first tick after this delay.
 
@@ -53,9 +54,8 @@ class RaftConfig:
     inflight_stored_bytes_max: int = 8 * MIB
     """Replaces `inflight_bytes_max` for payloads that are read back from disk, which need extra memory per peer."""
     unloaded_after_bytes: int = 32 * MIB
-    """How many bytes of its newest applied payloads a leader keeps in memory for responsive members that lack them.
-
-    All other applied payloads, including all of a follower's, are only on disk. With 0, a leader keeps none.
+    """A leader keeps up to this many bytes of its newest applied payloads in memory, for responsive members that still
+    lack them. All other applied payloads, including all of a follower's, are only on disk. With 0, a leader keeps none.
     """
     append_bytes_max: int = 4 * MIB
     """The payload limit of one append request. A larger entry is sent alone."""
@@ -71,7 +71,7 @@ class RaftConfig:
     """
     quiesce_after_ms: int = 0
     """A leader stops its heartbeats after the group has been idle for this long, if all entries are committed and on
-    every member. 0 disables this. The host must monitor the nodes on behalf of sleeping groups.
+    every member. The group is then asleep, and the host must detect failed nodes for it. 0 disables this.
     """
     reads_max: int = 4096
     """The maximum number of reads that wait for confirmation, including forwarded reads. Further reads are rejected."""

@@ -274,8 +274,8 @@ class ReplicaCore(ABC, Generic[E]):
     def _handle_removed(self, message: Removed) -> None:
         """Handle a notice that this replica was removed from the group.
 
-        The notice names a committed configuration. Stop if it is newer than this replica's last committed
-        configuration, or if the local log confirms the removal. The notice's term is not adopted.
+        The notice names a committed configuration. Stop if that configuration is newer than this replica's last
+        committed configuration, or if the local log confirms the removal. The notice's term is not adopted.
         """
         membership, commit_index = self._state.membership, self._commit.index
         if message.index > membership.committed(commit_index)[0] or membership.left(commit_index=commit_index):

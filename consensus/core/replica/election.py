@@ -76,7 +76,7 @@ class Election(ABC):
         self._closed: set[ReplicaId] = set()
         """Peers whose control connection is closed."""
         self._lost: ReplicaId = 0
-        """The leader whose connection closed and that has not proved to be alive since, or 0."""
+        """The lost leader, or 0. A leader is lost from the time its connection closes until it proves to be alive."""
         self._lost_term = 0
         """The term in which `_lost` led."""
         self._silence_ms = 0
@@ -196,8 +196,8 @@ class Election(ABC):
         self._silence_ms = 0
         self._restart_timer()
         if later and not leader and self._hurried():
-            # The candidate may lack a late entry from the lost leader, so prepare to campaign soon. Voting for the
-            # candidate restarts the timer.
+            # Another replica is campaigning, but it may lose because it lacks one of the lost leader's last entries.
+            # Prepare to campaign soon. Voting for that candidate restarts the timer.
             self._deadline_ms = min(self._deadline_ms, self._state.config.hint_delay_ms + self._hint_ms(self._lost))
         self._on_role()
 
@@ -279,8 +279,8 @@ class Election(ABC):
         elif state.role is Role.CANDIDATE and (outcome is VoteOutcome.LOST or self._hopeless()):
             self.become_follower(state.term, 0)
             if self._lost in self._closed:
-                # Probably another follower campaigned because of the same closed connection, and the vote was split:
-                # try again soon, staggered by place.
+                # Another follower probably campaigned because of the same closed connection, and the vote was split.
+                # Try again soon, with a delay that depends on this replica's position in the list of voters.
                 self._retry_soon(self._hint_ms(self._lost))
 
     def _hopeless(self) -> bool:
@@ -404,6 +404,6 @@ class Election(ABC):
     def _answer_term(self, request: VoteRequest, *, granted: bool) -> int:
         """Return the requested term for a grant, and this replica's term for a rejection.
 
-        The candidate may not know that term yet (bug: pre_vote_refused_without_term).
+        A rejected candidate may not know this replica's term yet (bug: pre_vote_refused_without_term).
         """
         return request.term if granted else self._state.term

@@ -79,8 +79,8 @@ class Follower:
     def _full(self, request: AppendRequest) -> bool:
         """Return whether to drop the request because the disk is too far behind (bug: follower_memory_unbounded).
 
-        The follower always accepts entries when no write is pending. The leader already limits uncommitted entries, and
-        the follower's entries may be unable to commit without the new ones.
+        When no write is pending, the follower always accepts entries, because its existing entries may be unable to
+        commit without the new ones. Memory stays limited, because the leader limits its uncommitted entries.
         """
         log = self._state.log
         if log.flushed == log.last_index or request.previous_index + len(request.entries) <= log.last_index:

@@ -22,8 +22,8 @@ class MemberStatus(IntEnum):
     """A replica's standing in the group, according to the local log."""
 
     MEMBER = 1
-    """The replica is in the active configuration, or in an earlier one whose successor is not known to be committed. A
-    leader that is being removed leads until the final configuration commits (dissertation section 4.2.2).
+    """The replica is in the active configuration, or a later configuration removes it but is not known to be committed.
+    A leader that is being removed leads until the final configuration commits (dissertation section 4.2.2).
     """
     UNKNOWN = 2
     """The local log has never listed the replica. It may have joined through a later entry, so its requests are handled

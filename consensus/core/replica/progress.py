@@ -67,7 +67,10 @@ class Progress:
         self.beat_index = next_index - 1
         """The value of `sent_index` when the last heartbeat was due."""
         self.commit_sent = 0
-        """The highest commit index sent to the peer. A request counts only up to the index at which it ends."""
+        """The highest commit index that the peer can have learned from the requests sent to it.
+
+        A request announces commits only up to its own last index, even if the leader's commit index is higher.
+        """
         self.forget(next_index)
 
     def forget(self, next_index: int) -> None:
@@ -97,11 +100,11 @@ class Progress:
         return recovers
 
     def beat(self) -> bool:
-        """Record that a heartbeat is due, and return whether this peer needs it.
+        """Record that a heartbeat is due, and return whether this peer needs the heartbeat.
 
-        The peer does not need it if it has acknowledged entries that were sent since the last heartbeat was due. A
-        forgetful peer always needs it. So does a peer that suspects the leader has failed, because only a heartbeat
-        clears that suspicion (C2 closed-connection).
+        The heartbeat is unnecessary if the peer has acknowledged entries that were sent since the last heartbeat was
+        due. A forgetful peer always needs it. So does a peer that suspects the leader has failed, because only a
+        heartbeat clears that suspicion (C2 closed-connection).
         """
         heard = self.match_index > self.beat_index and self.state is ProgressState.REPLICATE
         self.beat_index = self.sent_index
@@ -113,7 +116,7 @@ class Progress:
         self.probing = False
         """A probe is in flight."""
         self.probe_end = 0
-        """Index of the last entry in the probe, or of the one before it if the probe is empty."""
+        """The index of the last entry in the probe. For an empty probe, this is the request's `previous_index`."""
         self.window.clear()
         self.window_bytes = 0
         self.quiet_ms = 0
@@ -123,7 +126,8 @@ class Progress:
         self.streak = 0
         """The number of requests that were sent only to announce the commit index.
 
-        When it reaches `replication.STREAK`, the leader waits longer before the next announcement, which resets it.
+        When the count reaches `replication.STREAK`, the leader waits longer before the next announcement. That
+        announcement resets the count.
         """
 
     def wait_for_snapshot(self) -> None:

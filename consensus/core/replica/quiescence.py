@@ -99,7 +99,7 @@ class Quiescence:
             self.asleep = True
 
     def _all_done(self) -> bool:
-        """Return whether all entries are committed, and every member is connected and holds them."""
+        """Return whether all entries are committed, and every member is connected and holds the entire log."""
         state, last = self._state, self._state.log.last_index
         if not self.leadership_confirmed() or self._commit.index != last or state.log.flushed != last:
             return False
@@ -128,7 +128,8 @@ class Quiescence:
     # --- waking -----------------------------------------------------------------------------------------------------
 
     def wakes(self, message: AnyMessage) -> bool:
-        """Return whether a message signals new activity. Messages left in flight from before the sleep do not."""
+        """Return whether a message signals new activity. A message that was sent before the group fell asleep does not.
+        """
         state = self._state
         if isinstance(message, VoteRequest | Prepare | ReadRequest | RejoinRequest):
             return True
