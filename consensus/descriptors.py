@@ -2,7 +2,7 @@
 
 Client connections can exhaust the descriptors of the process or the machine. The reserve holds some descriptors open on
 /dev/null, and closes one when the server cannot open something that it needs. The reserve is empty until `keep` is
-called. Each process has a single reserve, because it has a single limit.
+called. Each process has a single reserve, because the limit on open files applies to the entire process.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Reserve:
     def refill(self) -> bool:
         """Refill the reserve as far as possible, and return whether it is full.
 
-        Call this after closing a descriptor, so that a client does not take it.
+        Call this after closing a descriptor, so that a client connection does not take the freed descriptor.
         """
         if len(self._held) >= self._wanted:
             return True

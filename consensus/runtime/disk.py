@@ -35,7 +35,8 @@ def problem_of_disk(recovered: RecoveredGroup | None, *, damage: str) -> str:
 def owner_unknown(recovered: RecoveredGroup) -> bool:
     """Return whether corruption makes it impossible to tell which replica the log belongs to.
 
-    The owner could be the replica that was created with the cluster, or a later one. Neither may run with this log.
+    The log could belong to the replica that was created with the cluster, or to a replica that was added later. Neither
+    may run with this log.
     """
     return recovered.create is None and recovered.hard_state_lost
 

@@ -109,7 +109,7 @@ class DeferredSync:
     def may_follow(self, appends: Iterable[GroupAppend]) -> bool:
         """Return whether this flush may be reported as soon as it is written, with the sync following later.
 
-        If not, the caller must first sync this flush and all earlier ones.
+        If the result is False, the caller must sync this flush and all earlier flushes before reporting it.
         """
         appends = list(appends)
         # Do not short-circuit, because each call also records the group's term and vote.
@@ -132,7 +132,8 @@ class DeferredSync:
         This also records the term and vote, in order to detect the next change to them.
         """
         if append.tombstone or append.create:
-            self._promised.pop(append.group, None)  # That term and vote belonged to a different replica.
+            # The recorded term and vote belonged to the group's previous replica on this node.
+            self._promised.pop(append.group, None)
         state, known = append.hard_state, self._promised.get(append.group)
         if state is not None:
             self._promised[append.group] = (state.term, state.vote)

@@ -207,7 +207,7 @@ class GroupHandle:
                 self._snapshots.want()
 
     def _refused_distrusted(self, core: Core) -> Refused:
-        """Build the rejection for a replica that cannot serve or propose until its incorrect state is replaced."""
+        """Build the rejection for a replica that cannot serve or propose because its state is incorrect."""
         status = core.status()
         leader = 0 if status.leader == self.replica else status.leader
         return Refused(leader, status.term, reason=self._not_to_be_trusted())

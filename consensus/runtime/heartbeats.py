@@ -142,8 +142,9 @@ class Heartbeats:
     ) -> None:
         """Set the intervals.
 
-        A node that shares an awake group gets a heartbeat every `beat_ms`. If all shared groups are asleep, it gets one
-        every `asleep_beat_ms`. If a node is silent for `silence_ms`, the groups shared with it wake.
+        Another node gets a heartbeat every `beat_ms` if it shares an awake group with this node. If all shared groups
+        are asleep, it gets a heartbeat every `asleep_beat_ms`. If it is silent for `silence_ms`, the shared groups
+        wake.
         """
         self._incarnation = incarnation
         self._beat_ms = beat_ms

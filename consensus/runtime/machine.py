@@ -1,5 +1,7 @@
 """Apply committed entries to a group's state machine, and capture and restore its snapshots.
 
+A *capture* is a view of the state at one index. It is written to a snapshot file while later entries are applied.
+
 `MachineHost` keeps the state machine together with its applied index. All its methods run on the apply thread, so the
 index always matches the state (bug: applied_index_apart).
 
@@ -128,8 +130,8 @@ class MachineHost:
     def _read_back(self) -> bool:
         """Load the payloads of the next entries from disk, if they are not in memory.
 
-        Returns False if the log no longer has them. A snapshot that covers them is then about to be restored, and
-        applying is suspended until that happens.
+        Returns False if the log no longer has those entries. In that case, a snapshot that covers them is about to be
+        restored, and applying is suspended until then.
         """
         waiting = self._waiting
         if not waiting[0].stored_bytes:

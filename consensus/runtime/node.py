@@ -159,7 +159,7 @@ class NodeRuntime:
     def creations(self) -> Mapping[GroupId, Creation]:
         """The replicas that `create_replica` created before the last restart and that have not been added yet.
 
-        The caller must pass each of them to `add_group`.
+        The caller must pass each of these replicas to `add_group`.
         """
         return {group: found.create for group, found in self._recovered.items() if found.create is not None}
 
@@ -253,8 +253,8 @@ class NodeRuntime:
         """Durably create a new replica, and then start it with an empty log and `configuration`.
 
         Only the metadata group (group 0) may order this. A message from a peer never creates a replica (I1
-        replica-identity). A member for which `configuration` has no node is one of the cluster's initial replicas,
-        whose ID equals its node's ID.
+        replica-identity). If `configuration` names no node for a member, that member is one of the cluster's initial
+        replicas, and its ID equals its node's ID.
 
         `done` is called exactly once. If the request is rejected, `done` is called before this returns.
         """
@@ -460,8 +460,8 @@ class NodeRuntime:
     def _node_heartbeat_received(self, node: NodeId, message: NodeHeartbeat | NodeHeartbeatAnswer) -> None:
         """Handle a combined heartbeat, or its response, for all groups that two nodes share.
 
-        The rows for individual groups are handled first. A row can put its group to sleep, and that must happen before
-        the hashes of the sleeping groups are compared.
+        The message has one row for each awake group, and one hash for all sleeping (idle) groups. A row can put its
+        group to sleep, so the rows must be handled before the hash is compared.
         """
         for row in message.rows:
             self._group_received(node, row)

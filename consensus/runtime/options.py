@@ -87,8 +87,8 @@ class RuntimeOptions:
     snapshot_log_bytes_max: int = 512 * MIB
     """An upper limit on the threshold from `snapshot_log_multiple`. It limits disk usage and startup time.
 
-    For a larger state, the size of the state is the upper limit instead. Otherwise, snapshots would write more data
-    than the log does.
+    If the state is larger than this value, the state's size is the upper limit instead. Otherwise, snapshots would
+    write more data than the log does.
     """
     snapshot_entries_bytes: int = 16 * MIB
     """A snapshot is also due when the entries since the last snapshot use this much memory, excluding payloads.

@@ -110,7 +110,8 @@ class ThreadLogWriter:
         self._inbox: queue.SimpleQueue[Waiting | _Release | None] = queue.SimpleQueue()
         """The requests that the writer thread has not taken yet. A None item only wakes the thread."""
         self._queue = FlushQueue(flush_bytes_max)
-        """The appends that the writer thread has taken. Only that thread modifies them and the retry state below."""
+        """The appends that the writer thread has taken. Only that thread modifies this queue and the retry state below.
+        """
         self._turned_away = False
         """Whether a queued append has failed because the disk is full. It is retried at time `_retry_s`."""
         self._retry_s = 0.0
@@ -227,7 +228,8 @@ class ThreadLogWriter:
             if self._sync_at_s is not None:
                 self._take_in(max(0.0, self._sync_at_s - time.monotonic()), wait=True)
                 continue
-            # One of the log's internal writes may have run out of space. If no append arrives, only `idle` retries it.
+            # The log also makes writes of its own, and such a write may have run out of space. If no append arrives,
+            # only `LogStore.idle` retries that write.
             full = self._wal.full
             timeout_s = self._full_retry_s if self._turned_away or (quiet and full) else None if quiet else self._idle_s
             if not self._take_in(timeout_s, wait=True) and (full or not quiet):
@@ -315,9 +317,9 @@ class NamedThreads:
     start on first use.
 
     Thread priorities and Python's switch interval keep their defaults. In measurements, a shorter switch interval or a
-    shorter time slice for the event loop made no difference, and a lower priority for these threads increased the
-    loop's latency. Even small commands are applied on a worker thread, because applying them on the loop cost the
-    leader just as much CPU time.
+    shorter time slice for the event loop made no difference. A lower priority for these threads increased the loop's
+    latency. Even small commands are applied on a worker thread, because applying them on the loop cost the leader just
+    as much CPU time.
     """
 
     def __init__(

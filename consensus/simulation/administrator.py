@@ -3,8 +3,9 @@
 The administrator keeps a target membership (a goal) for each group. To reach it, the administrator creates a replica,
 adds it as a learner, promotes it, removes the old voter, and deletes the replicas that are no longer members.
 
-Each poll of a group takes one step, chosen from the leader's committed configuration, so a step may safely be lost or
-repeated. A replica id is never reused, and each request has exactly one outcome.
+The administrator polls each group and takes one step per poll. It chooses the step from the leader's committed
+configuration, so a step may safely be lost or repeated. A replica id is never reused, and each request has exactly one
+outcome. A *hasty* administrator changes membership as fast as possible.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ LOOK_MS = (20, 120)
 HASTY_LOOK_MS = (1, 20)
 HURT_CHANCE = 0.12
 HASTY_HURT_CHANCE = 0.01
-"""The probability of a crash per step. It is lower than `HURT_CHANCE` because a hasty administrator takes many more
-steps.
+"""The probability that a hasty administrator crashes a node during one step. It is lower than `HURT_CHANCE` because a
+hasty administrator takes many more steps.
 """
 FIRST_REPLICA = 1 << 16
 VOTERS_MAX = 7
@@ -315,8 +316,8 @@ class Administrator:
             self._cluster.trace.add("admin", f"group {group}: {voters} could not decide; this change is given up")
             del self._goals[group]
             return
-        # Send the node of every replica created after bootstrap, even for an earlier goal. The entry that first
-        # recorded its node may have been truncated.
+        # Name the node of every replica that was created after bootstrap, even if an earlier goal created the replica.
+        # The log entry that first recorded the node may have been truncated.
         homes = tuple(
             Home(replica, self._cluster.roster.node_of(group, replica))
             for replica in sorted({*voters, *learners})

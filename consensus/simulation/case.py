@@ -92,10 +92,10 @@ def draw_size(source: random.Random, nodes: int | None = None) -> tuple[int, int
 
 
 def draw_options(source: random.Random, seed: int) -> SimulationOptions:
-    """Return random options with small sizes, so that every run rotates and recycles log segments and most runs take
-    snapshots.
+    """Return random options with small sizes.
 
-    The limits on log entries kept in memory come from a separate random stream.
+    The sizes make every run rotate and recycle log segments, and make most runs take snapshots. The limits on log
+    entries kept in memory come from a separate random stream.
     """
     memory, usual = stream(seed, "memory"), small_runtime_options()
     raft = replace(

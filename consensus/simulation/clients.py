@@ -61,7 +61,8 @@ class Client:
         self._asked_us = 0
         self._gave_up = 0
         """How often the current read has timed out. Each retry restarts a read, so the timeout must grow until it
-        covers a round trip. An update needs no such growth, because it proceeds even when no client is waiting.
+        covers a round trip. Updates keep their timeout, because the group applies an update even after its client stops
+        waiting.
         """
         self._command = b""
         """The command in flight, or empty between commands."""

@@ -1,8 +1,8 @@
-"""Runs a simulated cluster through the three phases of a run.
+"""Runs a simulated cluster through the three phases of a run. To *heal* a node means to end its faults.
 
 1. The workload (an `Application`) runs while faults are injected.
-2. In some runs, a subset of nodes with a quorum of every group is healed, which means that its faults end. All client
-   requests must then finish within a time limit.
+2. In some runs, only some nodes are healed at first. They hold a quorum of every group, so all client requests must
+   finish within a time limit.
 3. All nodes are healed. All replicas must reach the same state.
 
 After every event, the cluster checks the invariants of the node that handled it. A run depends only on its seed and
@@ -83,7 +83,7 @@ class SimulationOptions:
     """Options of a run, except its faults."""
 
     load_ms: int = 5000
-    """How long load and faults last at most; then nodes are healed."""
+    """The maximum duration of the first phase, with load and faults. Nodes are healed afterwards."""
     heal_ms_max: int = 20_000
     """The time within which all started work must finish. It applies after healing some nodes, and again after healing
     all.
@@ -97,10 +97,10 @@ class SimulationOptions:
     runtime: RuntimeOptions = field(default_factory=small_runtime_options)
     wal: WalOptions = field(default_factory=small_wal_options)
     snapshot_chunk_bytes: int = 1 << 20
-    """With a small value snapshots are sent in many pieces."""
+    """The size of a snapshot chunk. With a small value, snapshots are sent in many pieces."""
     replicated: bool = False
     """Whether to use durability `replicated`, which acknowledges an entry once a majority has written it, before the
-    sync. Only a minority of machines then loses power at a time.
+    sync. In this mode, the simulator cuts the power of only a minority of machines at a time.
     """
 
 

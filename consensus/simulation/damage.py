@@ -1,8 +1,8 @@
 """Corrupts a stopped node's disk with flipped bits and misdirected writes.
 
-A log batch is corrupted only if it is covered, which means that a later durable batch records it as durable. Recovery
-would mistake corruption in any other batch for a torn write at the end of the log. The same random state always
-corrupts the same bytes.
+The log is written in batches. A batch is *covered* if a later durable batch records it as durable. Only covered batches
+are corrupted, because recovery would mistake corruption in any other batch for a torn write at the end of the log. The
+same random state always corrupts the same bytes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from paramserver.consensus.storage.wal.batches import BadBatch, read_batch
 from paramserver.consensus.storage.wal.segments import segment_numbers, segment_path
 
 SNAPSHOT_CHANCE = 0.2
-"""The chance that a snapshot file is damaged instead of the log, if there is one."""
+"""The probability that a snapshot file is corrupted instead of the log, if the node has a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
 """Injects the faults of a plan into the simulated cluster, and undoes each fault after its duration.
 
 Some faults, called ambushes, wait for an event such as an election. Disk corruption is limited to a minority of each
-group. Once the cluster starts healing, the injector neither injects nor undoes faults. Injected faults are counted by
-kind.
+group. When the run's fault phase ends, the cluster heals its nodes itself, and the injector neither injects nor undoes
+any more faults. Injected faults are counted by kind.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class FaultInjector:
         self._plan = plan
         self._ambushes: list[Fault] = []
         self._joint: set[GroupId] = set()
-        """Groups whose last new configuration was a joint one."""
+        """The groups whose most recent configuration is a joint configuration."""
         self._for_receivers: list[Fault] = []
         """Faults that wait until a piece of a snapshot reaches a node."""
         self._over = False

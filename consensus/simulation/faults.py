@@ -87,7 +87,7 @@ class Moment(Enum):
 
 
 DAMAGE_KINDS = frozenset({FaultKind.FLIP, FaultKind.MISDIRECT, FaultKind.WIPE})
-"""At most a minority of each group's voters may be hit by these at any time."""
+"""The kinds that destroy durable data. They may affect at most a minority of each group's voters at any time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,8 +104,8 @@ class Fault:
     leader_of: GroupId | None = None
     links: tuple[tuple[NodeId, NodeId], ...] = ()
     ambush_ms: int | None = None
-    """If set, the fault waits for the first `moment` in group `leader_of` after `at_ms`, and is injected this long
-    after that event.
+    """If set, the fault waits until the event `moment` first occurs in group `leader_of` after `at_ms`. The fault is
+    injected this many milliseconds after that event.
     """
     moment: Moment = Moment.ELECTION
     amount: int = 0

@@ -1,9 +1,10 @@
 """Records the requests and responses of one group's clients, and checks them at the end of a run.
 
-Every command appends one line to the ledger (see `ledger.py`). The checks are:
+The clients use a state machine with an append-only list (the ledger), a register and a counter. Every command appends
+one line to the ledger (see `ledger.py`). The checks are:
 
 * Every acknowledged line is at the position that its response reported, and no line appears twice.
-* A line that was acknowledged before another line was requested has the lower position.
+* If line A was acknowledged before line B was requested, A has the lower position.
 * The histories of the register and the counter are linearizable.
 """
 
@@ -103,7 +104,7 @@ class History:
         self._unknown.clear()
 
     def _check_order(self) -> None:
-        """Check that a line acknowledged before another line was requested has the lower position."""
+        """Check that line A precedes line B whenever A was acknowledged before B was requested."""
         by_end = sorted(self._lines.values(), key=lambda line: line.acknowledged_us)
         ended, highest = 0, -1
         for line in sorted(self._lines.values(), key=lambda line: line.asked_us):

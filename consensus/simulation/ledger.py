@@ -1,8 +1,8 @@
 """The simulator's default state machine: an append-only list of commands (the ledger), a register and a counter.
 
 Every command appends one line to the ledger, and may also change the register or the counter. The machine is
-deterministic and applies each command exactly once. It accepts a client's command n only after that client's command n
-- 1. Repeating the latest command has no effect and returns the original result.
+deterministic and applies each command exactly once. Each client numbers its commands, and the machine accepts them only
+in that order, without gaps. Repeating the latest command has no effect and returns the original result.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The default workload of a simulated cluster: one ledger per group, with its clients and their history."""
+"""The default workload of a simulated cluster.
+
+Each group has a `Ledger` as its state machine, clients that send commands, and a `History` that checks the responses.
+"""
 
 from __future__ import annotations
 

@@ -133,7 +133,8 @@ class SimulatedNode:
     def look_whole(self) -> None:
         """Mark corrupted replicas as recovered once they run and are no longer forgetful.
 
-        A forgetful replica may have lost acknowledged entries, and does not count until it is resynchronized.
+        A forgetful replica may have lost acknowledged entries. It does not count towards quorums until it is
+        resynchronized.
         """
         impaired = self._context.roster.impaired
         for group, handle in self.handles.items():
@@ -407,9 +408,9 @@ class SimulatedNode:
     def power_cut(self, reason: str) -> None:
         """Cut the machine's power, which loses unsynced writes.
 
-        With durability `replicated`, those writes may include acknowledged entries. In that mode only a minority of
-        each group may lose power until its replicas have recovered. If this node would exceed the limit, only its
-        process is killed.
+        With durability `replicated`, those writes may include acknowledged entries. In that mode, a replica counts as
+        impaired from the power cut until it has recovered, and at most a minority of each group may be impaired. If
+        this node would exceed the limit, only its process is killed.
         """
         if self._context.replicated:
             if not self._context.roster.may_damage(self.node):

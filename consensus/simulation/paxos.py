@@ -1,6 +1,7 @@
-"""Turns the case of a seed into a Paxos case, in which proposers often have to recover the log.
+"""Converts a `Case` (the settings of a simulated run) from Raft to Paxos.
 
-The additions come from a random source of their own, so the case keeps every fault that it has under Raft.
+The conversion adds faults that often force a proposer to recover the log from an acceptor. They come from a separate
+random source, so the case keeps every fault that it has under Raft.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def _draw_star(source: random.Random, case: Case) -> list[Fault]:
         return []
     isolated = tuple(link for link in links if hub in link)
     star = tuple(link for link in links if hub not in link)
-    # With three voters, a leader that reaches the hub keeps its quorum, so it must also stop.
+    # With three voters, a leader that can reach the hub keeps its quorum. Kill the leader to force an election.
     leader_ends = Fault(
         at_ms=at_ms + lag_ms,
         kind=FaultKind.KILL,

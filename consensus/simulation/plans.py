@@ -1,7 +1,7 @@
 """Generates the schedule of faults (the plan) before a run begins.
 
-A plan depends only on the random source. Most plans enable only some kinds of faults (swarm testing), because one fault
-often hides a bug by resetting the state that another fault produced.
+A plan depends only on the random source. Most plans enable only some kinds of faults (swarm testing). With all kinds
+enabled, one fault often resets the state that another fault produced, and this hides bugs.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ def _draw_storm(source: random.Random, at_ms: int, nodes: tuple[NodeId, ...]) ->
 
 
 def _draw_transfers(source: random.Random, at_ms: int, groups: tuple[GroupId, ...]) -> list[Fault]:
-    """Return a series of leadership transfers that follow each other faster than elections can."""
+    """Return a series of leadership transfers in quicker succession than elections could achieve."""
     faults = []
     for _ in range(source.randrange(3, 12)):
         faults.append(

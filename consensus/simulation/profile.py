@@ -28,9 +28,9 @@ class Profile:
     late_us: tuple[int, int] = (20 * MS, 200 * MS)
     """Extra delay of a late message."""
     loss_permille: int = 0
-    """Not used when `ordered`."""
+    """The loss rate of messages between nodes. It is ignored if `ordered` is set."""
     duplicate_permille: int = 0
-    """Not used when `ordered`."""
+    """The duplication rate of messages between nodes. It is ignored if `ordered` is set."""
     client_loss_permille: int = 0
     """The loss rate of requests and responses between clients and nodes."""
     write_us: tuple[int, int] = (20, 200)

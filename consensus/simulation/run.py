@@ -1,4 +1,7 @@
-"""The simulator's entry points, which run a seed or a case and return its report."""
+"""The simulator's entry points, which run a simulation and return its report.
+
+A `Case` holds the complete settings of a run, and a seed generates a case.
+"""
 
 from __future__ import annotations
 

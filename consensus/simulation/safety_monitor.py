@@ -60,7 +60,8 @@ class DurableLog:
             self._terms.clear()
             self._snapshot = 0
         if meta is not None:
-            # The same snapshot may be written twice. Its last entry then counts as present, so the log is kept.
+            # The same snapshot may be recorded twice. The log is then kept, because the first record already covers the
+            # snapshot's last entry.
             again = (self._snapshot, self._snapshot_term) == (meta.index, meta.term)
             if not again and self._terms.get(meta.index) != meta.term:
                 self._terms.clear()
@@ -200,7 +201,8 @@ class SafetyMonitor:
     def _holds(self, group: GroupId, voter: ReplicaId, entry: Entry, status: Status) -> bool:
         durable = self._durable(group, voter)
         if durable is None:
-            # The voter was corrupted after it acknowledged the entry. It cannot vote until it has the entry again.
+            # The voter was corrupted and may have lost entries. An earlier acknowledgement still counts, because the
+            # voter cannot vote until it has the entry again.
             return status.match.get(voter, 0) >= entry.index
         return durable.holds(entry.index, entry.term)
 

@@ -56,7 +56,7 @@ class SimulatedThreads:
 
         def work_now() -> None:
             result = work()
-            # A loop's queue is first in, first out, whichever thread posts.
+            # An event loop's queue is first in, first out, so results from all threads arrive in posting order.
             at = self._scheduler.now_us + between(self._random, self._profile().post_us)
             self._posted_at_us = max(at, self._posted_at_us)
             self._process.later(self._posted_at_us - self._scheduler.now_us, "", lambda: done(result))
@@ -174,7 +174,7 @@ class SimulatedLogWriter:
 
     def _catch_up(self) -> None:
         self._sync_planned = False
-        if not self._busy:  # Otherwise the flush under way plans the next sync.
+        if not self._busy:  # If a flush is in progress, try again shortly while unsynced data remains.
             self._busy = True
             self._process.on_thread(self._flush_us(), lambda: self._sync([], []))
         elif self._deferred_sync is not None and self._deferred_sync.bytes:
@@ -199,7 +199,7 @@ class SimulatedLogWriter:
                 for _, done in batch:
                     done()
 
-        # At least 1 us and at most the post delay; the next flush takes longer, so reports stay in order.
+        # Keep this delay very short. The next flush takes longer, so the reports stay in order.
         self._process.later(1 + min(between(self._random, self._profile().post_us), 10), "", report)
 
     def _go_on(self, releases: list[tuple[GroupId, int]]) -> None:

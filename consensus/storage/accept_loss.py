@@ -102,7 +102,7 @@ def accept_loss(
             f"group {group}'s replica in this directory has entries up to index {found.last_index}, not {keep_up_to}"
         )
     # Open the log in the same way as a starting server, because other groups may have lost entries in the same crash.
-    # `open_log` durably marks those groups before it erases the evidence of the crash.
+    # `open_log` durably marks those groups as forgetful before it erases the evidence of the crash.
     wal, recovery = clean_shutdown.open_log(filesystem, folder, identity, options)
     with contextlib.closing(wal):
         now = recovery.groups[group]

@@ -1,11 +1,11 @@
 """Provide a `FileSystem` that writes with direct I/O (`O_DIRECT`), bypassing the page cache.
 
 It is meant for files that are synced immediately after each write, such as the log. The log is rarely read, so caching
-it gains nothing. Allocating, writing back and reclaiming its pages can cost more CPU time than all the other work that
-a server does on the same data (docs/adr/0027).
+it gains nothing. Caching is also expensive, because the kernel must allocate, write back and reclaim the pages. That
+can cost more CPU time than all of the server's other work on the same data (docs/adr/0027).
 
-A `DirectFile` stores the same bytes as an `OsFile`, and they are likewise durable only after `datasync`. If the file
-system rejects direct I/O, writes fall back to the page cache.
+A `DirectFile` stores the same bytes as an ordinary `OsFile`. In both, data is durable only after `datasync`. If the
+file system rejects direct I/O, writes fall back to the page cache.
 """
 
 from __future__ import annotations

@@ -59,8 +59,8 @@ class ClusterListing:
 def _alone(change: Callable[Concatenate[NodeIdentity, Of], None]) -> Callable[Concatenate[NodeIdentity, Of], None]:
     """Decorate a method so that it holds the identity's lock.
 
-    All changes write the same file. The lock also keeps a call from returning early because it saw a change by another
-    thread that is not yet durable.
+    The lock is needed because all changes write the same file. Also, a method returns early if its change is already in
+    memory. Without the lock, that change could come from another thread and not be durable yet.
     """
 
     @wraps(change)
@@ -106,12 +106,12 @@ class NodeIdentity:
 
     @property
     def listed(self) -> ClusterListing:
-        """The newest listing whose addresses the cluster has recorded."""
+        """The newest listing for which the cluster has recorded the addresses."""
         return self._listed
 
     @_alone
     def take_up(self, listed: ClusterListing) -> None:
-        """Store the listing. Call this after the cluster has recorded its addresses."""
+        """Store the listing. Call this after the cluster has recorded the listing's addresses."""
         if self._listed != listed:
             self._listed = listed
             self._save()
@@ -198,9 +198,9 @@ class NodeIdentity:
 
     @_alone
     def meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> None:
-        """Store a peer's latest start.
+        """Store the latest start of a peer's process, as described in `lives`.
 
-        If the peer later connects with an earlier start, its data directory must have been replaced by an old copy.
+        If the peer later connects with a lower incarnation, its data directory must have been replaced by an old copy.
         """
         if self._peers.get(node) == uuid and self._lives.get(node, (0, b""))[0] < incarnation:
             self._lives[node] = (incarnation, life)
@@ -286,9 +286,9 @@ def load_or_create(
 ) -> NodeIdentity:
     """Load the identity of a data directory, or durably create one if the directory is new.
 
-    `listed` is the cluster listing of the current start. The cluster ID may differ from the stored ID after a change of
-    addresses. The directory is still accepted if its stored `terms` equal `listed.terms`, or if its stored ID equals
-    `formerly`.
+    `cluster` is the cluster ID of the current start, and `listed` is its cluster listing. After a change of addresses,
+    `cluster` may differ from the stored ID. The directory is still accepted if its stored `terms` equal `listed.terms`,
+    or if its stored ID equals `formerly`.
 
     Raises:
         IdentityMismatch: The directory belongs to another cluster or node, or the identity file is corrupt, or the file

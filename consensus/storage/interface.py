@@ -118,8 +118,9 @@ class Recovery:
     The loss may have been found by an earlier start. A loss is not reported if a later log segment begins with an
     intact table of all groups' state.
 
-    `groups` shows the effect on each known group. If this field is set, even an initial replica that is missing from
-    `groups` must not run, because the lost records may have held its vote.
+    `groups` shows the effect on each known group. If this field is set, a replica that is missing from `groups` must
+    not run, because the lost records may have held its vote. This applies even to a replica that was created with the
+    cluster.
     """
     discarded_tail_bytes: int = 0
     tombstones: tuple[tuple[GroupId, ReplicaId], ...] = ()

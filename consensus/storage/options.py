@@ -45,9 +45,9 @@ class WalOptions:
     held_segments_max: int = 8
     """The number of excess segments that the log tolerates.
 
-    Excess segments are those beyond the number that the live entries would fill if they were packed together. When
-    there are more excess segments than this, the log frees its emptiest segment by copying the live entries out of it.
-    That segment must be at most one quarter full.
+    Packed together, the live entries would fill a certain number of segments. Any further segments are excess. Above
+    this limit, the log frees its emptiest segment by copying the live entries out of it, provided that the segment is
+    at most one quarter full.
 
     A segment that is at most 1/64 full is freed earlier, as soon as there are more than two excess segments. Each
     excess segment forces the log to create and zero-fill another file, which slows the start of training.
@@ -68,8 +68,8 @@ class WalOptions:
     def retired_limit(self, snapshot_bytes: Iterable[int]) -> int:
         """Return the maximum number of retired files to keep, given the size of each group's snapshot.
 
-        The limit is twice the log that the groups write between snapshots. It drops when a model is deleted, which
-        frees the disk space.
+        The retired files may hold twice the amount of log that the groups write between snapshots. Deleting a model
+        shrinks its group's snapshot, which lowers this limit and frees disk space.
         """
         log_bytes = sum(min(LOG_MULTIPLE * size, max(LOG_BYTES, size)) for size in snapshot_bytes)
         return max(self.retired_bytes_min, 2 * log_bytes) // self.segment_bytes

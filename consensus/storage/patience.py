@@ -3,8 +3,9 @@
 A shortage of descriptors is temporary and is not a disk failure. A call that fails for this reason has had no effect,
 so it is safe to retry until it succeeds.
 
-Storage uses this wrapper wherever a thread may block. The log does not use it to create new segments. It treats a
-shortage there like a full disk, so that votes can still be written to the reserve file, which is already open.
+Storage uses this wrapper wherever a thread may block. The exception is the creation of a new log segment, where the log
+treats a shortage like a full disk instead of waiting. Votes can then still be written to the log's reserve file, which
+is already open.
 """
 
 from __future__ import annotations

@@ -98,9 +98,9 @@ class SnapshotFile:
 
     After an error, the temporary file is deleted, either immediately or at the next start.
 
-    With `receiving`, this is a `SnapshotFileReceiver`. Its temporary file survives a restart, and the chunks with valid
-    checksums count as received. Those chunks are written again, because they may exist only in the page cache if a sync
-    failed in the previous process (W3 recovered-is-rewritten, bug: sync_retried).
+    With `receiving`, this is a `SnapshotFileReceiver`, and its temporary file survives a restart. After the restart,
+    the chunks with valid checksums count as received, but they are written to the file again. If a sync failed in the
+    previous process, they may exist only in the page cache (W3 recovered-is-rewritten, bug: sync_retried).
     """
 
     def __init__(
@@ -327,9 +327,9 @@ class SnapshotFiles:
             pass
 
     def delete_older(self, group: GroupId, keep_snapshot_id: str) -> None:
-        """Delete the group's other snapshots, except for readable ones with a higher index than `keep_snapshot_id`.
+        """Delete the group's other snapshots. A readable snapshot with a higher index than `keep_snapshot_id` stays.
 
-        Call this only after the log record of the snapshot to keep is durable. If that snapshot is unreadable, this
+        Call this only after the log record of `keep_snapshot_id` is durable. If that snapshot is unreadable, this
         raises `SnapshotDamaged` and deletes nothing.
         """
         keep = self.meta(group, keep_snapshot_id)

@@ -128,8 +128,7 @@ class Quiescence:
     # --- waking -----------------------------------------------------------------------------------------------------
 
     def wakes(self, message: AnyMessage) -> bool:
-        """Return whether a message signals new activity. A message that was sent before the group fell asleep does not.
-        """
+        """Return whether a message signals new activity, rather than being left over from before the sleep."""
         state = self._state
         if isinstance(message, VoteRequest | Prepare | ReadRequest | RejoinRequest):
             return True

@@ -1,19 +1,20 @@
 """Resynchronize a forgetful replica so that it counts towards quorums again (W7 forgetful-replicas).
 
 A replica is forgetful if it may have lost entries that it acknowledged. It does not vote, campaign, confirm reads or
-count towards commits, and it flags its append and heartbeat responses.
+count towards commits. It sets the `forgetful` flag in its append and heartbeat responses.
 
 Example: A commits entry 7 of term 2 with B's acknowledgement, while C's log ends at 6. B then loses entry 7, and A
 crashes. If B voted, C could win term 3 and overwrite a committed entry. So B does not vote, and the group waits for A.
 
-To clear the flag, the replica asks the current leader for its last index. The response is valid only for the current
-term and the current incarnation (process run). The replica must then hold the log durably up to that index, and must
-have verified it against the leader's log in the same term.
+To clear the flag, the replica asks the current leader for the leader's last index. The response is valid only for the
+current term and the current incarnation (process run). The replica must then hold the log durably up to that index, and
+must have verified it against the leader's log in the same term.
 
-This is enough because the replica sent every acknowledgement to a leader whose term was at most the replica's durable
-term. If that leader still leads, the entry is at or below its last index. If another replica leads, its log contains
-the entry if the entry was committed, and nothing depends on the entry otherwise. The term and vote were not lost, so no
-other promise can be broken. The replica only has to hold the entries. It does not have to know that they are committed.
+To see why this is enough, take any entry that the replica acknowledged and then lost. The acknowledgement went to a
+leader whose term was at most the replica's durable term. If that leader still leads, the entry is at or below its last
+index. If another replica leads and the entry was committed, the new leader's log contains the entry. If the entry was
+not committed, nothing depends on it. The term and vote were not lost, so no other promise can be broken. The replica
+only has to hold the entries. It does not have to know that they are committed.
 """
 
 from __future__ import annotations

@@ -37,9 +37,10 @@ from paramserver.consensus.core.replica.state import ReplicaState
 
 STREAK = 16
 STREAK_ANNOUNCE_MS = 25
-"""A commit announcement costs almost as much as a small entry. After `STREAK` announcements, the leader therefore waits
-this much longer for a new entry to carry each commit index. The first time that wait expires, the count restarts. A
-client that reads from a follower between writes thus sees the longer wait only once per streak.
+"""An announcement is an empty request that only tells a peer the commit index. It costs almost as much as a small
+entry. After `STREAK` announcements, the leader therefore waits this much longer, so that a new entry can carry the
+commit index instead. If the longer wait expires, the count restarts. A client that reads from a follower between writes
+thus sees the longer wait only once per streak.
 """
 
 
@@ -104,7 +105,7 @@ class Replication:
     def lost_quorum(self, elapsed_ms: int) -> bool:
         """Return whether a majority failed to respond within an election timeout (dissertation section 6.2).
 
-        This is check-quorum. Such a leader may have been replaced already, and must step down.
+        This is check-quorum. A leader that has lost its majority may have been replaced already, and must step down.
         """
         self._quorum_elapsed_ms += elapsed_ms
         if self._quorum_elapsed_ms < self._state.config.election_timeout_ms:
@@ -220,7 +221,10 @@ class Replication:
             self._request(progress, progress.next_index - 1, ())
 
     def _untold(self, progress: Progress) -> bool:
-        """Return whether the peer lacks the latest commit index and no pending response will trigger sending it."""
+        """Return whether the peer lacks the latest commit index and has no request in flight.
+
+        While a request is in flight, the leader waits for the response before it announces the commit index.
+        """
         return not progress.window and progress.commit_sent < self._commit.index
 
     def heartbeat(self, *, to_all: bool = True) -> None:

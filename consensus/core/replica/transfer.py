@@ -27,9 +27,9 @@ from paramserver.consensus.core.replica.state import ReplicaState
 
 
 def may_take_over(state: ReplicaState, order: CampaignNow, *, durable_match: int) -> bool:
-    """Return whether this replica is a voter with a working disk that has flushed the leader's last entry.
+    """Return whether this replica is a voter, has a working disk, and has flushed the leader's last entry.
 
-    An entry that is only in memory could win votes for this replica and then be lost.
+    If that entry were only in memory, the replica could win votes because of the entry and then lose it.
     """
     return state.membership.votes() and not state.storage_stalled and durable_match >= order.last_index
 
@@ -175,8 +175,8 @@ class Transfer:
     def _caught_up(self) -> bool:
         """Return whether the transferee has flushed the last entry.
 
-        For up to half an election timeout, the leader also waits until it has applied that entry itself, so that it can
-        return results to its clients. A leader with a stalled disk skips this wait.
+        For up to half an election timeout, the leader also waits for its own state machine to apply that entry, so that
+        the leader can return results to its clients. A leader with a stalled disk skips this wait.
         """
         last = self._state.log.last_index
         progress = self._replication.progress.get(self.transferee)
@@ -190,12 +190,13 @@ class Transfer:
     def leave(self) -> bool:
         """Try to transfer leadership because the disk stalled. Return False if the leader should step down instead.
 
-        The leader steps down if no voter can take over or a transfer has already been tried. However, it keeps leading
-        if the group has no quorum without it, because a successor would depend on the same disk.
+        The leader steps down if no voter can take over or a transfer has already been tried. There are two exceptions:
 
-        If the leader is needed only because other voters are down, it keeps retrying the transfer. Stepping down could
-        leave the group without a leader. This replica cannot campaign with a stalled disk, and the remaining voters
-        cannot win if its log is longer than theirs.
+        * The other voters are too few to form a quorum. The leader stays, because a successor would depend on its disk.
+        * The other voters could form a quorum, but too many of them are down. The leader keeps retrying the transfer.
+
+        In the second case, stepping down could leave the group without a leader. This replica cannot campaign with a
+        stalled disk, and the remaining voters cannot win if its log is longer than theirs.
         """
         state = self._state
         others = [voter for voter in state.membership.voters if voter != state.me]

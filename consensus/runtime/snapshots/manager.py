@@ -178,8 +178,8 @@ class SnapshotManager:
             self._services.dropped["snapshot_chunk_from_stranger"] += 1
             return
         if message.term != status.term or status.leader not in (0, message.sender):
-            # The sender is either an old leader or a new one. A new leader's heartbeat will arrive before it resends
-            # the chunk.
+            # The sender is either an old leader, or a new leader that this replica does not know yet. A new leader's
+            # heartbeat will arrive before the chunk is resent.
             self._services.dropped["snapshot_chunk_of_another_term"] += 1
             return
         if self.rebuild.has_arrived:

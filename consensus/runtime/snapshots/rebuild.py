@@ -167,9 +167,9 @@ class StateRebuild:
     def _hand_over(self) -> None:
         """Transfer leadership to any eligible voter, trying the most up-to-date voter first.
 
-        The core transfers leadership automatically when the disk stalls, but that rule does not fit here. Under that
-        rule, the leader stays if the other replicas have no quorum without it. A distrusted replica still votes, so it
-        can give up leadership even then.
+        The core has its own rule for transferring leadership when the disk stalls, but that rule keeps the leader if
+        the other replicas have no quorum without it. A distrusted replica still votes, so it can give up leadership
+        even then.
         """
         status = self._core.status()
         if status.transferee:

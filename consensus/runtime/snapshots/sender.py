@@ -53,9 +53,9 @@ class _Transfer:
     chunks: Iterator[memoryview]
     """An iterator over the content from `read_bytes` onwards. Only the files thread advances it."""
     asked: bool = False
-    """Whether the peer requested the snapshot although its log is complete.
+    """Whether the peer requested the snapshot although the peer's log is complete.
 
-    The progress of the peer's log then says nothing about the transfer, so only its response can confirm success.
+    The peer's match index then shows nothing about the transfer, so only the peer's response can confirm success.
     """
     started: bool = False
     ended: bool = False
@@ -143,9 +143,9 @@ class SnapshotSender:
             return
         meta = self._newest()
         if meta is None or self._held_back or replica in self._away:
-            # No snapshot is available while this replica is still installing its own. A disconnected peer gets no
-            # transfer, because that would retain log entries for it. The core retries when the peer responds to a
-            # heartbeat.
+            # The transfer cannot start now. No snapshot is available while this replica is still installing a snapshot
+            # itself. A disconnected peer gets no transfer, because the transfer would keep log entries from being
+            # released. The core retries when the peer responds to a heartbeat.
             self._fail_later(replica)
             return
         self._begin_soon(replica, meta, asked=False)
@@ -157,7 +157,8 @@ class SnapshotSender:
             present.asked |= present.meta.index >= at_least
             return
         if present is not None:
-            # The peer now needs a newer snapshot, so it has finished with this one and its final response was lost.
+            # The peer asks for a newer snapshot, so it must have finished the current transfer. Its final response was
+            # lost.
             self._end(present, ok=True)
         meta = self._newest()
         if self._core.status().applied_index < at_least:
@@ -180,7 +181,8 @@ class SnapshotSender:
     def _can_go_on(self, before: SnapshotMeta, newest: SnapshotMeta, *, asked: bool) -> bool:
         """Return whether an interrupted transfer of snapshot `before` can resume.
 
-        An outdated snapshot is usable only if the peer did not request it and the log after it is still available.
+        If a newer snapshot exists, two conditions must hold. The peer must not have requested the transfer, and the log
+        must still hold the entries after `before`.
         """
         if before == newest:
             return True
