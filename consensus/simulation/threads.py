@@ -199,7 +199,7 @@ class SimulatedLogWriter:
                 for _, done in batch:
                     done()
 
-        # Keep this delay very short. The next flush takes longer, so the reports stay in order.
+        # This delay is at least 1 us and at most 11 us. The next flush takes longer, so the reports stay in order.
         self._process.later(1 + min(between(self._random, self._profile().post_us), 10), "", report)
 
     def _go_on(self, releases: list[tuple[GroupId, int]]) -> None:
