@@ -15,7 +15,10 @@ NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 def split(address: str) -> tuple[str, int]:
-    """Return the host and port. Strip brackets from the host, and a trailing dot, which names in /etc/hosts lack."""
+    """Return the host and port.
+
+    Brackets around the host are removed. So is a trailing dot, because names in /etc/hosts do not have one.
+    """
     host, _, port = address.rpartition(":")
     return host.strip("[]").removesuffix("."), int(port)
 

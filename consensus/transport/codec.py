@@ -1,7 +1,8 @@
 """Encode envelopes as the header and payloads of a frame, and decode them.
 
-An envelope is a message together with its group. The decoder checks lengths and ranges before it builds a message, and
-returns payloads as views into the received bytes. Protobuf objects never leave the encoding modules.
+An envelope is a message together with the ID of its consensus group. A frame carries several envelopes from one node to
+another. The decoder checks lengths and ranges before it builds a message, and returns payloads as views into the
+received bytes. Protobuf objects never leave the encoding modules.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ def carried_bytes(message: TransportMessage) -> int:
 
 
 def encode(envelopes: Sequence[Envelope]) -> tuple[bytes, list[Payload]]:
-    """Return the header and payloads of a frame. Raises `InvariantViolated` if a note exceeds `NOTE_BYTES_MAX`."""
+    """Return the header and payloads of a frame.
+
+    Raises `InvariantViolated` if an envelope's `note` is longer than `NOTE_BYTES_MAX`.
+    """
     header = pb.Header()
     payloads: list[Payload] = []
     for envelope in envelopes:
@@ -63,7 +67,7 @@ def encode(envelopes: Sequence[Envelope]) -> tuple[bytes, list[Payload]]:
 
 
 def decode(header: bytes, payload: memoryview, incarnation: int) -> tuple[Envelope, ...]:
-    """Return the envelopes of a frame. `incarnation` is the sender's start count.
+    """Return the envelopes of a frame. `incarnation` is the number of times that the sending node has started.
 
     Payload CRCs are checked later by `verified`. Raises `BadFrame`, which names the field and the expected value.
     """

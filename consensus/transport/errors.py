@@ -19,7 +19,10 @@ class IntroductionRefused(TransportError):
 
 
 class FolderReplaced(IntroductionRefused):
-    """The other members know this node ID with a different data directory. The directory was wiped or replaced."""
+    """The other members have a different data directory on record for this node ID.
+
+    This node's directory was wiped or replaced.
+    """
 
 
 class FolderOutdated(IntroductionRefused):

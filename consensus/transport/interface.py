@@ -1,7 +1,8 @@
 """Define the interface of a transport between nodes, and the messages that only hosts exchange.
 
-Messages are sent in envelopes, which name the consensus group. `send` never blocks, and does not raise if the peer is
-unreachable. On each channel to a peer, envelopes arrive in order or are lost.
+A *host* is the runtime that drives all consensus groups on one node. Messages are sent in envelopes, which name the
+consensus group. `send` never blocks, and does not raise if the peer is unreachable. On each channel to a peer,
+envelopes arrive in order or are lost.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ class SnapshotAnswer(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotRequest(Message):
-    """A request for a snapshot that covers `index`, from a replica whose log is complete but whose state is wrong."""
+    """A request for a snapshot that covers `index`.
+
+    A replica sends this when its log is complete but the state of its state machine is wrong.
+    """
 
     index: int
 
@@ -90,8 +94,9 @@ class AsleepRow:
 class NodeHeartbeat(Message):
     """A single heartbeat for all groups that two nodes share. Its sender, receiver, term and group are 0.
 
-    `rows` holds the heartbeats of the active groups. `asleep` is the number of sleeping groups, and `asleep_hash` is
-    the hash of their rows. Those rows are sent, with `listed` set, only after the other node reports a different hash.
+    `rows` holds the heartbeats of the active groups. Sleeping groups are normally only summarized: `asleep` is their
+    number, and `asleep_hash` is the hash of their `AsleepRow`s. If the other node reports a different hash, the sender
+    lists them in `asleep_rows` and sets `listed`.
     """
 
     sender: ReplicaId = 0
@@ -108,8 +113,9 @@ class NodeHeartbeat(Message):
 class NodeHeartbeatAnswer(Message):
     """The response to a `NodeHeartbeat`. `rows` holds the responses of the active groups.
 
-    `differs` means that this node's hash of the sleeping groups is different. `differing` names the listed groups whose
-    rows are different here. Neither field counts as a heartbeat response within a group.
+    `differs` means that the responding node computed a different hash for the sleeping groups. `differing` names the
+    groups in the heartbeat's `asleep_rows` that have a different state on the responding node. Neither field counts as
+    a heartbeat response within a group.
     """
 
     sender: ReplicaId = 0

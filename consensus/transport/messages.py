@@ -1,7 +1,7 @@
 """Encode and decode individual messages as protobuf.
 
-The decoder checks the range of numbers, except for the Raft indexes and terms that the core checks. It returns payloads
-as views into the received bytes.
+The decoder checks that numbers are in range. Raft indexes and terms are an exception, because the consensus core checks
+them. Payloads are returned as views into the received bytes.
 """
 
 from __future__ import annotations
@@ -269,7 +269,10 @@ def number(name: str, value: int) -> int:
 
 
 def decode_envelope(envelope: pb.Envelope, incarnation: int, cursor: Cursor) -> Envelope:
-    """Decode one envelope. `incarnation` is the sending node's start count. Raises `BadFrame`."""
+    """Decode one envelope. Raises `BadFrame`.
+
+    `incarnation` is the number of times that the sending node has started.
+    """
     _check_note("note", envelope.note)
     return Envelope(envelope.group, _decode_body(envelope, incarnation, cursor), envelope.note)
 
@@ -280,7 +283,8 @@ def _check_note(name: str, note: bytes) -> None:
 
 
 def _decode_body(envelope: pb.Envelope, incarnation: int, cursor: Cursor) -> TransportMessage:
-    # The core checks terms, and the indexes of Raft messages, and counts what it drops.
+    # Terms and the indexes in Raft messages are not checked here. The consensus core checks them, and counts the
+    # messages that it drops.
     sender, to, term = envelope.from_replica, envelope.to_replica, envelope.term
     match envelope.WhichOneof("body"):
         case "append_request" | "suffix" as body:

@@ -1,10 +1,11 @@
 """Connect the nodes of a cluster, with a gRPC handshake (introduction) followed by frames on separate sockets.
 
-The transport owns a listener and one link per peer. A peer counts as connected while control connections are open in
-both directions.
+The transport owns a listener for incoming connections, and one outgoing link per peer. *Control* connections carry
+votes, heartbeats and responses. A peer counts as connected while control connections are open in both directions.
 
-The receiver is told of every change in a peer's connection. If a peer has restarted, a closure is reported before the
-new connection. A closure is always reported after a peer's last control message (C2 closed-connection).
+The transport reports every change in a peer's connection to the `Receiver` that was passed to `bind`. If a peer has
+restarted, a closure is reported before the new connection. A closure is always reported after a peer's last control
+message (C2 closed-connection).
 """
 
 from __future__ import annotations
@@ -256,8 +257,8 @@ class NodeTransport:
             self._links[node].peer_connected()
         self._update_connected(node)
         if not self._streams[node] and node in self._heard:
-            # The outgoing connection closed first, and a heartbeat read after that may have made a dead leader look
-            # alive. Report the closure again.
+            # The closure was already reported when the outgoing connection closed, but a message arrived afterwards. A
+            # late heartbeat can make a dead leader look alive, so report the closure again.
             self.connection(node, closed=True)
 
     def _update_connected(self, node: NodeId) -> None:

@@ -30,13 +30,15 @@ class TransportOptions:
     keepalive_timeout_ms: int = 5_000
     """gRPC pings a silent peer after `keepalive_ms`, and disconnects after a further `keepalive_timeout_ms`.
 
-    On frame connections, each end sends a keepalive and checks for one every `keepalive_timeout_ms`. Both mechanisms
-    detect a silent link after the sum of the two values.
+    Frames (batches of messages) are sent over separate sockets, which have their own keepalives. Every
+    `keepalive_timeout_ms`, each end of such a socket sends a keepalive and checks whether it has received one. Both
+    mechanisms detect a silent link after the sum of the two values.
     """
     control_queue_envelopes: int = 8192
     control_queue_bytes: int = 8 * MIB
-    """The limit on control messages queued for one peer, counting notes and 128 bytes per envelope. Further envelopes
-    are dropped.
+    """The limit on control messages queued for one peer. Further messages are dropped.
+
+    Each message counts as 128 bytes plus the length of its `note`.
     """
     bulk_queue_envelopes: int = 8192
     bulk_queue_bytes: int = 64 * MIB
@@ -50,7 +52,8 @@ class TransportOptions:
     def quiet_looks_max(self) -> int:
         """The number of consecutive keepalive checks that a peer may miss before it is disconnected.
 
-        This counts checks instead of time, because a process cannot receive anything while it is itself stalled.
+        The limit counts checks instead of elapsed time. If this process stalls, it receives nothing, and a time limit
+        would wrongly blame the peer.
         """
         return max(2, self.keepalive_ms // self.keepalive_timeout_ms)
 

@@ -249,7 +249,7 @@ class Evidence:
 
     Attributes:
         durable: The highest batch number that any of the records reports as durable.
-        batch: The highest batch number that any of the records belongs to.
+        batch: The number of the newest batch that contains one of the records.
         end: The offset at which the last record ends.
     """
 

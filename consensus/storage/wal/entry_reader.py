@@ -3,10 +3,11 @@
 Payloads are read from disk for followers that are far behind, and for applying entries after a restart. This module is
 thread-safe.
 
-A payload is returned only if it has the length and CRC that it had when it was appended. A mismatch does not always
-mean corruption, because the writer may have overwritten, released or moved the entry and recycled its segment in the
-meantime. The reader therefore looks the entry up again. If the location is unchanged, the log is corrupt. The process
-then exits, so that the next start can determine what the replica has lost.
+A payload is returned only if its length and CRC are unchanged since it was appended. A mismatch does not always mean
+corruption. The writer may have overwritten, released or moved the entry during the read, and then reused the segment
+(log file) that held it. After a mismatch, the reader therefore looks up the entry's location again. If the location is
+unchanged, the log is corrupt. The process then exits, so that recovery at the next startup can determine what the
+replica has lost.
 """
 
 from __future__ import annotations

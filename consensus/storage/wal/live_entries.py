@@ -71,7 +71,7 @@ class LiveLog:
         return self.snapshot.index if self.snapshot is not None else 0
 
     def holds(self, index: int, term: int) -> bool:
-        """Return whether the log has an entry with that index and term, or the snapshot ends with such an entry."""
+        """Return whether a live entry, or the last entry in the snapshot, has that index and term."""
         if self.snapshot is not None and (self.snapshot.index, self.snapshot.term) == (index, term):
             return True
         return any(run.first <= index <= run.last and run.term == term for run in self.runs)

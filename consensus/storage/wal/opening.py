@@ -1,8 +1,8 @@
 """Convert the result of recovery into the in-memory state of an open log.
 
-This module also selects the entries that `Wal.open` must copy into a new segment. An entry that is readable after a
-restart may exist only in the page cache, so it is rewritten unless it is known to be durable (W3
-recovered-is-rewritten). This module itself writes nothing.
+This module also selects the entries that `Wal.open` must copy into a new segment (log file). After a process restart,
+an entry can be readable although it exists only in the page cache. Every entry that is not known to be durable is
+therefore written again (W3 recovered-is-rewritten). This module itself writes nothing.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def _newest(found: Sequence[tuple[int, Position]], bytes_max: int) -> int:
 
 
 def live_log(group: GroupReplay, copied: set[tuple[GroupId, int]], copy_segment: int) -> LiveLog:
-    """Build the `LiveLog` of a recovered group from its entries up to the first unreadable one."""
+    """Build the `LiveLog` of a recovered group. It includes only the entries before the first unreadable entry."""
     live = LiveLog(group.group, group.hard_state, group.snapshot, marks=group.marks, create=group.create)
     live.durable_snapshot_index = group.snapshot.index if group.snapshot is not None else 0
     for index, place in group.prefix():

@@ -94,7 +94,7 @@ class Recovered:
     Such batches may have held records of groups that appear nowhere else in the log.
     """
     damage_known: bool = False
-    """Whether an earlier start already found `damage` and recorded it in a segment head."""
+    """Whether `damage` was already found during an earlier startup and recorded in a segment head."""
     warnings: list[str] = field(default_factory=list)
     damaged: set[int] = field(default_factory=set)
     """The numbers of the segments that contain corruption. `Wal.open` copies their live entries to a new segment."""
@@ -136,7 +136,8 @@ class Reader:
         heads = [head for head in map(self._head, numbers) if head is not None]
         newest = self._newest(heads)
         listed = newest.head.segments if newest is not None else ()
-        # Skip segments that were started before the newest one, because they cannot report later batches as durable.
+        # Do not scan the segments that were started before the newest segment. They were written too early to report
+        # any of its batches as durable.
         older = {head.number for head in heads if newest is not None and head.batch <= newest.batch}
         self._gather(set(numbers) - {row.number for row in listed} - older)
         if newest is None:
@@ -240,8 +241,8 @@ class Reader:
                 batch = read_batch(data, offset, row.number, expected)
             except BadBatch as error:
                 if expected > row.durable_batch:
-                    # This is a torn tail from an earlier crash. The start after that crash already copied the intact
-                    # entries.
+                    # This is a torn tail from an earlier crash. Its intact entries were already copied to a new segment
+                    # during the first startup after that crash.
                     break
                 offset, expected = self._damaged(data, offset, row.number, expected, str(error), end=row.end)
                 if not expected:
@@ -312,8 +313,9 @@ class Reader:
     def _group(self, group: GroupId, *, begins: bool = False) -> GroupReplay:
         """Return the replay state of a group, creating it if necessary.
 
-        A group that first appears after an unreadable batch may have lost its term and vote in that batch. This does
-        not apply if `begins` is set, which means that the current record creates the replica.
+        If a group first appears after an unreadable batch, that batch may have held its term and vote, so they count as
+        lost. The exception is when `begins` is set: the current record creates the replica, so it had no earlier state
+        to lose.
         """
         found = self._out.groups.get(group)
         if found is None:
@@ -347,7 +349,8 @@ class Reader:
                 self._group(item.group).apply_entry(item)
 
     def _table(self, head: Head, where: str) -> None:
-        """Apply a segment head. It lists every group that existed when it was written, with its essential state."""
+        """Apply a segment head, which lists the essential state of every group that existed when the head was written.
+        """
         self._out.incarnation = max(self._out.incarnation, head.incarnation)
         self._out.tombstones = set(head.tombstones)
         self._lost_at = ""
@@ -394,8 +397,8 @@ def load_entries(
 ) -> list[Entry]:
     """Build the entries at `places`, reading and verifying the payloads for the indexes in `wanted`.
 
-    The payloads of other commands stay on disk. This is a second pass over the log, so that the first pass does not
-    have to keep the segments in memory.
+    A command (`EntryKind.NORMAL`) whose index is not in `wanted` is returned without its payload. Payloads are read in
+    this second pass over the log, so that the first pass does not have to keep the segments in memory.
     """
     entries: list[Entry] = []
     segments = OpenSegment(filesystem, directory)

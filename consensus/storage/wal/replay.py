@@ -69,7 +69,7 @@ class GroupReplay:
     damage: str = ""
     """A one-line description of what is missing, or an empty string. `finish` sets it."""
     hit: bool = False
-    """Whether this start discovered the loss, as opposed to an earlier start."""
+    """Whether the loss was discovered during this startup and not during an earlier one."""
 
     def apply_table(self, row: GroupRow, where: str) -> None:
         """Apply the group's row from the table at the start of a segment. Drop entries that the row does not list."""
@@ -191,7 +191,7 @@ class GroupReplay:
         self.damage = f"group {self.group}: " + "; ".join(problems) if problems else ""
 
     def mark_forgetful(self, why: str) -> None:
-        """Mark the group as forgetful, because its log may have lost its last entries without leaving any trace.
+        """Mark the group as forgetful, because entries may be missing from the end of its log without any trace.
 
         Call this after `finish`. The term and vote are assumed to be intact. A group in term 0 has never acknowledged
         anything, so it is not marked.

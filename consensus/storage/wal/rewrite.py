@@ -32,7 +32,8 @@ LIVE_SHARE = 4
 LITTLE_SHARE = 64
 """A segment whose live entries fill at most 1/64 of it is very cheap to free.
 
-Such segments are freed before many accumulate, because each one forces the log to create and zero-fill another file.
+Such segments are freed early. A segment that stays in use cannot be recycled, so the log would have to create and
+zero-fill a new file in its place.
 """
 HELD_IN_VAIN_MAX = 2
 READ_BYTES = 64 << 10
@@ -41,7 +42,10 @@ READ_BYTES = 64 << 10
 
 @dataclass(frozen=True, slots=True)
 class RewriteCandidate:
-    """A segment to free, with the (group, index, payload offset) of each entry that was live when it was chosen."""
+    """A segment that was chosen to be freed.
+
+    `entries` holds the (group, index, payload offset) of each entry that was live at the time of the choice.
+    """
 
     segment: int
     entries: tuple[tuple[GroupId, int, int], ...]

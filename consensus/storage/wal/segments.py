@@ -90,7 +90,8 @@ class SegmentPool:
         self.retired_useful = 0
         """The number of retired files that the log will need if it grows to its previous length. The log sets this.
 
-        A long log releases all its segments at once. Zero-filling new ones would cost as much as writing the log.
+        A long log releases all its segments at once. If those files were deleted, zero-filling their replacements would
+        cost as much as writing the log itself.
         """
         self.retired_limit = retired_max
         """The maximum number of retired files, based on the current size of the groups' states. The log sets this."""
@@ -162,8 +163,8 @@ class SegmentPool:
     def rest(self) -> None:
         """Note that the log is idle, so that `prepare` creates one extra spare.
 
-        With the extra spare, the next burst of writes can take a file without triggering the zero-filling of a
-        replacement. Zero-filling would take half of the disk's bandwidth away from the burst.
+        Normally, taking a spare makes the pool zero-fill a replacement, which uses half of the disk's bandwidth. The
+        extra spare needs no replacement, so the next burst of writes gets the full bandwidth.
         """
         if not self._quiet:
             self._quiet = self.unprepared = True

@@ -57,8 +57,9 @@ NO_FLAGS = HeadFlag(0)
 class SegmentRow:
     """The head's description of an older segment that is still in use.
 
-    `end` is the offset at which the segment's data ends. `durable_batch` is its last batch that is known to have been
-    synced. That equals `last_batch`, unless the server exited while it was still writing this segment.
+    `end` is the offset at which the segment's data ends. The segment was written in numbered batches, and
+    `durable_batch` is the last batch that is known to have been synced. It equals `last_batch`, unless the server
+    exited while it was still writing this segment.
     """
 
     number: int

@@ -123,7 +123,10 @@ class Wal:
         self._blocked = False
         """Whether writing `_encoded` ran out of space. Until it is written, `_groups` is ahead of the disk."""
         self._accepted: list[GroupAppend] = []
-        """The appends of a blocked `write`. They are already queued, so the caller's retry must skip them."""
+        """The appends that were passed to a `write` that became blocked.
+
+        They are already queued, so `write` skips them when the caller passes them again.
+        """
         self._releases: dict[GroupId, int] = {}
         """The releases that are postponed while the log is blocked."""
         self._rewriter = SegmentRewriter(
@@ -152,8 +155,8 @@ class Wal:
     ) -> tuple[Wal, Recovery]:
         """Read the log, mark the groups that lost data, and make the recovered state durable.
 
-        `forgotten` is the reason why all groups may have lost acknowledged entries, or an empty string if there is
-        none.
+        If all groups may have lost acknowledged entries, pass the reason as `forgotten`. The groups are then marked as
+        having lost data.
 
         Raises `StorageFull` if there is no space for a new segment. May also raise `IdentityMismatch`, `UnknownFormat`,
         `LogLost` or `StorageFailed`.
@@ -507,8 +510,9 @@ class Wal:
     def _delete(self, group: GroupId, replica: ReplicaId) -> None:
         """Drop the group's log if it belongs to the deleted replica.
 
-        A log without a CREATE record is attributed to the replica that was created with the cluster, whose ID is the
-        node's ID. This applies even if corruption may have hidden the CREATE record of another replica.
+        A replica that was created with the cluster has no CREATE record, and its ID is the node's ID. Any log without a
+        CREATE record is assumed to belong to that replica. This applies even if the log may have lost its CREATE record
+        to corruption.
         """
         log = self._groups.get(group)
         if log is not None and replica == (log.create.replica if log.create is not None else self._identity.node):
@@ -544,8 +548,8 @@ class Wal:
     def _cover(self) -> None:
         """Write an empty batch, which records that the last non-empty batch is durable.
 
-        Recovery then treats an invalid byte in that batch as corruption, and does not discard it as an incomplete
-        write.
+        If recovery later finds an invalid byte in the non-empty batch, it reports corruption. Without this record, it
+        would discard the batch as an incomplete write.
         """
         if self._written != self._durable:
             self._sync()
@@ -630,7 +634,8 @@ class Wal:
         for number, group in recovered.groups.items():
             self._groups[number] = live_log(group, copied, self._pool.next_number)
         needed = plan_head(self._head_record(), copies).length
-        self._pool.prepare()  # Create the reserve file before `take`, so that a start on a full disk can use it.
+        # Create the reserve file before calling `take`, so that startup can use that file if the disk is full.
+        self._pool.prepare()
         prepared = self._pool.take(needed, urgent=True)
         for number, group in recovered.groups.items():
             self._groups[number] = live_log(group, copied, prepared.number)

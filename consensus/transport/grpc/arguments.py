@@ -23,7 +23,8 @@ def _shared(options: TransportOptions) -> ChannelArguments:
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.http2.max_frame_size", 16 * MIB - 1),
-        # With the probe enabled, gRPC would size the stream window itself and could exceed the limit.
+        # With the bandwidth-delay (BDP) probe enabled, gRPC would size the stream window itself and could exceed
+        # `stream_window_bytes`.
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", options.stream_window_bytes),
     ]
@@ -32,7 +33,8 @@ def _shared(options: TransportOptions) -> ChannelArguments:
 def client_arguments(options: TransportOptions) -> ChannelArguments:
     """Return the arguments for a channel to a peer.
 
-    The local subchannel pool gives each channel its own connection. By default, channels to one address share one.
+    The local subchannel pool gives each channel its own connection. By default, all channels to the same address would
+    share a connection.
     """
     return [
         *_shared(options),

@@ -1,7 +1,11 @@
 """Run the introduction, a handshake in which two nodes exchange and store their identities (I2 node-identity).
 
-A node's identity includes the UUID of its data directory (`folder` in the code) and its incarnation, which counts the
-starts on that directory. The checks keep a node that has lost data from taking part as if it still had the data.
+A node's identity includes the UUID of its data directory (`folder` in the code) and its incarnation. The incarnation is
+the number of times that the node has started with that directory. The checks keep a node that has lost data from taking
+part as if it still had the data.
+
+Nodes also exchange *known answers*, which are the results of fixed test computations. Matching results show that their
+arithmetic is bit-identical. The name of each known answer identifies a *feature* that the node supports.
 
 Invariants:
 
@@ -76,7 +80,7 @@ class DirectoryIdentity(Protocol):
         """Durably remove the peer. This blocks on the disk."""
 
     def meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> None:
-        """Durably store the peer's latest start. This blocks on the disk."""
+        """Durably store the incarnation and `life` of the peer's latest process run. This blocks on the disk."""
 
     def remember_features(self, node: NodeId, uuid: bytes, features: Collection[str]) -> None:
         """Durably store the peer's features. This blocks on the disk."""
@@ -101,22 +105,23 @@ class Introductions:
         """Set up the handshake for this node.
 
         Args:
-            known_answers: Named results of fixed test computations. Two nodes must agree on the results that both have.
-                The names also tell peers which features this node supports.
-            life: Random bytes that identify this process run. After a directory is replaced by an older copy, an
-                incarnation repeats with a different `life`.
+            known_answers: The results of fixed test computations, by name. If two nodes have the same name, their
+                results must match. The names also tell peers which features this node supports.
+            life: Random bytes that identify this process run. If a directory is replaced by an older copy, the node
+                reuses an incarnation number. Peers detect this because `life` is different.
             durability: This node's `--durability` setting, which is compared with its peers' settings.
         """
         self._folder = folder
         self._incarnation = incarnation
         self._life = life
         self._lives = folder.lives
-        """The (incarnation, `life`) of each peer's latest known start. It is written to disk in the background."""
+        """The (incarnation, `life`) of each peer's latest known process run. It is written to disk in the background.
+        """
         self._storing: set[asyncio.Task[None]] = set()
         self._members = dict(members)
         self._known_answers = dict(known_answers)
         self._known_to: dict[NodeId, frozenset[str]] = folder.features
-        """The features (names of known answers) that each peer last sent and this node also has. They are stored on
+        """For each peer, the features that both it and this node support, as of the last handshake. They are stored on
         disk.
         """
         self.in_use: Callable[[], Collection[str]] = tuple
@@ -134,18 +139,21 @@ class Introductions:
         self.confirmed: set[NodeId] = set()
         """The members that have stored this directory's UUID."""
         self.refusals: dict[NodeId, str] = {}
-        """For each member, why it rejects this node or this node rejects it. A successful handshake removes the entry.
+        """For each member, the reason why the handshake was rejected, by either side. A successful handshake removes
+        the entry.
         """
         self.differing: dict[NodeId, str] = {}
         """The durability setting of each peer whose setting differs from this node's."""
         self.other_folder = False
-        """True if a member knows this node ID with a different data directory."""
+        """True if a member has a different data directory on record for this node ID."""
         self.outdated = asyncio.Event()
         """Set when a member has seen a later incarnation of this directory, or when all other members have recreated
         the cluster without this node. `refusals` gives the reason.
         """
         self._strangers: set[NodeId] = set()
-        """The members with a mismatch in both directions: each side knows the other with a different directory."""
+        """The members with a mismatch in both directions. Such a member and this node each have a different data
+        directory on record for the other.
+        """
         self.changed = asyncio.Event()
 
     def missing(self) -> list[NodeId]:
@@ -155,7 +163,8 @@ class Introductions:
     def lacking(self, name: str) -> list[NodeId]:
         """Return the members that may lack a feature, because they did not report it or have never connected.
 
-        If the feature is in use, members that have never connected are omitted, because they cannot join without it.
+        If the feature is already in use, members that have never connected are omitted. They cannot join unless they
+        support the feature.
         """
         others = set(self._members) - {self._folder.node}
         if not others.issubset(self._known_to) and name in self.in_use():
@@ -197,7 +206,7 @@ class Introductions:
         )
 
     def another_life(self, node: NodeId, *, shown: bytes) -> str:
-        """Return the rejection for two nodes that each know the other with a different data directory."""
+        """Return the rejection for two nodes that each have a different data directory on record for the other."""
         return (
             f"node {node} (data directory {shown.hex()}) and node {self._folder.node} ({self._folder.uuid.hex()}) each "
             "expect the other to have a different directory: the cluster was recreated, and one of the two "
@@ -221,9 +230,10 @@ class Introductions:
         )
 
     def _meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> str:
-        """Record a peer's latest start. Return a rejection if it conflicts with a known start, or else an empty string.
+        """Record a peer's latest process run.
 
-        The write runs in the background, because the disk may have stalled.
+        Return a rejection if it conflicts with the run on record, or else an empty string. The write runs in the
+        background, because the disk may have stalled.
         """
         met = self._lives.get(node)
         if met == (incarnation, life):
@@ -343,9 +353,11 @@ class Introductions:
         return self._compare_arithmetic(request.node, request.known_answers)
 
     def _compare_arithmetic(self, node: NodeId, answers: Mapping[str, bytes]) -> str:
-        """Return a rejection if the node's arithmetic is not bit-identical, because its replicas would diverge.
+        """Return a rejection if the peer's arithmetic is not bit-identical to this node's, because replicas would
+        diverge.
 
-        Either node may have known answers that the other lacks, but the peer must have all that are in use.
+        Only the known answers that both nodes have are compared. The peer is also rejected if it lacks a feature that
+        is in use.
         """
         for name, expected in self._known_answers.items():
             if answers.get(name, expected) != expected:
