@@ -29,7 +29,10 @@ MOVED: dict[str, tuple[str, ...]] = {
     "worker.tensors": ("worker.types.tensors",),
     "worker.transformers": ("transformers",),
 }
-"""Maps each former module whose classes users pickle to the modules that define those classes now."""
+"""Maps each former module to the modules that now define its classes.
+
+Only modules with classes that users pickle are listed.
+"""
 
 
 class Finder:

@@ -34,8 +34,8 @@ _log = logging.getLogger(__name__)
 class PeerLink:
     """The link to one peer.
 
-    `changed(up)` is called when the control connection opens or breaks. `dial` maps an address to the address that this
-    node dials instead, such as a proxy.
+    `changed(up)` is called when the control connection opens or breaks. `dial` maps a peer's address to a substitute
+    address, such as a proxy, which this node dials instead.
     """
 
     def __init__(
@@ -90,7 +90,11 @@ class PeerLink:
 
     @property
     def at(self) -> str:
-        """The address to dial. While dialling fails, it alternates between `address` and the peer's own report."""
+        """The address to dial.
+
+        This is either `address` or the address that the peer reported for itself. While dialling fails, the two
+        alternate.
+        """
         told = self._introductions.addresses.get(self.node, "")
         return told if told and self._as_told else self.address
 

@@ -1,4 +1,4 @@
-"""Queue the envelopes for one peer on one channel.
+"""Queue the envelopes (messages with their group ID) for one peer on one channel.
 
 The queue preserves order. When it is full, it drops new envelopes as if the network had lost them.
 """

@@ -1,11 +1,12 @@
 """Creates a backup of a running cluster, and restores a backup into a new cluster.
 
 A backup contains the models, published versions, learning rates and tokens as they were at one moment. That consistent
-view is called a cut (`cut.py`). The models are read one after another, while the servers keep the versions of the cut.
-An interrupted backup resumes from a new cut, and reuses only the files whose contents have not changed.
-`backup_folder.py` defines the files.
+view is called a cut (`cut.py`). The models are read one after another. Meanwhile, the servers keep (pin) the model
+versions that belong to the cut. An interrupted backup resumes from a new cut, and reuses only the files whose contents
+have not changed. `backup_folder.py` defines the files.
 
 Invariants of a restore:
+
 - Access tokens are restored last.
 - The restored data has the same digests as the saved data, or the command fails.
 - An existing model that does not come from this backup is never modified.
@@ -78,8 +79,8 @@ PATIENCE_S, RETRY_S = 60.0, 1.0
 def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[int, tuple[int, str]]:
     """Compute the version and digest that each part of the embedding tables must have after loading `checkpoint`.
 
-    A part is one data group's share of the tables, and has a block number of its own, which is the key of the result.
-    `spec` is the spec of the loaded model. This reads all rows, and may raise `CheckpointError`.
+    A part is one data group's share of the tables. Each part has its own block number, and the result maps that number
+    to (version, digest). `spec` is the spec of the loaded model. This reads all rows, and may raise `CheckpointError`.
     """
     layout, ticks = Layout(checkpoint.spec), clocks.of_parts(checkpoint.part_clocks, parts)
     versions = [sum(one) if one else checkpoint.step for one in ticks]
@@ -180,8 +181,8 @@ def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, 
 
 def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report: BackupProgress) -> Manifest:
     now = {(one.model, one.generation, cut.step(one), needed_rates(one.rates, cut.step(one))) for one in cut.trained}
-    # Save the versions that the cut needs, and all older ones that are stored in full. The remaining versions exist
-    # only as deltas, and each would take as much space in the backup as a full version.
+    # Save the published versions that the cut needs, and all older versions that the servers store in full. Skip the
+    # versions that exist only as deltas, because the backup would have to store each of them at full size.
     wanted = {
         model.spec.name: [one for one in model.published if one.weights or cut.holds(one)] for model in cut.published
     }
@@ -249,7 +250,7 @@ def _save(
 
 
 def _rounds(rounds: Sequence[Round], step: int) -> tuple[StoredRound, ...]:
-    """Convert the rounds that are included in version `step` of the model."""
+    """Convert rounds of elastic training to their stored form, omitting those that came after model version `step`."""
     return tuple(
         StoredRound(
             one.round,
@@ -342,8 +343,9 @@ def restore(
 def lock_token_floor(manifest: Manifest, now_s: float) -> int:
     """Return a number above every fencing token (lock grant number) that the old cluster can have issued.
 
-    The old cluster may have kept running after the backup, so the result allows for one token per microsecond since the
-    backup finished. It does not depend on the servers' clocks in either cluster (L3 rising-tokens).
+    The old cluster may have kept issuing tokens after the backup. The result therefore adds one token for each
+    microsecond since the backup finished. It does not depend on the servers' clocks in either cluster (L3
+    rising-tokens).
     """
     elapsed_s = now_s - datetime.fromisoformat(manifest.finished).timestamp()
     if elapsed_s < 0:
@@ -424,7 +426,8 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
         if model.spec.mode is Mode.PUBLISHED:
             others += [name] if any((name, one.digest.hex()) not in versions for one in model.published) else []
         elif owner_of(model) is not None:
-            continue  # This model stores another model's shared state, and was created when that model was loaded.
+            # This is an auxiliary model that stores the shared state of its owner. Loading the owner created it.
+            continue
         elif name not in models:
             others.append(name)
         elif _is(client, model, folder / models[name].stored.file):

@@ -179,7 +179,8 @@ class BackupWriter:
         """Start the backup, or resume the unfinished one.
 
         Raises `WrongFolder` if the unfinished backup belongs to another cluster. A recreated cluster may have the same
-        id as its predecessor, so the two must also have a data directory in common.
+        id as its predecessor, so a matching id is not enough. At least one of the data directory ids in `folders` must
+        also match the backup.
         """
         found, folders = self.manifest, tuple(sorted(folders))
         if found.cluster and (found.cluster != cluster or not set(found.folders) & set(folders)):
@@ -190,9 +191,9 @@ class BackupWriter:
         self.put(replace(found, cluster=cluster, folders=folders, begun=found.begun or _now()))
 
     def put(self, manifest: Manifest) -> None:
-        """Record the files that are durable so far, and delete all other backup files.
+        """Record `manifest` as the list of files that are durable so far, and delete the backup files that it omits.
 
-        Such files were left by a killed process, or belong to models that no longer exist.
+        The omitted files were left by a killed process, or belong to models that no longer exist.
         """
         self.manifest = manifest
         self.write(UNFINISHED, _text(manifest).encode())

@@ -151,13 +151,13 @@ def _replaced(
     key = _key(beside)
     root = _root(key, now)
     # The old CA allows no intermediate certificates (its path length is 0). The bridge does not count as an
-    # intermediate, because both CAs have the same name. Only the identifier of the signing key distinguishes the bridge
-    # from a self-signed certificate.
+    # intermediate, because both CAs have the same name. However, equal names also make the bridge look self-signed, so
+    # it must carry the identifier of the old CA's key.
     signer = _identifier(old, before)
     valid = now, max(1, (old.not_valid_after_utc - now).days)
     bridge = _authority(key, old.subject, valid).add_extension(signer, critical=False).sign(before, hashes.SHA256())
-    # Keep the earlier bridges and CAs. A machine may trust any CA that was not dropped, and needs a chain from that CA
-    # to the newest one.
+    # Keep the earlier bridges and CAs. A machine may still trust only an earlier CA, and then needs a chain of bridges
+    # from that CA to the newest CA.
     for path, first in ((folder / BRIDGE, bridge), (folder / "ca.crt", root)):
         others = [one for one in _certificates(path) if one.public_key() != key.public_key()]
         _write(path, b"".join(map(_pem, (first, *others))))

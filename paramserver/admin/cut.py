@@ -1,8 +1,9 @@
 """Takes a cut of a cluster: a consistent view of all models at one moment, for a backup to read.
 
-The servers keep the versions of that moment while training continues. A pin keeps the version of each trained model,
-and a hold keeps each published version. Both expire, so `Cut` renews them in the background. A model's pin is released
-when the model has been saved, and the remaining pins are released when the cut is closed.
+While training continues, the servers keep the model versions that were current at that moment. A *pin* makes them keep
+a version of a trained model, and a *hold* makes them keep a version of published weights. Pins and holds expire, so
+`Cut` renews them in the background. A model's pin is released when the model has been saved, and the remaining pins are
+released when the cut is closed.
 
 A read returns the state of that moment or raises `NotFound`, `Gone` or `FailedPrecondition`. After such an error, the
 caller must take another cut.
@@ -50,8 +51,9 @@ class Cut:
         self._catalogue = client._catalogue
         self._pins: dict[int, tuple[Description, PinGrant]] = {}
         self._owners: set[int] = set()
-        """The ids of the models that have a companion, which is an auxiliary model that stores its owner's shared
-        state.
+        """The ids of the models that have a companion.
+
+        A companion is an auxiliary model that stores the shared state of another model, its owner.
         """
         calls = client._calls
         answer = calls.result(
@@ -94,10 +96,12 @@ class Cut:
 
     def save(self, model: Description, path: Path, timeout_s: float, progress: Progress) -> Saved:
         """Save the model's pinned version, like `Client.save`."""
-        # The save releases this pin before it writes the file, so `_keep` must stop using this pin to renew the others.
+        # `_keep` renews all pins through any one pin in `_pins`. Remove this pin first, because the save releases it
+        # before writing the file.
         _, pin = self._pins.pop(model.model)
         if model.model in self._owners or isinstance(model.spec.optimizer, Replace):
-            # Pin again, because the cut may have caught the shared state at another step.
+            # Let `save` take a new pin, because the cut may have pinned the model and its shared state at different
+            # steps.
             self._release(model, pin.pin)
             return self._client.save(model.spec.name, path, timeout=timeout_s, progress=progress)
         return self._client._calls.result(self._client._start_save_pinned(model, pin, path, timeout_s, progress))

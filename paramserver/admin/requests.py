@@ -1,9 +1,9 @@
 """Sends an operator's requests to the leader of the metadata group (group 0).
 
-The requests list or change nodes, groups, replica moves and access tokens. `Admin` finds the leader, and sends each
-change of the placement in a session, so that a retried request takes effect only once. A permanent error raises
-`RequestRejected`. All other errors are retried until the timeout. Results are returned as dataclasses, not as protobuf
-messages.
+The requests list or change nodes, groups, replica moves and access tokens. `Admin` finds the leader. Each change to
+nodes or replicas carries a session and a sequence number, so that a retried request takes effect only once. A permanent
+error raises `RequestRejected`. All other errors are retried until the timeout. Results are returned as dataclasses, not
+as protobuf messages.
 """
 
 from __future__ import annotations
@@ -140,8 +140,8 @@ class ClusterView:
 class PlannedChange:
     """A change as group 0's leader planned it.
 
-    `steps` and `arithmetic` are lines for the operator, which describe the actions and the quorums of the affected
-    groups. `moves` holds the ids of the replica moves that were started.
+    `steps` and `arithmetic` are lines of text for the operator. `steps` describes the actions, and `arithmetic`
+    describes the quorums of the affected groups. `moves` holds the ids of the replica moves that were started.
     """
 
     steps: tuple[str, ...]
@@ -264,14 +264,20 @@ class Admin:
         return tuple(self._ask("Restore", pb.RestoreRequest(tokens=made, check_only=check_only)).behind)
 
     def restore_lock_token(self, floor: int) -> bool:
-        """Make all later fencing tokens higher than `floor`. Return False if the leader's release has no locks."""
+        """Make all later fencing tokens higher than `floor`.
+
+        Return False if the leader runs an older release that does not support locks.
+        """
         return bool(self._ask("Restore", pb.RestoreRequest(lock_token=floor)).lock_token >= floor)
 
     def restore_rounds(self, model: int, generation: int, rounds: Sequence[StoredRound]) -> None:
-        """Restore the history of rounds of a restored model, which must not have run a round in this cluster."""
+        """Restore a model's history of elastic training rounds. The model must not have run a round in this cluster."""
         history = pb.RestoreHistory(model=model, generation=generation)
         had: dict[int, set[int]] = {}
-        """For each round, the blocks that were already updated before its list of members was replaced."""
+        """For each round, the blocks that its earlier records updated.
+
+        A round has several records if its list of members was replaced after some blocks had been updated.
+        """
         for one in rounds:
             before = had.setdefault(one.round, set())
             members = [

@@ -64,7 +64,7 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     groups = groups or groups_for(servers, GROWTH_SERVERS)
     replicas = min(DATA_REPLICAS, servers)
     hosted, led = math.ceil(groups * replicas / servers), math.ceil(groups / servers)
-    # When a server fails, the server that takes over may lead twice as many groups.
+    # When a server fails, another server takes over as leader of its groups, and may then lead twice as many.
     streams = workload.ranks * min(hosted, 2 * led)
     weights = 4 * workload.parameters * hosted // groups
     rows = sum(

@@ -18,10 +18,11 @@ LEAVING = ("voter", "outgoing")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stopped:
-    """A group without a quorum, and the nodes whose voters cannot vote.
+    """A group without a quorum, and the reasons why its voters cannot vote.
 
-    `forgetful` nodes may have lost entries that they acknowledged. `broken` nodes have no running replica. `silent`
-    nodes did not respond. `outgoing` is true if the other fields describe the old voters of a joint configuration.
+    `forgetful` lists the nodes that may have lost entries that they acknowledged. `broken` lists the nodes with no
+    running replica, and `silent` lists those that did not respond. `outgoing` is true if the other fields describe the
+    old voters of a joint configuration.
     """
 
     group: int

@@ -1,4 +1,4 @@
-"""Dial one connection to a peer, and write frames to it from a queue.
+"""Dial one connection to a peer, and write frames (batches of messages) to it from a queue.
 
 The connection opens with a hello message that identifies this node, and no frame is sent until the peer accepts it.
 Large payloads go from the caller's buffers to the socket without a copy. The link disconnects a peer that misses more
@@ -81,7 +81,7 @@ class FrameLink:
         self._waiter: asyncio.Future[None] | None = None
         self._sent_s = 0.0
         self._unsent: list[memoryview] = []
-        """The rest of a frame that bypassed the queue."""
+        """The unsent bytes of a frame that `_bypass` started to write directly."""
 
     async def run(self) -> None:
         """Connect, send and reconnect until cancelled."""

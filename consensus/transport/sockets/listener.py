@@ -39,9 +39,10 @@ its hello immediately.
 """
 BACKLOG = 64
 READ_BYTES = 16 << 10
-"""The maximum size of one read from a control connection, which usually covers several small frames.
+"""The maximum size of one read from a control connection. Such a read usually covers several small frames.
 
-It does not exceed one TLS record, because longer reads wait for the threads that decrypt blocks.
+The size does not exceed one TLS record, because a longer read would have to wait for the threads that decrypt large
+payloads.
 """
 ACCEPT_PAUSE_S = 1.0
 """The pause after `accept` fails, which happens when no file descriptor is free."""
@@ -221,7 +222,10 @@ class InboundConnection:
         self._bulk: FrameReader | None = None
         """The reader thread of a bulk connection."""
         self._pending: Callable[[], int] = getattr(connection, "pending", lambda: 0)
-        """Returns the number of decrypted bytes buffered in a secured socket. They do not wake the event loop."""
+        """Returns the number of decrypted bytes that a TLS socket has buffered.
+
+        Buffered bytes do not wake the event loop, so `_look_again` checks for them.
+        """
         self._timer = self._loop.call_later(listener.options.introduce_ms / 1000, self._watch)
         self._read(True)
 

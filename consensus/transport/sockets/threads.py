@@ -1,7 +1,8 @@
 """Send and receive bulk frames on threads, so that the event loop never copies large payloads.
 
-Each end of a bulk connection has one thread. `FrameSender` writes payloads without copying them. `FrameReader` receives
-each frame into new memory, checks it and passes it to the event loop.
+A bulk connection carries log entries and snapshots between two nodes, in batches called frames. Each end of the
+connection has one thread. `FrameSender` writes payloads without copying them. `FrameReader` receives each frame into
+new memory, checks it and passes it to the event loop.
 
 The threads release the GIL while the kernel copies data. At most `AHEAD` frames wait between a thread and the loop.
 Each thread closes its own connection when it exits.
@@ -54,7 +55,8 @@ class FrameSender:
 
     def full(self) -> bool:
         """Return whether `QUEUED` frames are waiting. If so, `room` is called when there are fewer."""
-        # Set the flag before checking the size, so that a thread that takes a frame in between still wakes the loop.
+        # Set the flag before checking the size. If the sender thread takes a frame right after the check, it then sees
+        # the flag and wakes the event loop.
         self._asked = True
         self._asked = self._frames.qsize() >= QUEUED
         return self._asked
@@ -157,9 +159,10 @@ class FrameReader:
             self._received(envelopes, dropped)
 
     def _exactly(self, length: int, *, aligned: int = 0) -> memoryview:
-        """Read `length` bytes into a buffer in which offset `aligned` is a multiple of `ALIGNMENT` in memory.
+        """Read `length` bytes into a new buffer.
 
-        Raises `ConnectionError` if the connection closes.
+        The byte at offset `aligned` gets a memory address that is a multiple of `ALIGNMENT`. Raises `ConnectionError`
+        if the connection closes.
         """
         skipped = -aligned % ALIGNMENT
         # Unlike a bytearray, this buffer is not zero-filled.

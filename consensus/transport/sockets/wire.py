@@ -1,9 +1,10 @@
 """Define the bytes on a connection between nodes (docs/formats.md).
 
-A connection opens with a hello, which the other end accepts or rejects with a verdict. Frames follow.
+The dialling node first sends a *hello*, which identifies it. The other node responds with a *verdict*, which accepts or
+rejects the connection. The dialling node then sends *frames*, each with a header and the payloads of its messages.
 
-Every item has a fixed size or a fixed-size length prefix, so lengths are checked before memory is allocated. Every item
-has its own CRC, and a frame's header holds the CRCs of its payloads.
+Each of these items has a fixed size or a fixed-size length prefix, so lengths are checked before memory is allocated.
+Every item has its own CRC, and a frame's header holds the CRCs of its payloads.
 """
 
 from __future__ import annotations
