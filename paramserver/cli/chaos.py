@@ -209,8 +209,8 @@ def _hosts(network: str, nodes: int, tell: Callable[[str], None]) -> Iterator[Ho
     """Yield one network namespace (a virtual host) per node, or None if proxies must emulate the network faults.
 
     This process moves into the namespace of the virtual switch that connects the hosts. It must do so before gRPC
-    starts the threads that open connections. Raises `HostsUnavailable` if `network` is "namespaces" and they cannot be
-    created.
+    starts the threads that open connections. Raises `HostsUnavailable` if `network` is "namespaces" but the namespaces
+    cannot be created.
     """
     from paramserver.lab.hosts import Hosts, HostsUnavailable
 

@@ -76,7 +76,10 @@ HAPPENINGS = {
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The result of a demo, with the title to print on success, the rows below the title, and the object for --json."""
+    """The result of a demo.
+
+    `title` is printed on success, and `rows` are printed below it. `figures` is the object that --json prints.
+    """
 
     title: str
     rows: list[tuple[str, str]]

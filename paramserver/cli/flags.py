@@ -58,7 +58,7 @@ class FlagDefault(NamedTuple):
     """A flag's value that comes from the environment or a configuration file.
 
     Error messages use `name` and `source`. `name` is the variable or key, such as "PARAMSERVER_NODE". `source` is a
-    phrase to append, such as " in the environment".
+    phrase that tells the user where the value came from, such as " in the environment".
     """
 
     text: str
@@ -88,7 +88,8 @@ class Values:
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
     """Prints flag values without the brackets that would mark them as optional.
 
-    `add` declares all values as optional, so that `read`, and not argparse, reports the missing ones.
+    `add` tells argparse that every value is optional, so that argparse does not stop at a missing value. `read` reports
+    the missing values later.
     """
 
     def __init__(self, prog: str) -> None:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 IN_USE = "a server is using this directory, so its newest write may look incomplete"
 LOOKS_MAX = 3
-"""The maximum number of attempts to read a log. A log can look corrupt only because a running server is writing it."""
+"""The maximum number of attempts to read a log. An intact log can look corrupt while a server is writing it."""
 HINT_RUNNING = "the running server is changing the log: try again, or stop the server first"
 HINT = "a node cannot rejoin without its log: replace it as described in docs/operate/disks.md"
 

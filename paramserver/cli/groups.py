@@ -188,7 +188,8 @@ def marks(state: GroupSnapshot) -> str:
     if state.forgetful:
         found.append("FORGETFUL")
     if state.distrusted:
-        # `storage_stalled` is also set for a distrusted replica, because the consensus core treats both alike.
+        # A replica whose state is known to be wrong (`distrusted`) also has `storage_stalled` set, because the
+        # consensus core treats both conditions alike. Report only the wrong state.
         found.append("STATE WRONG (being rebuilt)")
     elif state.storage_stalled:
         found.append("DISK STALLED")

@@ -66,7 +66,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
         found = {"healthy": healthy, "groups": groups, "silent": [answer.address for answer in silent]}
         print(json.dumps({**found, "need_node": bound, "critical_zones": zones.critical_zones(answers)}))
     elif not values["quiet"]:
-        for group, node in groups.items() if status.reached(answers) else ():  # unknown if no node responded
+        # The list of groups is unknown if no node responded.
+        for group, node in groups.items() if status.reached(answers) else ():
             print(f"group {group}: {f'served by node {node}' if node else 'NOT SERVED'}")
         for answer in silent:
             print(f"no response from {escape(answer.address)}: {escape(answer.cause)}")
@@ -121,9 +122,10 @@ def commits(answers: Sequence[Answer]) -> dict[int, int]:
 def bound_to(answers: Sequence[Answer], node: int | None, committed: Mapping[int, int]) -> list[int]:
     """Return the groups that could lose their majority if `node` stopped.
 
-    A group is at risk if `node` is one of its voters and too few other voters have reached the index in `committed`.
-    For example, a group with voters 1, 2 and 3 needs node 2 while node 3 is down or behind. During a membership change
-    (joint consensus), a group is assumed to need all of its voters.
+    `committed` maps each group to the index that a voter must have reached to count as caught up. A group is at risk if
+    `node` is one of its voters and the other caught-up voters do not form a majority. For example, a group with voters
+    1, 2 and 3 needs node 2 while node 3 is down or behind. During a membership change (joint consensus), a group is
+    assumed to need all of its voters.
     """
     from paramserver.admin import status
 

@@ -1,8 +1,8 @@
 """Implements `paramserver launch`, which runs N copies of a training script on this machine.
 
-A job on several machines runs one launcher on each. This module builds a `JobPlan` from the flags and the environment,
-chooses the directory for session files, and connects the parts. The `launcher` package handles the processes and
-signals.
+A job on several machines runs one launcher per machine. This module builds a `JobPlan` from the flags and the
+environment, chooses the directory for the workers' session files, and connects the components of the `launcher`
+package. That package handles the processes and signals.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
 """Runs the launcher's agent, a helper process that makes all of the launcher's calls to the servers.
 
-The agent has three tasks. It holds the lock for this machine's node rank (see `rendezvous`). It has this machine's
-server rebuilt after the loss of its disk. It also runs the `watchdog`, which detects hung workers.
+The agent has three tasks:
+
+- It holds the lock for this machine's node rank, which is the machine's number in the job (see `rendezvous`).
+- If this machine's server has lost its disk, the agent asks the other servers to rebuild it.
+- It runs the `watchdog`, which detects hung workers.
 
 `agent_link` starts the agent and passes its settings as one JSON argument. The agent writes one JSON event per line to
 standard output. When a line arrives on standard input, the agent leaves the job and exits.
@@ -35,9 +38,9 @@ STARTING_S = 30.0
 def admit_when_empty(servers: Sequence[str], node_rank: int, say: Callable[[str], None]) -> NoReturn:
     """Watch this machine's server, and rebuild it if it starts with an empty disk, as `paramserver node replace` does.
 
-    A server reports the state "waiting" only if the other servers know its node number under a different data
-    directory. The servers reject the replacement unless every group has a majority without this node, so no committed
-    step can be lost.
+    The sign of a lost disk is the server state "waiting". A server reports that state only if the other servers have a
+    different data directory on record for its node number. The servers reject the replacement unless every group has a
+    majority without this node, so no committed step can be lost.
     """
     node, address = node_rank + 1, servers[node_rank]
     others = [one for one in servers if one != address]

@@ -62,8 +62,8 @@ class AgentLink:
     def join(self, check: Callable[[], None]) -> str:
         """Wait until the agent holds the lock on this machine's node rank, and call `check` periodically meanwhile.
 
-        Return the launch identifier that all machines of the job share, or "" if the job has no other launchers to
-        meet. Raise `CommandError` if the agent fails.
+        Return the launch identifier that all machines of the job share, or "" if the agent does not need to coordinate
+        with other launchers. Raise `CommandError` if the agent fails.
         """
         while True:
             code = self._process.poll()
@@ -97,7 +97,7 @@ class AgentLink:
         self._say(f"{event}: restart {self._restarts} of {RESTARTS_MAX}, process {self._process.pid}")
 
     def leave(self, job: Job, check: Callable[[], None]) -> None:
-        """Tell the agent to release the node rank, and wait while other machines may still need this one's server."""
+        """Tell the agent to release the node rank. Wait as long as other machines may need this machine's server."""
         grace_s = max(0.0, (job.deadline_s or 0.0) - time.monotonic())
         with contextlib.suppress(BrokenPipeError):
             os.write(self._input, json.dumps([job.code is None, grace_s]).encode() + b"\n")

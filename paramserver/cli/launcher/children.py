@@ -1,4 +1,4 @@
-"""Keeps the servers that the launcher started running for as long as its workers need them.
+"""Supervises the servers that the launcher started, and keeps them running while the workers need them.
 
 Slurm and systemd send SIGTERM to every process of a job at once. If the servers stopped then, the workers could not
 save a final checkpoint. So the servers run with SIGTERM blocked, and the launcher later stops them with SIGINT.
@@ -24,7 +24,10 @@ from paramserver.processes.errors import ProcessError
 RESTARTS_MAX = 10
 """The maximum number of restarts of each server during one run of the launcher."""
 RELAY_AFTER_S = 1.0
-"""If a server receives SIGTERM and the launcher does not within this time, the signal was meant for that server."""
+"""How long to wait before acting on a SIGTERM that a server received.
+
+If the launcher has not received SIGTERM by then, the signal was meant for that server alone.
+"""
 _SHIELD = """
 import os, signal, sys
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2})
@@ -33,7 +36,10 @@ os.execv(sys.argv[1], sys.argv[1:])
 
 
 def shielded(module: str, *words: str) -> list[str]:
-    """Return a command that runs `python -m module` with the signals blocked that a scheduler sends to a job."""
+    """Return a command that runs `python -m module` with SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2 blocked.
+
+    A scheduler may send these signals to every process of a job.
+    """
     # -P prevents the user's modules in the working directory from shadowing the modules that we import.
     flags = () if Path(paramserver.__file__).parents[1] == Path.cwd() else ("-P",)
     return [sys.executable, "-I", "-S", "-c", _SHIELD, sys.executable, *flags, "-m", module, *words]

@@ -28,8 +28,8 @@ def visible(environment: Mapping[str, str] = os.environ, driver: Path = DRIVER) 
         return there
     count = 0
     for one in chosen.split(","):
-        # CUDA ignores the list from the first invalid entry on. Identifiers are not checked against the driver's count,
-        # because there may be more GPU partitions (MIG-...) than GPUs.
+        # CUDA ignores the first invalid entry and all later entries. Only numeric entries are checked against the
+        # driver's GPU count, because there may be more GPU partitions (MIG-...) than GPUs.
         if not one.strip().startswith(("GPU-", "MIG-")) and not (one.strip().isdigit() and int(one) < there):
             break
         count += 1

@@ -69,7 +69,10 @@ class HostServer:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Start the server, and stop it on exit. The server becomes ready once the other machines' servers are up."""
+        """Start the server, and stop it when the context exits.
+
+        The server becomes ready once the other machines' servers are up.
+        """
         try:
             for server in self._children.running:
                 server.start()

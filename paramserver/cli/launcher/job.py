@@ -109,8 +109,8 @@ class Job:
     def abort_hung(self, local: int, waited_s: float, cause: str) -> None:
         """Make a hung worker print its Python stack and abort.
 
-        `waited_s` is how long the other ranks have waited for it. A worker that started more recently than that is left
-        alone.
+        `waited_s` is how long the other ranks have waited for it. A worker that started less than `waited_s` seconds
+        ago is left alone.
         """
         worker, now_s = self._workers.get(local), time.monotonic()
         if worker is None or worker.kill_at_s is not None or now_s - worker.started_s < waited_s:
@@ -195,8 +195,9 @@ class Job:
             self._due |= dict.fromkeys(range(plan.workers) if plan.master_port else (), "")
             self._due[local] = f"{how}: restart {self._restarts} of {plan.max_restarts}"
             for one in (self._workers[due] for due in self._due if due in self._workers):
-                # Kill the remaining processes now, unless a preemption warning was forwarded recently. After a warning,
-                # a process may still be saving a checkpoint although its wrapper script has exited.
+                # Kill the worker's remaining processes now, unless a preemption warning was forwarded recently. After a
+                # warning, they get the grace period, because the training process may still be saving a checkpoint
+                # after its wrapper script has exited.
                 if one.kill_at_s is None:
                     one.kill_at_s = now_s if one.warned_s is None else one.warned_s + plan.grace_s
 
@@ -221,7 +222,10 @@ class Job:
         return {pid for pid, one in processes.items() if one[0] == own and one[1] != session} - known
 
     def _members(self, worker: Worker, processes: descendants.Table) -> set[int]:
-        """Return the running processes of a worker. The last remaining worker also gets all unattributed orphans."""
+        """Return the running processes of a worker.
+
+        If only one worker remains, all orphans count as its processes, including those whose origin is unknown.
+        """
         leader, mark = worker.process.pid, f"{self._id}:{worker.rank - self._plan.rank(0)}"
         orphans = self._orphans(processes)
         if len(self._workers) > 1:

@@ -106,9 +106,9 @@ def _given(values: flags.Values, flag: str) -> bool:
 
 
 def _slurm_nodes(environment: Mapping[str, str]) -> int:
-    """Return the number of machines in the current `srun` step if it runs one task on each, or else 0.
+    """Return the number of machines in the current `srun` step, or 0 unless the step runs one task per machine.
 
-    A launcher that the batch script starts without `srun` is in no step, so it gets 0.
+    The result is also 0 if a batch script started the launcher without `srun`, because there is no step.
     """
     nodes = environment.get("SLURM_STEP_NUM_NODES", "")
     return int(nodes) if nodes.isdecimal() and nodes == environment.get("SLURM_STEP_NUM_TASKS") else 0

@@ -1,13 +1,15 @@
 """Lets the launchers of one job find each other, using locks and barriers on the servers.
 
-This code runs in the launcher's agent process. A launch is one run of the job, and its number N is the same on all
-machines. In the following names, JOB is --rdzv-id and K is a machine's node rank.
+Each machine of a job runs one launcher, and this code runs in the launcher's helper process, the agent. A launch is one
+run of the job, and its number N is the same on all machines. In the following names, JOB is --rdzv-id and K is a
+machine's node rank (its number in the job).
 
 - Each launcher holds the lock `JOB.node-K`, under a client name that contains its host and flags. So the list of locks
   shows which machines are present and whether their flags agree.
 - Each launcher also holds the lock `JOB.launch-N.K`. A launcher that starts later reads N from these lock names.
 - The barrier `JOB.left-K` stores the number of the last launch that machine K has finished.
-- If the launchers run the servers themselves, they all wait at the barrier `JOB.finished` before they stop them.
+- If the launchers run the servers themselves, no launcher stops its server until all have reached the barrier
+  `JOB.finished`.
 
 See docs/adr/0047-one-launcher-per-machine.md for the design.
 """
@@ -46,7 +48,10 @@ REPORT_AFTER_S = 5.0
 DEPARTURE_S = 3.0
 """How long a server stays up after the final barrier, so that the other launchers can release their locks."""
 RANK_LEASE_S = 15.0
-"""How long a replacement machine waits for its predecessor's rank leases to expire. They last 10 s by default."""
+"""How long a replacement machine waits for the previous machine's workers to lose their ranks.
+
+A worker holds its rank under a lease, which lasts 10 s by default.
+"""
 _TLS_PROBLEM = re.compile(r"\bCA\b|certificate|handshake")
 
 
@@ -66,7 +71,7 @@ class JobSettings:
     sessions: list[str]
     """The session files of this machine's workers."""
     launch: int = 0
-    """The number of the launch that an earlier agent of this launcher joined, or 0 for the first agent."""
+    """The launch to rejoin if the agent was restarted. It is 0 when the launcher starts its first agent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +136,7 @@ class Rendezvous:
                 return orders.get(timeout=STAY_POLL_S)
 
     def leave(self, finished: bool, grace_s: float) -> None:
-        """Release the locks. If the launchers run the servers, also wait while other machines need this one's server.
+        """Release the locks. If this machine runs a server, also wait while the other machines need that server.
 
         If this machine's workers have `finished`, wait until the other machines' workers finish too. Otherwise wait at
         most `grace_s` seconds.
@@ -233,10 +238,10 @@ class Rendezvous:
                 )
 
     def _await_free_ranks(self) -> None:
-        """Wait until the rank leases of this node rank's previous workers have expired.
+        """Wait until the workers that previously ran under this node rank have lost the leases on their ranks.
 
-        A worker needs its predecessor's session file to take over a rank immediately. Without that file, for example on
-        a replacement machine, it cannot open the model until the old lease expires.
+        A new worker can take over a rank immediately only if it has the previous worker's session file. Without that
+        file, for example on a replacement machine, the new worker cannot open the model until the old lease expires.
         """
         own, end_s = self._settings, time.monotonic() + RANK_LEASE_S
         count = own.ranks // own.nodes
@@ -289,7 +294,8 @@ class Rendezvous:
         own, step, complete_s, told = self._settings, None, time.monotonic(), False
         while True:
             with contextlib.suppress(ParameterServerError):
-                # The barrier cannot pass without this launcher, so every launcher computes the same step.
+                # Use the step after the last one that the barrier passed. The barrier cannot pass again until this
+                # launcher arrives, so every launcher computes the same step.
                 if step is None:
                     self._holders()
                     step = self._passed + 1

@@ -177,8 +177,8 @@ class LocalServers:
         """Fail if another launcher on this machine is running a copy of this directory.
 
         A copy has the same cluster identity, so its servers would connect to the original's servers and corrupt both
-        clusters. An abstract Unix socket serves as a machine-wide lock, which the kernel releases when this process
-        exits.
+        clusters. To detect a copy, this binds an abstract Unix socket that is named after the cluster's token. The
+        socket acts as a machine-wide lock, and the kernel releases it when this process exits.
         """
         try:
             stack.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0paramserver-launch-{self._state.token}")
@@ -199,7 +199,8 @@ class LocalServers:
         for node, (old, new) in enumerate(zip(self._state.ports, ports, strict=True), 1):
             if old in (0, new):
                 continue
-            if not self._state.bootstrapped:  # the servers derive the cluster's id from their first addresses
+            # The ports must not change yet, because the servers derive the cluster's id from their first addresses.
+            if not self._state.bootstrapped:
                 raise self._rejected(
                     f"its first start did not complete, and port {old} is now in use",
                     "free the port, or choose a new directory: this one holds no models yet",

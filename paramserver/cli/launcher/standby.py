@@ -1,8 +1,8 @@
 """Starts and restarts the worker process of one rank, using a standby process where possible.
 
 A cold start runs the command from scratch. A warm restart activates a standby, which is a spare process that has
-already imported the worker's libraries. `hook/sitecustomize.py` is the code that runs inside the worker and the
-standby.
+already imported the worker's libraries. Both the worker and the standby load a hook, `hook/sitecustomize.py`. In the
+worker, the hook records the imports. In the standby, it repeats them and then waits.
 
 These rules keep warm restarts safe:
 
@@ -169,7 +169,8 @@ class Starter:
         self._receive()
         if self._control is None or self.standby is None:
             return None
-        # A standby that is still importing is told to become the worker, so that the launcher need not wait for a fork.
+        # Normally the standby forks the new worker. If it is still importing, the launcher would have to wait for that
+        # fork, so the standby itself becomes the worker.
         verb = "become" if self._busy else "fork"
         try:
             socket.send_fds(self._control, [f"{verb}\0{self.restarts}".encode()], streams)

@@ -135,7 +135,7 @@ class Imports:
         return {name: _generator_state(name) for name in self.initial_states}
 
     def _safely(self, observe, *arguments):
-        """Call `observe`, and stop recording if it raises. Only a standby propagates the error.
+        """Call `observe`. If it raises in a worker, suppress the error and stop recording. In a standby, re-raise it.
 
         An error in this hook, for example during interpreter shutdown, must not change the result of the worker's
         import.
@@ -168,8 +168,8 @@ class Imports:
             return "standard"
         if self._console_script and not self._program and not self.in_standby:
             self._program = package
-        # A module outside site-packages still counts as a library if another library generated it in a directory that
-        # it added to `sys.path`. Some versions of PyTorch do this.
+        # A module outside site-packages normally counts as user code. The exception is a module that a library
+        # generated, in a directory that the library added to `sys.path`. Some versions of PyTorch do this.
         generated = (self._inside or self.in_standby) and os.path.dirname(path) in set(sys.path) - set(self.path)
         own = package == self._program.partition(".")[0] or not (_is_installed(path) or generated)
         self._packages[package] = "user" if own and package != "paramserver" else "library"
@@ -342,14 +342,15 @@ class Standby:
         return "it creates a CUDA context" if _has_cuda_context() else ""
 
     def _can_fork(self) -> bool:
-        """Return whether a fork of this process would be equivalent to a process that imported the libraries itself."""
+        """Return whether forking is safe. A fork must be equivalent to a process that imported the libraries itself."""
         if self._failed or self._read_restart_count or _thread._count():
             return False
         if self._imports.generator_states() != self._imports.initial_states:
             return False
         if len(os.listdir("/proc/self/fd")) > self._descriptors + 2:  # allow for the two output streams just received
             return False
-        if len(os.listdir("/proc/self/task")) > 1:  # OpenBLAS stops its threads on fork, so fork once and recount
+        # OpenBLAS stops its threads on fork, so fork once and count the threads again.
+        if len(os.listdir("/proc/self/task")) > 1:
             os.waitpid(os.fork() or os._exit(0), 0)
         return len(os.listdir("/proc/self/task")) == 1
 
