@@ -155,7 +155,10 @@ def _supervise(lock: Lock, command: _Command, received: list[int]) -> tuple[int,
 
 
 def _outlast_descendants(lock: Lock, command: _Command, received: list[int]) -> bool:
-    """Wait for the command's remaining descendants. Return True if they were stopped because of the lease."""
+    """Wait for the command's remaining descendants.
+
+    Return True if they were stopped because the lock's lease was expiring.
+    """
     stopping, killing, report_s = False, False, time.monotonic() + REPORT_AFTER_S
     while command.running():
         if time.monotonic() > report_s:
@@ -190,8 +193,9 @@ def _follow_lease(lock: Lock, command: _Command, *, stopping: bool) -> bool:
 def _follow_stop(lock: Lock, command: _Command, number: int) -> None:
     """Handle job control when signal `number` has suspended the command.
 
-    If the command tried to use the terminal, move it to the foreground. After Ctrl-Z, or if this process is in the
-    background itself, suspend this process too, because the user's shell sees only this process.
+    If the command tried to use the terminal, move it to the foreground. That is impossible if this process is itself in
+    the background. In that case, and after Ctrl-Z, suspend this process too, because the user's shell sees only this
+    process.
     """
     if number == signal.SIGTSTP or not _pass_terminal(os.getpgrp(), command.group):
         _pass_terminal(command.group, os.getpgrp())
@@ -203,7 +207,10 @@ def _follow_stop(lock: Lock, command: _Command, number: int) -> None:
 
 
 def _pass_terminal(owner: int, to: int) -> bool:
-    """Make `to` the terminal's foreground process group if `owner` is currently. Return True on success."""
+    """Make `to` the terminal's foreground process group, but only if `owner` is in the foreground now.
+
+    Return True on success.
+    """
     earlier = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     try:
         with contextlib.suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:

@@ -58,8 +58,8 @@ def send(target: int, number: int) -> None:
 def _kill_when_closed(channel: int, *, daemons: bool) -> None:
     with contextlib.suppress(OSError):
         os.read(channel, 1)
-    # A scan can miss a process that is being forked. So with `daemons`, keep scanning until `main` has no child left to
-    # wait for and exits.
+    # A scan can miss a process that is being forked. So if `daemons` is set, keep scanning even after an empty scan.
+    # `main` ends this process when it has no child left to wait for.
     while (found := descendants(os.getpid(), daemons=daemons)) or daemons:
         for pid in found:
             send(pid, signal.SIGKILL)

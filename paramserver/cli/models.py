@@ -267,7 +267,10 @@ def _save(values: flags.Values) -> int:
 
 
 def _round(one: Round) -> str:
-    """Format the round's number. If the round's list of members applies to only some blocks, name those blocks."""
+    """Format the number of an elastic training round.
+
+    If the listed members updated only some of the model's blocks, name those blocks too.
+    """
     if one.blocks is None:
         return str(one.round)
     runs = ", ".join(str(first) if count == 1 else f"{first}-{first + count - 1}" for first, count in one.blocks)

@@ -41,7 +41,7 @@ CATALOGUE_GROUP = 0
 SURVEY_S = 1.5
 """The extra time allowed for the request to the leader of the metadata group (group 0).
 
-That leader queries all nodes before it responds, and waits one second for unresponsive nodes.
+That leader queries all nodes before it responds, and waits up to one second for unresponsive nodes.
 """
 ROLES_SHOWN = ("voter", "learner", "incoming", "outgoing")
 DIGEST_SHOWN = 12

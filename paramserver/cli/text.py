@@ -76,7 +76,10 @@ def _total(widths: Sequence[int]) -> int:
 
 
 def _least(column: Sequence[str]) -> int:
-    """Return a column's minimum width. A heading may wrap between words, and a cell only beyond `CELL_MIN`."""
+    """Return a column's minimum width.
+
+    A heading may wrap between words. A cell may wrap only if it is wider than `CELL_MIN`.
+    """
     head, *cells = column
     longest = max(map(columns, cells), default=0)
     return max(*(columns(word) for word in head.split(" ")), min(longest, CELL_MIN))

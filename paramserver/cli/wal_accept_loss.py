@@ -3,9 +3,9 @@
 A replica that may have lost acknowledged entries is called forgetful, and may not vote. If a majority is forgetful, the
 group stops until an operator accepts the loss with this command.
 
-The command holds the data directory's lock, so the server must be stopped. Without `--keep-up-to`, it only reports what
-the replica still has. With that flag, it accepts only the loss of the entries above the given index.
-`paramserver.consensus.storage.accept_loss` reads and changes the log.
+The command holds the data directory's lock, so the server must be stopped. Without `--keep-up-to`, the command only
+reports what the replica still has. With `--keep-up-to INDEX`, the operator accepts that entries above INDEX may be
+lost, but no others. `paramserver.consensus.storage.accept_loss` reads and changes the log.
 """
 
 from __future__ import annotations

@@ -57,8 +57,8 @@ def _list(values: flags.Values) -> int:
     from paramserver.worker.publish.parts import size_of
 
     with connected(values) as client:
-        # The servers represent each published name as a model with one parameter, which lists the versions. The weights
-        # are stored in separate models, whose names contain "@".
+        # The servers store each published name as a placeholder model that has a single parameter. The placeholder's
+        # description lists the versions. The weights are stored in separate models, whose names contain "@".
         small = [client.describe(one.name) for one in client.models() if one.parameters == 1]
     published = {model.spec.name: model for model in small if model.spec.mode is Mode.PUBLISHED}
     found = [model for name, model in published.items() if "@" not in name]

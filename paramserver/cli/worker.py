@@ -284,7 +284,10 @@ def _rounded(value: float | None) -> float | None:
 
 
 def command_error(error: ParameterServerError) -> CommandError:
-    """Convert a client error into a `CommandError` whose exit code tells usage errors from unreachable servers."""
+    """Convert a client error into a `CommandError`.
+
+    Usage errors and unreachable servers get different exit codes.
+    """
     from paramserver.worker import errors
 
     if isinstance(error, errors.Unavailable | errors.DeadlineExceeded):
@@ -340,8 +343,8 @@ class EventReporter:
                 session = f"; session {event.session_file}" if event.session_file else ""
                 self._shown.event(f"computing gradients with {event.device} ({event.hardware}){session}")
             case events.Started():
-                # A failover leaves cyclic garbage. Freeze the existing objects so that collecting it does not scan all
-                # imported modules, which takes 60 ms.
+                # A failover leaves cyclic garbage. Freeze the existing objects, so that the garbage collector does not
+                # scan all imported modules when it frees that garbage. Such a scan takes 60 ms.
                 gc.freeze()
                 self._step, self._rank = event.first_step, event.rank
                 again = f", resuming at step {event.first_step}" if event.first_step else ""
@@ -409,7 +412,10 @@ class EventReporter:
 
 
 def leading(leaders: Mapping[int, str]) -> list[str]:
-    """Return one text per leader with its number of groups. A cluster can have too many groups to list them all."""
+    """Return one line per leader node, with the number of groups that it leads.
+
+    The groups are only counted, because a cluster can have too many to list.
+    """
     counts = sorted(Counter(leaders.values()).items())
     return [f"{who} leads {count} group{'s' * (count > 1)}" for who, count in counts]
 

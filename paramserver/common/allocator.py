@@ -1,15 +1,16 @@
 """Configures glibc's malloc to keep freed memory. Servers and workers do this before their first large allocation.
 
-By default, glibc serves each large allocation with a new mmap and returns the memory when it is freed. Faulting in the
-new pages is several times slower than memcpy. Protobuf also returns all free memory periodically (`trimming.py`). A
-parameter server allocates and frees the same sizes in every step, so it keeps the memory instead. The cost is that
-resident memory stays at its peak. `PARAMSERVER_MALLOC=default` leaves glibc and protobuf unchanged.
+By default, glibc serves each large allocation with a new mmap and returns the memory to the kernel when it is freed.
+Faulting in the new pages is several times slower than memcpy. The protobuf library also makes malloc return all free
+memory periodically (`trimming.py`). A parameter server allocates and frees the same sizes in every step, so this module
+makes malloc keep the memory instead. The cost is that resident memory stays at its peak. `PARAMSERVER_MALLOC=default`
+leaves glibc and protobuf unchanged.
 
 The module also requests huge pages for the heap. With 4 KiB pages, each 4 KiB of a buffer costs a page table walk,
 which takes twice as long in a virtual machine. With 2 MiB pages, copying and summing take a quarter to a third less
 time. Most systems provide huge pages only after `madvise`, which glibc does not call by default. So this module extends
-the heap to a server's usual size and calls `madvise` on all of it. That uses address space but no memory. If it fails,
-the heap keeps its small pages.
+the heap to a server's usual size and calls `madvise` on all of it. The extension uses address space but no memory. If
+either step fails, the heap keeps its small pages.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def lengthen_heap(libc: Any, set_top_pad: Any, usual_pad_bytes: int) -> bool:
         return False
     libc.malloc.argtypes, libc.malloc.restype = (ctypes.c_size_t,), ctypes.c_void_p
     libc.free.argtypes, libc.free.restype = (ctypes.c_void_p,), None
-    # Allocate more than the heap can hold, so that malloc extends the heap and adds the pad.
+    # Allocate more than the heap can hold, so that malloc extends the heap by this size plus RESERVED_BYTES.
     libc.free(libc.malloc(before[1] - before[0] + HUGE_BYTES))
     set_top_pad(usual_pad_bytes)
     after = heap()
@@ -76,8 +77,8 @@ def heap() -> tuple[int, int] | None:
 def collect_seldom() -> None:
     """Make Python's cycle collector run less often. Reference counting still frees memory as usual.
 
-    A server's log keeps about 100,000 small objects for minutes. Scanning them repeatedly took a fifth of the time that
-    small commands needed.
+    A server's log keeps about 100,000 small objects for minutes. With the default thresholds, scanning them repeatedly
+    took a fifth of the time spent on small commands.
     """
     gc.set_threshold(*_COLLECT_AFTER)
 

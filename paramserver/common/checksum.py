@@ -66,5 +66,8 @@ def digest(parts: Iterable[Buffer]) -> bytes:
 
 
 def block_digest(version: int, arrays: Iterable[Buffer], scalars: Sequence[float]) -> bytes:
-    """Return the digest of a block's weights and optimizer arrays (`arrays`), version and optimizer scalars."""
+    """Return the digest of a model block's arrays, version and optimizer scalars.
+
+    `arrays` holds the block's weights and optimizer state.
+    """
     return digest((*arrays, struct.pack(f"<Q{len(scalars)}d", version, *scalars)))

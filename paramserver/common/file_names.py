@@ -11,16 +11,18 @@ _HASH_CHARACTERS = 16
 
 
 def sibling(path: Path, *, prefix: str = "", suffix: str = "") -> Path:
-    """Return `prefix + path.name + suffix` in the same directory, shortened if the file system needs that.
+    """Return the path `prefix + path.name + suffix` in the same directory as `path`.
 
-    A shortened name contains a hash of the full one, so different files keep different siblings.
+    If that name is too long for the file system, it is shortened. The shortened name contains a hash of `path.name`, so
+    different files still get different results.
     """
     name, limit = f"{prefix}{path.name}{suffix}", _name_limit(path.parent)
     if len(os.fsencode(name)) > limit:
         end = f"-{hashlib.sha256(os.fsencode(path.name)).hexdigest()[:_HASH_CHARACTERS]}{suffix}"
         start = path.name
         while start and len(os.fsencode(f"{prefix}{start}{end}")) > limit:
-            start = start[:-1]  # By characters: some file systems reject names that are not valid UTF-8.
+            # Remove characters and not bytes, because some file systems reject names that are not valid UTF-8.
+            start = start[:-1]
         name = f"{prefix}{start}{end}"
     return path.with_name(name)
 

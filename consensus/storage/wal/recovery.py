@@ -349,8 +349,7 @@ class Reader:
                 self._group(item.group).apply_entry(item)
 
     def _table(self, head: Head, where: str) -> None:
-        """Apply a segment head, which lists the essential state of every group that existed when the head was written.
-        """
+        """Apply a segment head. A head lists the essential state of every group that existed when it was written."""
         self._out.incarnation = max(self._out.incarnation, head.incarnation)
         self._out.tombstones = set(head.tombstones)
         self._lost_at = ""

@@ -136,7 +136,7 @@ class Rendezvous:
                 return orders.get(timeout=STAY_POLL_S)
 
     def leave(self, finished: bool, grace_s: float) -> None:
-        """Release the locks. If this machine runs a server, also wait while the other machines need that server.
+        """Release the locks. If the launchers run the servers, also wait while others need this machine's server.
 
         If this machine's workers have `finished`, wait until the other machines' workers finish too. Otherwise wait at
         most `grace_s` seconds.

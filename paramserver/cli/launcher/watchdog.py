@@ -26,8 +26,8 @@ def run(
     """Poll the servers forever, and report each local worker that has blocked a step for `limit_s` seconds.
 
     Every poll calls `hung(local_rank, limit_s, cause)` for each such worker. `sessions` lists the local workers'
-    session files. A session file names the worker's model and rank, which distinguishes it from workers of other jobs
-    on the same servers.
+    session files. Each file names its worker's model and rank, so workers of other jobs on the same servers are not
+    mistaken for local workers.
     """
     since: dict[tuple[str, int, frozenset[str], int], float] = {}
     while True:

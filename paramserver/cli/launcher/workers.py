@@ -68,7 +68,10 @@ class LineForwarder:
 
 
 class Process:
-    """A child of the launcher that is the leader of its own session. `popen` is None if the launcher adopted it."""
+    """A child process of the launcher. Each such process is the leader of its own session.
+
+    `popen` is None if the launcher adopted the process as an orphan and did not start it.
+    """
 
     def __init__(self, pid: int, popen: subprocess.Popen[bytes] | None = None) -> None:
         self.pid = pid
