@@ -105,8 +105,8 @@ class Introductions:
         """Set up the handshake for this node.
 
         Args:
-            known_answers: The results of fixed test computations, by name. If two nodes have the same name, their
-                results must match. The names also tell peers which features this node supports.
+            known_answers: The results of fixed test computations, by name. Two nodes must get the same result for every
+                computation that both know. The names also tell peers which features this node supports.
             life: Random bytes that identify this process run. If a directory is replaced by an older copy, the node
                 reuses an incarnation number. Peers detect this because `life` is different.
             durability: This node's `--durability` setting, which is compared with its peers' settings.
