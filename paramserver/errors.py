@@ -162,7 +162,9 @@ class LockLost(FailedPrecondition):
 
 
 class StepPassed(FailedPrecondition):
-    """The model advanced without this handle's gradient, because another worker pushed the step."""
+    """The model completed the step without the gradient from this `Model` object, because another worker pushed that
+    step.
+    """
 
 
 class Unavailable(ParameterServerError):
@@ -228,7 +230,7 @@ class DeadlineExceeded(ParameterServerError):
 
 
 class Cancelled(ParameterServerError):
-    """The handle was closed while the call was running."""
+    """The client or model was closed while the call was running."""
 
     code = "CANCELLED"
     retryable = True

@@ -24,7 +24,9 @@ class Companion(NamedTuple):
     model: int
     """The owner's model id."""
     first: int | None
-    """For a store, the step whose initial state is the store's version 1. None for the mean gradients."""
+    """For a store, its first step. Version 1 of the store holds the state at the beginning of that step. For the model
+    with the mean gradients, this is None.
+    """
 
     def version(self, step: int) -> int:
         """Return the version of this store that holds the state at the beginning of `step`."""

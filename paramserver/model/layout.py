@@ -63,7 +63,8 @@ class Layout:
     def block_slice(self, block: int) -> slice:
         """Return the block's slice of the flat array. Raises `Refusal` if the model has no such block."""
         if block >= self.blocks and self.spec.tables:
-            # Higher numbers stand for parts of the embedding tables, which have no elements in the flat array.
+            # Block numbers from `self.blocks` upward identify parts of the embedding tables. Those parts have no
+            # elements in the flat array.
             return slice(self.elements, self.elements)
         if not 0 <= block < self.blocks:
             raise invalid("block", f"0 to {self.blocks - 1}", block)

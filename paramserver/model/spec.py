@@ -56,12 +56,13 @@ BLOCK_BYTES_MULTIPLE = 4096
 BLOCKS_TO_SPREAD = 32
 """The target number of blocks per model.
 
-Each block has a fixed CPU cost, so the default block size is the largest that still gives this many blocks. With fewer
-blocks, the network would be idle while the first ones are sent, summed and replicated.
+Each block has a fixed CPU cost, which favors large blocks. But with too few blocks, the network would be idle while the
+first blocks are sent, summed and replicated. The default block size is therefore the largest size that still gives this
+many blocks.
 """
 SPREAD_BLOCK_BYTES_MIN = 256 << 10
 SMALL_MODEL_BYTES = 8 << 20
-"""Smaller models use large blocks, because fixed per-block costs dominate their step time.
+"""Models below this size use large blocks, because fixed per-block costs dominate their step time.
 
 These costs are highest with parameter groups.
 """

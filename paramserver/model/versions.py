@@ -21,7 +21,7 @@ from typing import Protocol
 SEPARATOR, PART, DELTA, NEXT = "@", "part", "-delta", "+"
 """The pieces of the model names that the module docstring lists."""
 PARTS = "paramserver.parts"
-"""The name of the only tensor of a version that was published in parts. The tensor holds the digest of each part."""
+"""A version that was published in parts has a single tensor, which has this name and holds the digest of each part."""
 PARTS_MAX = 1024
 
 

@@ -28,8 +28,8 @@ LANE_BYTES = 32 << 10
 REPLICATION_BYTES = 128 << 10
 """The allowance of a connection between servers. It is larger because every worker waits for a replicated block."""
 SEGMENTS_MIN = 4
-"""The minimum number of TCP segments in a lane's allowance. With fewer, each segment waits for a TCP timer. If segments
-are large, all allowances are scaled by the same factor to reach this number.
+"""The minimum number of TCP segments in a lane's allowance. With fewer segments, each one would wait for a TCP timer.
+If a lane's allowance is too small for this many segments, all allowances are scaled up by the same factor.
 """
 LINUX_MIN = (6, 7)
 """The oldest kernel that is known to be safe.
@@ -41,7 +41,7 @@ version numbers prove nothing.
 NEAR_S = 0.002
 """The longest round trip of a local network. On longer paths, TCP's own control is better than a fixed allowance."""
 SLACK_S = 0.002
-"""Added to the round trip, for network cards and kernels that handle packets in batches."""
+"""A margin that is added to the round-trip time, because network cards and kernels handle packets in batches."""
 SLOW_SAMPLES = 3
 """This many consecutive samples below a third of the usual rate indicate competing traffic."""
 BOOST_MAX = 32
@@ -50,7 +50,7 @@ WINDOW_BYTES_MAX = 1 << 30
 SAMPLE_BYTES = 32 << 10
 """The fewest bytes from which a rate can be measured."""
 SAMPLE_WINDOWS = 8
-"""The rate is measured over this many windows."""
+"""One measurement of the rate covers this many windows of received data."""
 _TCP_INFO = struct.Struct("=84xI40xQ12xI80xI")
 """`tcpi_advmss`, `tcpi_bytes_received`, `tcpi_min_rtt` and `tcpi_rcv_wnd` of Linux's `struct tcp_info`."""
 
@@ -96,7 +96,9 @@ class Window:
         else:
             self._boost = max(0.9 * self._boost, 1)
         self._samples += 1
-        if self._boost in (1, BOOST_MAX):  # Either nothing competes, or competing does not help: the link is slower.
+        # With the minimum boost, no other traffic competes. With the maximum boost, a larger allowance has not helped,
+        # so the link itself is slower. In both cases the sample reflects the link's usual rate.
+        if self._boost in (1, BOOST_MAX):
             change = 1.1 if self._samples < 32 or self._boost == BOOST_MAX else 1.02
             usual *= change if bytes_per_s > usual else 1 / change
         self._usual_bytes_per_s = usual
@@ -147,7 +149,8 @@ class ControlledSocket:
         return _Path(segment, received, round_trip_us / 1e6, window)
 
     def _limit(self, path: _Path) -> None:
-        """Set the window limit, even if it is unchanged, because the kernel raises it when it enlarges its buffer.
+        """Set the window limit. The kernel raises the limit whenever it enlarges its buffer, so this method sets the
+        limit again even if our value has not changed.
 
         A connection with a long round trip is not limited, so any earlier limit is removed.
         """

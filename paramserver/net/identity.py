@@ -1,8 +1,9 @@
 """Checks that a call has reached the cluster that the caller intended.
 
-The caller puts the cluster's identity into the metadata of each call, and every service compares it with its own. A
-call without an identity is accepted, because older clients send none. Data directory ids are compared only if both
-sides know some.
+A cluster's identity consists of the cluster id and the ids of its nodes' data directories. The caller puts this
+identity into the metadata of each call, and every service compares it with the identity of its own cluster. A call
+without an identity is accepted, because older clients send none. The data directory ids are compared only if each side
+knows at least one.
 """
 
 from __future__ import annotations

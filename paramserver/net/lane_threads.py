@@ -102,7 +102,9 @@ class LaneThreads:
         room.acquire()
         if not self._closed:
             return True
-        room.release()  # The kernel may hold further frames, and the owner will not take them.
+        # Keep the reader from blocking again. The kernel may hold further frames, and the owner will not call `taken`
+        # for them.
+        room.release()
         return False
 
     def _send(self) -> None:

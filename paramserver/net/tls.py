@@ -138,15 +138,18 @@ class Certificates:
             return self._loaded
 
     def require_node(self, host: str | None = None) -> None:
-        """Require a node certificate, now and at each renewal. Raise `BadCertificates` if the current one is not.
+        """Require a node certificate, now and at each renewal. Raise `BadCertificates` if the current certificate is
+        not a node certificate.
 
-        If the certificate is valid for `host` now, renewed certificates must be valid for it too.
+        If the certificate is valid for `host` now, renewed certificates must be valid for that host too.
         """
         with self._lock:
             self._node = True
             self._check_node(self._loaded)
             if host is not None:
-                with contextlib.suppress(ssl.SSLError):  # Peers may dial another name. If not, they report the error.
+                # The certificate need not be valid for `host`, because peers may dial another name. Peers that do dial
+                # `host` report the error themselves.
+                with contextlib.suppress(ssl.SSLError):
                     _handshake(self._loaded.client, self._loaded.server, host)
                     self._host = host
 

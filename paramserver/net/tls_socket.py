@@ -29,8 +29,8 @@ Buffer: TypeAlias = "bytes | bytearray | memoryview"
 
 
 _turn = threading.Lock()
-"""Held by the thread that is decrypting a large buffer. Python releases the GIL for each record. Threads that decrypt
-concurrently would wake each other every time, which doubles the cost.
+"""A process-wide lock that lets only one thread at a time decrypt a large buffer. Python releases the GIL for each TLS
+record. Threads that decrypt concurrently would wake each other at every record, which doubles the cost.
 """
 
 
@@ -141,7 +141,7 @@ class TlsSocket:
         return sent
 
     def _flush(self, flags: int) -> int:
-        """Send all pending ciphertext, and return the number of plaintext bytes that it completes."""
+        """Send all pending ciphertext, and return the number of plaintext bytes that can now be reported as sent."""
         if not self._unsent:
             with self._entered:
                 self._unsent = memoryview(self._outgoing.read())
@@ -153,7 +153,7 @@ class TlsSocket:
     # --- Methods that are delegated to the plain socket
 
     def setsockopt(self, level: int, option: int, value: int | bytes) -> None:
-        # The low-water mark would count ciphertext, not plaintext.
+        # Ignore SO_RCVLOWAT, because the kernel would apply this low-water mark to the ciphertext, not the plaintext.
         if (level, option) != (socket.SOL_SOCKET, socket.SO_RCVLOWAT):
             self._connection.setsockopt(level, option, value)
 

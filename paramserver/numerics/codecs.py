@@ -83,8 +83,8 @@ class Scheme:
 def _encode_bf16(values: Flat, out: Shorts) -> None:
     """Keep the upper 16 bits of each float, rounding to nearest with ties to even.
 
-    Adding 0x7FFF first rounds up if the lower 16 bits are more than 0x8000. Adding 1 more if the last kept bit is odd
-    sends a tie to the even neighbour.
+    The function adds 0x7FFF before it drops the lower 16 bits, which rounds up if those bits exceed 0x8000. If the last
+    kept bit is odd, it adds 1 more, so that a tie rounds to the even neighbour.
     """
     bits = values.view(_WORD)
     work = _scratch.words[: values.size]
@@ -105,9 +105,9 @@ def _decode_bf16(shorts: Shorts, out: Flat) -> None:
 def _encode_fp16(values: Flat, out: Shorts) -> None:
     """Convert to half precision, using a float32 addition to do the rounding.
 
-    For each value, `lift` is the power of two whose last float32 bit has the same weight as the last bit of the fp16
-    result. Adding `lift` therefore rounds the value to fp16 precision. Subtracting the bit pattern of `lift` from that
-    of the sum leaves the fp16 significand, including any carry.
+    For each value, `lift` is a power of two. It is chosen so that float32 numbers just above `lift` have the same
+    spacing as fp16 numbers near the value. Adding `lift` therefore rounds the value to fp16 precision. Subtracting the
+    bits of `lift` from the bits of the sum leaves the fp16 significand, including any carry.
 
     For example, fp16 values between 1 and 2 are 2**-10 apart. Their `lift` is 2**13, where float32 values are also
     2**-10 apart.

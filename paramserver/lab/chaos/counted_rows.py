@@ -1,8 +1,10 @@
-"""Defines and checks the embedding table of the counting workload, whose rows are known exactly at every version.
+"""Defines and checks the embedding table of the counting workload. The table's rows are known exactly at every version.
 
-Key k is updated in steps k to k + WINDOW - 1. In each of these steps, every rank adds 1 to its own column. The row
-expires EXPIRY steps later. A lost update or an early eviction counts as missing. A duplicated update or a lost eviction
-counts as extra.
+Each row has one column per rank. The row with key k is updated in steps k to k + WINDOW - 1. In each of these steps,
+every rank adds 1 to its own column. The row expires EXPIRY steps after its last update.
+
+The check reports a lost update or an early eviction as missing updates. It reports a duplicated update or a lost
+eviction as extra updates.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ RANKS = 2
 BLOCK_BYTES = 4096
 BLOCK_ELEMENTS = BLOCK_BYTES // 4
 BLOCKS = 6
-"""A cluster of three nodes stores two blocks per group."""
+"""On a cluster of three nodes, each Raft group then stores two blocks."""
 PART = BLOCK_ELEMENTS // RANKS
 """The number of elements per rank in each block. Steps that are PART apart update the same element."""
 
@@ -90,9 +90,10 @@ def check_all(blocks: Sequence[Array], acknowledged: Sequence[int], attempted: S
 def bounds(completed: Sequence[int], pushed: Sequence[int]) -> tuple[list[int], list[int]]:
     """Return, per rank, how many steps every block must contain and how many it may contain.
 
-    `completed` and `pushed` give the number of steps that each rank completed and started to push. If any rank
-    completed a step, that step contains the updates of all ranks. A step can only be applied after all ranks pushed it.
-    For example, completed [4, 5] and pushed [6, 7] mean that a block has 5 or 6 steps.
+    `completed` is the number of steps that each rank has completed. `pushed` is the number of steps that each rank has
+    started to push. If any rank completed a step, that step contains the updates of all ranks. A step can only be
+    applied after all ranks pushed it. For example, completed [4, 5] and pushed [6, 7] mean that a block has 5 or 6
+    steps.
     """
     acknowledged = max(completed, default=0)
     attempted = max(acknowledged, min(pushed, default=0))

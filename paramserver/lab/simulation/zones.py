@@ -21,10 +21,10 @@ NODES = (1, 2, 3, 4, 5, 6)
 ZONES = "abc"
 GROUPS = 4
 OUTAGE_MS = 2500
-"""Long enough for elections, and for the workers to find the new leaders."""
+"""The minimum duration of the outage. It is long enough for elections, and for the workers to find the new leaders."""
 CHANGES_MAX = 16
-"""The zone fails at a random membership change, up to this number. Both growing and shrinking make more changes than
-this.
+"""The zone fails after the n-th membership change, where n is random and at most CHANGES_MAX. Every rebalance, whether
+it grows or shrinks the cluster, makes more changes than that.
 """
 
 

@@ -192,7 +192,7 @@ class OptimizerSpec(ABC):
     def scalars_after(self, updates: int) -> tuple[float, ...]:
         """Return the scalars after `updates` updates with these hyperparameters.
 
-        By default, each scalar is that count.
+        By default, every scalar equals `updates`.
         """
         return (float(updates),) * len(self.scalars)
 

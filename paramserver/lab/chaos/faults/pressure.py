@@ -9,7 +9,7 @@ from paramserver.lab.chaos.scene import Draw, Scene
 
 READY_S = 60.0
 CLIENTS = 20
-"""Ten times the two ranks of the digits workload."""
+"""The number of additional clients. This is ten times the number of ranks in the digits workload."""
 
 
 @fault("overload", rows=(26, 29), hold_s=(1.5, 3.0), recovers_s=60.0)

@@ -37,8 +37,9 @@ def slow_disk(scene: Scene, draw: Draw) -> Injection:
 def full_disk(scene: Scene, draw: Draw) -> Injection:
     """Make the disk of one node, or of all nodes, appear full.
 
-    The fault starts when the nodes report a full disk, because they first use up preallocated space. A log that only
-    recycles its files may never need more space. In that case the fault starts after FULL_S, with a note.
+    The nodes first use up their preallocated space, so the fault counts as started only when they report a full disk. A
+    log that only recycles its files may never need more space. In that case the fault counts as started after FULL_S,
+    and a note is recorded.
     """
     nodes = scene.members() if draw.choice.random() < 0.3 else scene.some_nodes(draw, 1)
     for node in nodes:
