@@ -147,7 +147,7 @@ class Cluster:
         self._sockets = SocketFolder(self.folder)
         self._faults = faults
         self._spare: dict[int, str] = {}
-        """Addresses for nodes that may join later, and of nodes that were removed."""
+        """The addresses that are reserved for nodes that may join later, and the former addresses of removed nodes."""
         self._peer_addresses: dict[int, str] = {}
         """The addresses on which servers listen for each other, if the cluster uses the proxy."""
         self._links: Links | None = None

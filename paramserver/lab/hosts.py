@@ -29,7 +29,7 @@ SWITCH_ADDRESS = f"{SUBNET}.254"
 BURST_BYTES = 128 << 10
 """The burst size of a rate-limited link. It holds two of the largest packets that TCP passes to a device."""
 QUEUE_MS = 50
-"""A limited link drops a packet that would wait longer."""
+"""A rate-limited link drops a packet that would have to wait in its queue for longer than this."""
 _CLONE_NEWNET = 0x40000000
 _PACKAGES = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
 
@@ -159,7 +159,8 @@ class Hosts:
         if not 0 <= share < 1:
             raise ValueError(f"share is {share}; expected at least 0 and less than 1")
         if not self._losses:
-            # Otherwise up to 44 TCP segments cross the switch as one packet, and would be lost together.
+            # Send each TCP segment as a separate packet. Otherwise, up to 44 segments cross the switch as one packet,
+            # and would be lost together.
             for sender in range(self.count):
                 self._run(sender, "ip", "link", "set", INTERFACE, "gso_max_segs", "1")
         self._losses[host] = share

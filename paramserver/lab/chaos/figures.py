@@ -15,7 +15,9 @@ from statistics import median
 from paramserver.lab.chaos.result import Distribution
 
 TYPICAL_TIMES = 5
-"""A gap counts as unavailable time if it exceeds this many median gaps, and also the minimum below."""
+"""A gap counts as unavailable time if it is longer than this many median gaps. It must also be longer than
+WRITES_LEAST_S for writes, or READS_LEAST_S for reads.
+"""
 WRITES_LEAST_S = 0.1
 READS_LEAST_S = 0.25
 

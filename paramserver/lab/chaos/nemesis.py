@@ -38,7 +38,9 @@ Tell = Callable[[str], None]
 
 @dataclass(slots=True)
 class StageRun:
-    """The outcome of a stage. `failed` lists the errors during it, and `final` the problems of the last check."""
+    """The outcome of a stage. `failed` lists the errors that occurred during the stage, and `final` lists the problems
+    that its last check found.
+    """
 
     plan: StagePlan
     begun_s: float
@@ -146,7 +148,9 @@ class _Nemesis:
         self._position = self._where()
 
     def _where(self) -> tuple[int, int]:
-        """Return the sums of the highest commit index and of the highest term (or Paxos round) of every group."""
+        """Return two sums over all groups. The first adds up each group's highest commit index, and the second adds up
+        each group's highest term (or Paxos round).
+        """
         nodes = status.reached(self._cluster.statuses(timeout_s=1.0))
         commits: dict[int, int] = {}
         terms: dict[int, int] = {}

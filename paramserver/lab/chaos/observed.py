@@ -22,8 +22,9 @@ class ErrorSeen:
 class Read:
     """A successful linearizable read.
 
-    `node` is 0 for a read through the public client. `behind` counts the blocks that were older than a version
-    acknowledged or read before this read began. `missing` and `extra` count updates, as `counting.check` does.
+    `node` is 0 for a read through the public client. `behind` counts the outdated blocks in the response. A block is
+    outdated if a newer version had been acknowledged or read before this read began. `missing` and `extra` count
+    updates, as `counting.check` does.
     """
 
     begun_s: float
@@ -65,7 +66,9 @@ class Digests:
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """The result of one check of the counting model, on replica `node` or (with node 0) on a worker."""
+    """The result of one check of the counting model. `node` identifies the replica that was checked, or is 0 if a
+    worker checked the weights that it received.
+    """
 
     time_s: float
     missing: int

@@ -1,10 +1,12 @@
 """Checks that linearizable reads are never stale during a chaos run.
 
-The process reads the counting model through the public client, and also directly from each node. That includes paused
-and partitioned nodes, because a deposed leader must not respond. Before each read, it notes the steps acknowledged to
-any worker and the newest versions that earlier reads returned. The response must include them all.
+The process reads the counting model (see `counting`) through the public client, and also directly from each node. It
+reads from paused and partitioned nodes too, because a deposed leader must not respond.
 
-It also pulls the digits model periodically and records the digests of its blocks.
+Before each read, the process notes which steps were acknowledged to any worker, and the newest versions that earlier
+reads returned. The response must contain all those steps and be at least as new as those versions.
+
+The process also periodically pulls the model that trains on handwritten digits, and records the digests of its blocks.
 """
 
 from __future__ import annotations
@@ -29,7 +31,9 @@ from paramserver.worker.errors import NotFound, ParameterServerError, Unavailabl
 CONNECT_S = 60.0
 CALL_S = 1.0
 RAW_CALL_S = 0.5
-"""The timeout of a direct read. It is short, because a new read must include more updates and so checks more."""
+"""The timeout of a direct read. It is short, because a fresh read is a stricter check than a read that keeps waiting:
+the fresh read must include more updates.
+"""
 
 
 class Known:

@@ -147,7 +147,8 @@ class Stage:
     """The problems found at the end of the stage. It is empty if every replica was correct."""
     lost: int = 0
     duplicated: int = 0
-    """`lost` and `duplicated` count the updates that were first found wrong after the last fault."""
+    """`lost` and `duplicated` count only the updates whose loss or duplication was first observed after the last fault.
+    """
     stale_reads: int = 0
     """The number of stale reads after the last fault."""
     bit_identical: bool = True
@@ -218,7 +219,7 @@ class ChaosResult:
     problems: tuple[str, ...]
     """The failed checks. It is empty if the run passed."""
     skipped: Mapping[str, str]
-    """The reason for each requested kind of fault that could not be run."""
+    """Maps each requested kind of fault that could not be run to the reason."""
     growth: tuple[Growth, ...] = ()
     kept: str = ""
     """The directory with the logs and server data, or "" if they were removed."""

@@ -260,7 +260,9 @@ class Scene:
         return []
 
     def give_place(self, node: int) -> None:
-        """Replace a node with itself on an empty data directory, which is the documented repair for lost data."""
+        """Repair a node that lost its data, as documented. Restart the node with an empty data directory, and request a
+        replacement in which the old and the new node have the same number.
+        """
         from paramserver.v1 import paramserver_pb2 as pb
 
         address = self.cluster.join(node)

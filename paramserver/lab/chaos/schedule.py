@@ -33,9 +33,10 @@ class StagePlan:
 
 
 def on_hosts(plan: FaultPlan) -> set[str]:
-    """Return the plan's kinds of faults that run on network namespaces, if those are available.
+    """Return the plan's kinds of faults that run on network namespaces, if namespaces are available.
 
-    A cluster that runs all kinds together must use loopback, because servers allow `--fault-injection` only there.
+    The result is empty if the plan runs all kinds on one cluster. That cluster must use loopback addresses, because
+    servers allow `--fault-injection` only on loopback.
     """
     kinds = all_kinds()
     return {entry.kind for entry in plan.faults if kinds[entry.kind].on_hosts and not (plan.together or plan.links)}

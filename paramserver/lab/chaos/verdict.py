@@ -1,8 +1,9 @@
 """Computes the impact of each fault from a stage's observations, and decides whether the run passed.
 
-This module does no I/O, so a test can pass it a history that contains a lost update. Missing evidence counts against
-the run: a fault with too few steps around it is invalid. A lost update is counted once, for the fault after which it
-was first found missing.
+Missing evidence counts against the run: a fault with too few steps around it is invalid. A lost update is counted only
+once. It is attributed to the fault that preceded its discovery.
+
+This module does no I/O, so a test can pass it a history that contains a lost update.
 """
 
 from __future__ import annotations

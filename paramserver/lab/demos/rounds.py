@@ -1,9 +1,10 @@
 """Runs `paramserver demo --rounds`, in which workers join, crash and leave, and a server is killed.
 
 In a round, each worker takes many local steps and then exchanges its update once. At the end, the demo replays the
-recorded rounds without servers and compares the weights with those on every server.
+recorded rounds without servers and compares the resulting weights with the weights on every server.
 
-Each event waits for the previous one to take effect and for some more rounds, never for a fixed time.
+After each join, crash or departure, the demo waits until that event has taken effect and a few more rounds are
+complete. It never waits for a fixed time.
 """
 
 from __future__ import annotations

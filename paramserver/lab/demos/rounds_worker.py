@@ -1,8 +1,10 @@
 """Runs one worker of `paramserver demo --rounds`, using only the public API.
 
-The worker joins, and then alternates local steps on handwritten digits with contributing its update. It leaves on
-SIGTERM, and prints its progress as JSON lines. With --replay, it recomputes the weights from a list of rounds instead.
-This works because a contribution depends only on the weights, the seed, the round and the member.
+In each round, the worker takes local training steps on handwritten digits and then contributes its update. It prints
+its progress as JSON lines, and leaves the run on SIGTERM.
+
+With --replay, the program instead recomputes the weights from a list of recorded rounds. This works because a
+contribution depends only on the weights, the seed, the round and the worker's rank.
 """
 
 from __future__ import annotations

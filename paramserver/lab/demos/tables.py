@@ -1,7 +1,9 @@
-"""Runs `paramserver demo --tables`, which trains a click model with an embedding table twice.
+"""Runs `paramserver demo --tables`, which trains a click-prediction model with an embedding table twice.
 
-In the first run, a server and a worker are killed. Every replica must end with the same digests in both runs. The
-workers may only advance to the step written in a gate file, so each kill happens during training on any machine.
+In the first run, a server and a worker are killed. Every replica must end with the same digests in both runs.
+
+The demo writes a step limit to a *gate* file, and the workers wait when they reach that limit. Each kill therefore
+happens before training ends, however fast the machine is.
 """
 
 from __future__ import annotations
@@ -48,7 +50,9 @@ class TablesOptions(Options):
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """A killed "server" or "worker". `stall_ms` is the longest time between two steps before the next kill."""
+    """A kill of a "server" or a "worker". `stall_ms` is the longest time between two steps, from this kill until the
+    next kill or the end of the run.
+    """
 
     what: str
     number: int

@@ -30,7 +30,11 @@ Array = npt.NDArray[Any]
 
 
 def examples(random: np.random.Generator, count: int) -> tuple[Array, Array]:
-    """Return long-tailed keys of shape (count, FIELDS), and clicks. Each key has a hidden effect on the odds."""
+    """Generate examples, and return their keys and whether each example was clicked.
+
+    The keys have the shape (count, FIELDS) and a long-tailed distribution. Each key has a hidden effect on the odds of
+    a click.
+    """
     keys = random.zipf(1.3, (count, FIELDS)) % 2**40 + (np.arange(FIELDS) << 40)
     effects = (hashed(keys + 1) % np.uint64(1001)).reshape(keys.shape) / 500 - 1
     return keys, effects.sum(axis=1) + random.logistic(0, 0.2, count) > 0

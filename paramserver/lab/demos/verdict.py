@@ -192,7 +192,9 @@ def count_duplicated(run: RunResult) -> int:
 
 
 def _miscounted(run: RunResult) -> tuple[int, int]:
-    """Return the lost and duplicated updates of an asynchronous run, where a version counts all ranks' pushes."""
+    """Return the numbers of lost and duplicated updates of an asynchronous run. In such a run, a block's version is the
+    total number of pushes from all ranks.
+    """
     pushed = sum(record.last_step + 1 for record in run.records)
     versions = [[copy.version for copy in copies.values()] for copies in run.final.blocks.values()] or [[0]]
     return sum(max(0, pushed - min(one)) for one in versions), sum(max(0, max(one) - pushed) for one in versions)

@@ -147,7 +147,9 @@ class Connection:
         self._close()
 
     def _cut(self, source: socket.socket | None, target: socket.socket | None) -> None:
-        """Reset the source's side, and close the target's side in order, so that it keeps the bytes it received."""
+        """Reset the connection to `source`, but close the connection to `target` gracefully, so that the target keeps
+        the bytes that it received.
+        """
         if self._closed or source is None or target is None:
             return
         self._draining = True
