@@ -35,7 +35,9 @@ RATE_WAITING_S = 0.1
 ROUNDS_MAX = 8
 """The maximum number of consecutive reads before other connections get a turn."""
 CUT_AFTER_MS = 20
-"""The time between delivering a chunk and breaking the connection to duplicate it, so that the receiver can read it."""
+"""To emulate a duplicate, the flow delivers a chunk and then breaks the connection, so that the sender sends the chunk
+again. This delay before the break gives the receiver time to read the chunk.
+"""
 
 END = "end"
 BREAK = "break"

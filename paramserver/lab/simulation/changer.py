@@ -1,8 +1,8 @@
 """A simulated client that changes the learning rate of a model during training, and saves, loads and deletes the model.
 
-The client may crash at any time. It checks that each learning rate response names the step that the metadata group
-(group 0) chose. It also checks that a checkpoint's weights and optimizer state are bit-identical to one version of the
-reference run (`reference.py`).
+The client may crash at any time. The metadata group (group 0) chooses the step at which a new learning rate takes
+effect, and the client checks that each response names that step. The client also checks that a checkpoint's weights and
+optimizer state are bit-identical to one version of the reference run (`reference.py`).
 """
 
 from __future__ import annotations
@@ -39,13 +39,18 @@ PAUSE_MS = (20, 600)
 LIFE_MS = (300, 2500)
 AWAY_MS = (1, 300)
 LATE_PERCENT, AT_ONCE_PERCENT = 10, 40
-"""The percentages of requests for a past step and for the next possible step. The rest name a future step."""
+"""The percentage of learning rate changes that are requested for a past step, and the percentage that are requested for
+the next possible step. The remaining changes name a future step.
+"""
 SAVE_PERCENT = 40
 LOAD, DELETE = 100, 101
 KEEPS = (0, LOAD, LOAD, LOAD, LOAD, DELETE)
-"""A client that also loads and deletes picks one of these or an ordinary request, each equally likely."""
+"""The extra operations of a client that also loads and deletes the model. The client picks one of these entries or an
+ordinary request, all with equal probability. The entry 0 stands for a save.
+"""
 SAVE_S = 8.0
-"""A client's deadline. The version that it waits for may come only after the end of the run."""
+"""The timeout of a save, load, deletion or cut. Without it, a save could wait for a version that the run never reaches.
+"""
 RATES = (0.2, 0.05, 0.01, 0.003, 0.0)
 CHANGES_AFTER = 3
 """The number of operations to complete after the faults end, to show progress."""
@@ -215,7 +220,11 @@ class SimulatedChanger:
         self._check(saver, saved, wanted)
 
     async def _cut(self, saver: Saver, catalogue: Catalogue) -> None:
-        """Take a cut and check it. All groups must have paused together, so no group may be past its version."""
+        """Take a cut, which pins all models at one moment, and check it.
+
+        All groups must have paused together for the cut. So when a pin was created, no block may have been past the
+        pinned version.
+        """
         system, cluster = self._system, self._system.cluster
         cluster.trace.add(self.name, "takes a cut")
         before = system.course(1).steps_seen(cluster.scheduler.now_us)

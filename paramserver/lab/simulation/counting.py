@@ -1,8 +1,11 @@
-"""Asynchronous training under faults, with pushes that add known amounts (`--kind counting`).
+"""Simulates asynchronous training under faults, with pushes that add known amounts (`--kind counting`).
 
-Each rank owns two columns of the weights. Its push of step `s` adds 1 to the first and `s + 1` to the second, so the
-weights show which pushes each block has applied, independently of the servers' clocks. Every read and every checkpoint
-is checked against Y1 to Y4, and so is each replica at the end. In some ASP runs, one worker dies and never returns.
+The weights are viewed as a matrix in which each rank owns two columns. A rank's push of step `s` adds 1 to its first
+column and `s + 1` to its second. The weights therefore show which pushes each block has applied, independently of the
+servers' own push counters (clocks).
+
+Every read and every checkpoint is checked against the invariants Y1 to Y4, and so is each replica at the end. In some
+ASP runs, one worker dies and never returns.
 """
 
 from __future__ import annotations
@@ -42,10 +45,12 @@ from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.tensors import Tensors
 
 COLUMNS = 8
-"""Two for each of up to four ranks."""
+"""There are two columns per rank, for up to four ranks."""
 BLOCK_ELEMENTS = 1024
 THINK_MS = ((0, 20), (10, 60), (50, 200))
-"""Each worker process draws one of these ranges, so that some are stragglers."""
+"""The ranges for the time that a worker spends computing a gradient. Each worker process draws one range, so that some
+workers are stragglers.
+"""
 SAVE_EVERY_MS = (200, 1500)
 
 Counts = npt.NDArray[np.int64]

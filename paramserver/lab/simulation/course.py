@@ -1,8 +1,11 @@
 """Tracks the expected weights and the training progress of one generation of the simulated model.
 
-Loading a checkpoint starts a new generation, which continues the run that the checkpoint came from. A `Course` holds
-the generation's reference run, the learning rate changes that the metadata group (group 0) has finalized, and the time
-at which each step was first seen to finish.
+Loading a checkpoint starts a new *generation*, which continues the run that the checkpoint came from. A `Course` holds
+three things for its generation:
+
+- The reference run, which computes the expected weights without servers.
+- The learning rate changes that the metadata group (group 0) has finalized.
+- The time at which each step was first seen to finish.
 """
 
 from __future__ import annotations
@@ -39,7 +42,9 @@ class Course:
         return self._settled
 
     def decided(self, model: ModelRecord) -> None:
-        """Record and check the learning rate changes in one metadata replica's record of the model."""
+        """Record and check the model's learning rate changes. `model` is the state that one replica of the metadata
+        group holds.
+        """
         for change in model.rates:
             if change.stage is RateStage.HOLDING:
                 continue

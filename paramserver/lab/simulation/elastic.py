@@ -39,9 +39,10 @@ class ElasticSteps(WholeSteps):
         """The views (assignments of ranks to workers) that the metadata group has decided, by view number."""
 
     def decided(self, view: RankView, rounds: Sequence[RoundRecord]) -> bool:
-        """Record a view. Return True if it is new and replaces the roster of an unfinished round.
+        """Record a view, which assigns ranks to workers.
 
-        `rounds` is the metadata group's list of rounds.
+        In training in rounds, a view is also the roster of a round: the list of workers that take part. Return True if
+        the view is new and replaces the roster of an unfinished round. `rounds` is the metadata group's list of rounds.
         """
         before, new = self._views.get(view.number - 1), view.number not in self._views
         self._views[view.number] = view
@@ -70,7 +71,8 @@ class ElasticSteps(WholeSteps):
             raise Violated(f"{what}: the roster belongs to round {view.first_step}")
         if len(ranks) < self.spec.min_workers:
             raise Violated(f"{what}: only ranks {ranks} contributed")
-        # In rounds mode a worker gets any free rank, so the simulation identifies the worker by its weight.
+        # In rounds mode a worker gets any free rank, so the rank does not identify the worker. Instead, simulated
+        # worker n contributes with the weight n + 1.
         members = tuple((view.weights[rank] - 1, view.weights[rank]) if view.weights else (rank, 1) for rank in ranks)
         known = self._members.setdefault((result.step, result.block), members)
         if known != members:

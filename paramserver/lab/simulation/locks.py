@@ -157,7 +157,8 @@ class _Contender(SimulatedProcess[LocksLoad]):
                     load.granted(self.name, name, claim)
                 self._sometimes_stand_still(0.25)
                 if load.last_step is None and claim.lease_s >= 1 and self.random.random() < 0.3:
-                    # The new leader hears nothing from this holder, and must still honor its lease.
+                    # Kill the leader and pause this holder. The next leader then hears nothing from the holder, but
+                    # must still honor the holder's lease.
                     load.cluster.scheduler.after(0, partial(load.kill_leader, between(self.random, (20, 300))))
                     self.stand_still(700)
                 await self.pause(self.random.choice(HOLD_MS))

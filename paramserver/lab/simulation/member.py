@@ -37,8 +37,10 @@ AWAY_MS = (50, 400, 1500)
 
 
 class SimulatedMember(SimulatedWorker):
-    """A worker in rounds mode. `rank` only numbers the workers. A worker contributes with weight `rank + 1`, which
-    identifies it on a roster.
+    """A worker in rounds mode.
+
+    The attribute `rank` is only the worker's number in the simulation, because the servers give a joining worker any
+    free rank. The worker contributes with the weight `rank + 1`, which identifies it on a roster.
     """
 
     async def _open_and_train(

@@ -1,8 +1,10 @@
 """Silently flips a bit in a replica's memory (fault: a replica that diverges).
 
-Until the replica is rebuilt, workers may receive wrong values and servers may raise alarms. At most one replica of a
-group is wrong at a time, and all other replicas must be running, because two replicas alone cannot tell which is right.
-The flipped bit is chosen so that later updates cannot correct it.
+Until the replica is rebuilt, workers may receive wrong values and servers may raise alarms. The flipped bit is chosen
+so that later updates cannot correct it.
+
+A flip is injected only if all other replicas of the group are correct and running. When only two replicas compare their
+states, they cannot tell which of them is right.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from paramserver.server.shard.state import Shard
 AFTERMATH_MS = 2000
 """Wrong values may still arrive this long after the replica was rebuilt."""
 TOP_BIT = 1 << 30
-"""The top exponent bit of a float32. The error is too large to disappear through rounding."""
+"""The top exponent bit of a float32. Flipping it causes an error that is too large to disappear through rounding."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,7 +104,9 @@ class WrongMemory:
 
 
 def _parts(machine: ShardMachine) -> list[tuple[str, Flat]]:
-    """Return the named weight and optimizer arrays of all initialized models. The next version depends on them."""
+    """Return the weight arrays and optimizer arrays of all initialized models, each with a description. The next
+    version is computed from these arrays.
+    """
     found: list[tuple[str, Flat]] = []
     for shard in machine.shards.values():
         for index, block in enumerate(shard.published):

@@ -57,6 +57,8 @@ def shard_digest(machine: StateMachine) -> bytes:
 
 
 def values_digest(values: RankValues) -> bytes:
-    """Return a digest of the values that ranks have gathered or stored as tracked state."""
+    """Return a digest of the values that ranks keep on the servers. These are the values of gathers, and tracked state
+    such as a scheduler's state.
+    """
     gathered = [(name, sorted(one.values.items()), one.complete) for name, one in values.gathered.items()]
     return digest([repr((gathered, values.records)).encode()])

@@ -144,8 +144,8 @@ class PublishingLoad(SystemLoad):
 
 class SimulatedClient(SimulatedProcess[PublishingLoad]):
     async def await_turn(self) -> None:
-        """Wait before publishing a version. Block once the goal is reached, so that the replicas can be compared at
-        rest.
+        """Pause before publishing a version. Once enough versions are published, wait indefinitely, so that the
+        replicas stop changing and can be compared.
         """
         await self.pause(PAUSE_MS)
         while self.load.at_goal:

@@ -113,9 +113,10 @@ class _Part(SimulatedClient):
             counts["versions published"] += 1
 
     async def _go_back(self, publishing: PartPublishing, *, again: bool = False) -> None:
-        """Roll back to the latest decided version, if this process has not done so yet.
+        """Roll back to the target of the latest rollback decision, if this process has not done so yet.
 
-        `again` forces the rollback. It is used after another process has rolled back, possibly for the same decision.
+        With `again`, roll back even if this process has already followed that decision. The caller needs this when its
+        publish was rejected because another process has rolled back, possibly for the same decision.
         """
         load, counts = self._parts_load, self.load.cluster.counts
         while load.decisions and (again or self.followed < len(load.decisions)):

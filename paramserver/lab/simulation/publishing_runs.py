@@ -1,7 +1,8 @@
-"""Simulates a trainer whose processes each publish one part of every version, and all crash together.
+"""Simulates a trainer with several processes that all crash together. Each process publishes one part of every version.
 
-Each run of the trainer computes different weights, and its processes start at different moments. The check is that all
-parts of a version that a reader gets come from one run (P1 whole-versions).
+After each crash, a new *run* of the trainer begins. Each run computes different weights, and its processes start at
+different moments. The simulation checks that a reader never gets a version whose parts come from different runs (P1
+whole-versions).
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
-"""Simulates the complete system while ranks train with parameter groups, clipping, tracked state and gathers.
+"""Simulates the complete system while ranks train with the features that a typical training script uses.
+
+These features are parameter groups, gradient clipping, tracked state and gathers. *Tracked state* is data that a rank
+stores on the servers with each step, such as a scheduler's state. A *gather* collects one value from every rank.
 
 `recipe_worker.py` is the training script, and `recipe_reference.py` checks every update. This module generates the
-model. It also checks that all replicas hold the same rank values, which are the gathered values and the tracked state.
+model. It also checks that all replicas hold the same *rank values*, which are the gathered values and the tracked
+state.
 """
 
 from __future__ import annotations
@@ -105,7 +109,8 @@ class RecipeLoad(SystemLoad):
         vars(machine).update(apply=checked_apply, _update=checked_update, restore=counted_restore)
 
     def _ambush(self, worker: RecipeWorker) -> None:
-        """Occasionally inject a fault when a rank is about to release a step, which lets the servers apply its sums.
+        """Occasionally inject a fault when a rank is about to release a step. The servers apply a step's summed
+        gradients only after the ranks have released it.
 
         One data group's leader is killed before the release arrives. The rank is usually killed too, after the other
         groups have applied the step.

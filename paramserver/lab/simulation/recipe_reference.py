@@ -1,8 +1,11 @@
 """Computes the expected weights of a model with parameter groups, in plain NumPy.
 
 A rank may compute a different gradient after a restart, so the result does not depend on the seed alone. Workers
-therefore report each attempt at a step. When any replica first updates a block, the reference computes the same update.
-It selects the attempts using the update's view, which records the lease that held each rank.
+therefore report each attempt at a step to this reference. When any replica first updates a block, the reference
+computes the same update.
+
+To do so, the reference must know which attempts the servers summed. Each update names a *view*, which records the lease
+under which each rank was held. The reference selects each rank's attempt by that lease.
 
 The reference shares only the layout and the optimizers' `textbook` methods with the servers.
 """
@@ -116,7 +119,11 @@ class Recipe(Training):
             self.norms[step] = self._norm(step, attempts) if self._clips else NO_NORM
 
     def _summed(self, step: int, view: RankView) -> dict[int, Attempt]:
-        """Return each rank's last attempt that began under its lease in `view` or an earlier lease."""
+        """Return the attempt of each rank that the servers must have summed.
+
+        `view` gives the rank's lease. The result is the rank's last attempt that began under that lease or an earlier
+        lease.
+        """
         found = {}
         for rank, epoch in enumerate(view.lease_epochs):
             if epoch:

@@ -1,8 +1,12 @@
 """A simulated training script that drives the real `Engine` as the PyTorch adapter does.
 
-In each step the script stores its tracked state, gathers values from all ranks, submits its gradient, and gathers
-again. It may also send the gradient early and then withdraw it. Each attempt at a step uses a different gradient. In
-addition to the simulator's faults, the worker is killed at the points in a step where recovery is hardest.
+In each step, the script first stores its *tracked state* on the servers. This stands for data that must survive a
+restart, such as a scheduler's state. The script then gathers one value from every rank, submits its gradient, and
+gathers again.
+
+The script may also send the gradient early, before submitting it, and then withdraw it. Each attempt at a step uses a
+different gradient. In addition to the simulator's faults, the worker is killed at the points in a step where recovery
+is hardest.
 """
 
 from __future__ import annotations
@@ -59,7 +63,7 @@ class Script:
     gathered: dict[tuple[int, str], dict[int, bytes]] = field(default_factory=dict)
     """The first result of each gather, by (position, key). `offered` holds the values that the ranks sent."""
     resumed_early: set[tuple[int, int]] = field(default_factory=set)
-    """The pairs in `resumed` whose step the rank sent early."""
+    """The (rank, step) pairs of `resumed` in which the rank sent that step's gradient early."""
 
     def __post_init__(self) -> None:
         self.recipe.tracked = KEY if self.tracks else ""

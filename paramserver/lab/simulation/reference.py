@@ -88,7 +88,9 @@ class Training:
         self.layout = Layout(spec)
         self.initial = self._noise(seed, 0, 0)
         self.rate_at: Callable[[int], float | None] = lambda _step: None
-        """Returns a step's changed learning rate, or None. Called once per step, when the step is first computed."""
+        """A function that returns the learning rate for a step if the rate was changed, and otherwise None. It is
+        called once per step, when the step is first computed.
+        """
         self._seed = seed
         self._weights: list[Array] = [self.initial]
         self._blocks = [

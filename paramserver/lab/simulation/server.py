@@ -241,7 +241,9 @@ class SimulatedServer:
         self.service = Service(self.loop, self._parts.handlers(calls, calls))
 
     def begin(self) -> None:
-        """Start hosting. Called after all replicas on the disk were added."""
+        """Start managing this node's replicas. This is called after the node has added all replicas that it found on
+        its disk.
+        """
         with self.loop.running():
             self._parts.hosting.begin()
             directory = self._system.directories.get(self._node)

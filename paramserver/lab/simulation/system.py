@@ -120,8 +120,8 @@ class SystemLoad:
         self._changing = changing or keeping or cutting
         self._cutting = cutting
         self.highest_at_pin: dict[tuple[int, int], int] = {}
-        """For each (model, pin number), the highest block version on any replica when the metadata group created the
-        pin.
+        """A pin keeps one version of a model readable. For each (model, pin number), this holds the highest block
+        version that any replica had when the metadata group created the pin.
         """
         self.comes_and_goes = keeping
         self._changer: SimulatedChanger | None = None
@@ -377,8 +377,10 @@ class SystemLoad:
         return self._courses[model]
 
     def offered(self, step: int, rates: tuple[tuple[int, float], ...], training: Training) -> bool:
-        """Register a checkpoint that is about to be loaded. Return False if another run has a checkpoint with the same
-        step and rates.
+        """Register a checkpoint that is about to be loaded, and `training`, the reference run that it came from.
+
+        Checkpoints are identified by their step and rates. Return False if a checkpoint from another reference run is
+        already registered with the same step and rates.
         """
         return self._files.setdefault((step, rates), training) is training
 

@@ -123,8 +123,8 @@ class RecipeTableWorker(TableWorker, RecipeWorker):
 
 
 class TableChanger(SimulatedChanger):
-    """A client that pins a version instead of saving it, and looks up its rows after training has continued. The tables
-    may grow meanwhile.
+    """A client that pins a version instead of saving it, so that the servers keep that version readable. After training
+    has continued, the client looks up the rows of the pinned version. It may raise the tables' row limits in between.
     """
 
     async def _save(self, saver: Saver, model: Description) -> None:
@@ -143,7 +143,8 @@ class TableChanger(SimulatedChanger):
         await asyncio.sleep(self._random.randrange(400) / 1000)
         if self._random.random() < 0.3:
             await catalogue.create(grown(model.spec, [rows + 7 for rows in limits_of(model.spec)]))
-        with contextlib.suppress(TimeoutError, Gone):  # the pin may have expired, or all replicas were restored
+        # The pin may have expired, or all replicas may have been restored from snapshots.
+        with contextlib.suppress(TimeoutError, Gone):
             async with asyncio.timeout(READ_S):
                 old = system.course(model.model).steps > pin.step + 1
                 await checked_lookup(reader, system.tables, self._random, PullTarget(pin.step), self.name)

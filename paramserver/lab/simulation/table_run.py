@@ -1,8 +1,10 @@
 """Computes the row gradients that each simulated rank pushes, and the rows that the servers must then hold.
 
-A part is the share of the tables that one data group stores. A rank's gradients depend on the seed, the step and the
-rows at that step. When any replica first applies a step to a part, the reference applies it too, with the ranks that
-the update names.
+A rank's gradients depend on the seed, the step and the rows at that step.
+
+A *part* is the share of the embedding tables that one data group stores. This module keeps a reference copy of each
+part. When any replica first applies a step to a part, the same step is applied to the reference copy. The replica's
+update names the ranks whose gradients are included.
 """
 
 from __future__ import annotations
@@ -77,7 +79,9 @@ class TableRun:
         return keys, rows + source.standard_normal(rows.shape, np.float32)
 
     def rows(self, position: int, hashes: Hashes, version: int) -> Array:
-        """Return the rows of table `position` for ascending `hashes`. Their parts must have reached `version`."""
+        """Return the rows of table `position` for ascending `hashes`. Every part that holds any of these rows must have
+        reached `version`.
+        """
         found = [np.empty((0, self.tables[position].dim), np.float32)]
         for part, references in sorted(enumerate(self._parts), key=lambda one: one[1][position].buckets.start):
             reference = references[position]

@@ -1,9 +1,13 @@
-"""The system simulation with extra stress on the data groups (`--kind training`).
+"""Simulates the complete system with extra stress on the data groups (`--kind training`).
 
-Compared with `system.py`, workers leave blocks out of their pushes, and give up on a silent push stream early, so they
-resend contributions that are still being committed. Push streams may trickle or die in one direction. Replicas compare
-and scrub their state often, and a test may flip bits in their memory. A replica that is known to be wrong must neither
-serve reads nor become the leader.
+It extends `system.py` in these ways:
+
+- Workers leave some blocks out of their pushes.
+- Workers give up early on a silent push stream, so they resend contributions that are still being committed.
+- One direction of a push stream may become very slow or drop everything.
+- Replicas often compare their states with each other, and scrub their own state (check it for corruption).
+- A test may flip bits in a replica's memory. A replica that is known to be wrong must neither serve reads nor become
+  the leader.
 """
 
 from __future__ import annotations

@@ -75,7 +75,9 @@ class SimulatedWorker:
         self._closed = False
         self._still_until_us = 0
         self._loops: list[VirtualLoop] = []
-        """Kept until the end, so that the garbage collector does not clean up interrupted tasks at a random moment."""
+        """The event loops of all runs of this process. They are kept until the simulation ends, so that the garbage
+        collector does not clean up interrupted tasks at a random moment.
+        """
 
     @property
     def done(self) -> bool:
