@@ -1,8 +1,8 @@
 """Implements timeouts that do not count time spent waiting for a CPU.
 
-Tests, demos and chaos runs may share their machine, so that work of one second can take a minute. A `Patience`
-therefore subtracts the time that threads of this process and its descendants spent in the kernel's run queue. For
-example, if 1 s passes and the threads were queued for 0.8 s in total, only 0.2 s counts.
+Tests, demos and chaos runs may share a busy machine, where one second of work can take a minute. A `Patience` therefore
+subtracts the time that threads of this process and its descendants spent in the kernel's run queue. For example, if 1 s
+passes and the threads were queued for 0.8 s in total, only 0.2 s counts.
 
 A deadlocked process does not wait for a CPU, so it still times out on schedule.
 """

@@ -88,7 +88,11 @@ class Alarms:
         )
 
     def _way_out(self) -> str:
-        """Return the remedy for a full disk. A drain cannot be logged while this node leads the metadata group."""
+        """Return the remedy for a full disk.
+
+        The usual remedy is to drain the node. However, a drain must be written to the metadata group's log, which is
+        impossible while that group's leader has a full disk.
+        """
         if self._groups.leader(CATALOGUE_GROUP)[0] == self._config.node:
             return "stop this server (SIGTERM); it leads group 0, so a drain cannot be recorded"
         return f"paramserver node drain {self._config.node} --leaders-only --servers ..."

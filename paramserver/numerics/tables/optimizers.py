@@ -45,7 +45,7 @@ class _OnlyForTables:
         return asdict(self)
 
     def _problems(self, guard: str) -> list[Problem]:
-        """Return the invalid hyperparameters. `guard` names the one that keeps the formula's denominator above zero."""
+        """Return the invalid hyperparameters. `guard` names the hyperparameter that prevents a division by zero."""
         numbers = self.numbers()
         problems = [
             Problem(f"optimizer.{name}", "a finite number >= 0", repr(value))

@@ -38,7 +38,9 @@ class Page:
     values: Flat
     """The rows. The shape is (rows, width) if they include the optimizer state, and otherwise (rows, dim)."""
     evicted: Hashes = field(default_factory=lambda: np.empty(0, HASH))
-    """The hashes of keys whose rows were evicted and not recreated. Only a page that lists changes has any."""
+    """The hashes of keys whose rows were evicted and not recreated. It is empty unless the page holds only changed
+    rows.
+    """
     next: int | None = None
     """The hash at which the next page starts, or None if this is the last page of a Raft group's rows."""
     updates: int = 0

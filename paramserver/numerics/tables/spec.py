@@ -34,7 +34,7 @@ BUCKETS_MAX = 256
 BUCKET_ROWS_MIN = 16_384
 """The minimum number of rows per bucket when the number of buckets is chosen automatically.
 
-It keeps the safety margin that `TableSpec.bucket_rows` adds below 5%.
+`TableSpec.bucket_rows` adds a safety margin to each bucket. With this many rows, the margin is below 5%.
 """
 ADMIT_AFTER_MAX = 255
 """The upper limit of `admit_after`. Occurrences are counted in one byte."""

@@ -22,7 +22,9 @@ CLUSTER_ID_BYTES = 16
 GROUPS_MAX = 256
 """The maximum number of data groups. Each group adds heartbeats, timers and work in every flush."""
 GROWTH_SERVERS = 12
-"""The default of `--grow-to` in `launch --hosts` and in the Helm chart: the cluster size to create groups for."""
+"""The number of servers that a new cluster creates enough groups for. It is the default of `--grow-to` in `launch
+--hosts` and in the Helm chart.
+"""
 
 
 def cluster_id(members: Mapping[NodeId, str], token: str, groups: int = 0) -> bytes:

@@ -237,7 +237,7 @@ class PublishVersion:
     parts: int = 0
     """The number of parts of this version. It is 0 if there are none, or if some node does not support parts."""
     of_whole: bool = False
-    """True if `model` is one part of a combined model. It must then keep the versions that the combined model refers
+    """True if `model` is one part of a combined model. A part must keep every version that the combined model refers
     to. The leader sets this only when every node supports parts.
     """
 
@@ -255,16 +255,18 @@ class RollBack:
     together: bool = False
     """Roll back the combined model and all its parts. The leader sets this only when every node supports parts."""
     discard: bool = False
-    """Do not roll back, but drop the parts' versions that the combined model never published. `version` is ignored."""
+    """Instead of rolling back, drop each version of a part that the combined model never published. `version` is
+    ignored.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class SetRoster:
     """Set the roster of a round of elastic training: the list of workers that contribute to it.
 
-    `view` is the number of the model's `RankView` that the proposer saw, which must still be current. Replacing a
-    roster takes two commands. The first has no `members`, and ends the old roster. The second sets the new roster, and
-    its `before` lists the blocks that had already completed the round.
+    `view` is the number of the model's `RankView` when the command was proposed. That view must still be current.
+    Replacing a roster takes two commands. The first has no `members`, and ends the old roster. The second sets the new
+    roster, and its `before` lists the blocks that had already completed the round.
     """
 
     model: int

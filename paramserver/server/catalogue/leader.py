@@ -1,13 +1,13 @@
 """Handles client requests on the leader of the metadata group (group 0), which stores the cluster's metadata.
 
-For a typical request, the leader commits a command in group 0, waits until the reconciler has forwarded the decision to
-the data groups, and then responds. Requests about models are delegated to `models/`.
+For a typical request, the leader first commits a command in group 0. A background task, the *reconciler*, forwards the
+decision to the data groups, which store the models. The leader waits for that and then responds. Requests about models
+are delegated to `models/`.
 
 The reconciler, the replica moves and the lease timers run only while this node leads. `leading` starts them. `deposed`
 stops them and redirects all waiting clients to the new leader.
 
 Invariants:
-
 - The leader responds only after the command is committed and all affected data groups have applied it.
 - A lease ends only through a committed command.
 
@@ -177,8 +177,8 @@ class CatalogueLeader:
         self._leases = LeaseClock(lease_ms)
         self._leadership: Leadership | None = None
         self._held: dict[ModelId, int] = {}
-        """The published weights that readers are pulling, each with the time (ms) until which it is kept. Readers
-        repeat these requests (holds), so a new leader learns of them.
+        """The *holds*: published weights that readers are pulling, each with the time (ms) until which it is kept.
+        Readers request their holds repeatedly, so a new leader learns of them.
         """
         self._cut: set[ModelId] = set()
         """The published weights that the last backup needs. They take priority over other holds."""
@@ -419,7 +419,9 @@ class CatalogueLeader:
             self._renew_pins(session)
 
     async def _take_cut(self, command: TakeCut) -> None:
-        """Commit the cut, and keep its published versions for one lease period. The caller then renews these holds."""
+        """Commit the cut, and hold its published versions for one lease period. After that, the client renews the
+        holds.
+        """
         async with self.cutting:
             await self.commit(command)
             published = [one for one in self._machine.models.values() if one.published]

@@ -423,7 +423,8 @@ class CatalogueMachine:
             return model
         lease = model.initialization
         if model.open:
-            # A retry with a new sequence number succeeds if it names the epoch that was opened.
+            # The model is already open. A retry with a new sequence number still succeeds if it has the same lease
+            # epoch.
             if command.epoch == lease.epoch:
                 return CommandResult(ok=True, value=lease.epoch)
             return refusal(Reason.ALREADY_OPEN, f"the model was opened with epoch {lease.epoch}", value=lease.epoch)

@@ -92,7 +92,9 @@ class Confirmed:
     view: int = 0
     lowest_version: int = 0
     held: tuple[int, int] = (0, 0)
-    """The number of a learning rate change, and the step at which the group will wait for the new rate."""
+    """The (number, step) of the last learning rate change that the group has prepared for. The group will wait at this
+    step until it receives the new rate.
+    """
     rate: int = 0
     """The number of the last learning rate change that the group has received."""
     pinned: tuple[int, int] = (0, 0)

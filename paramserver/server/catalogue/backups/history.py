@@ -1,8 +1,12 @@
 """Restores a model's history from a backup (E7 listed-rounds, P2 never-backwards).
 
 The history consists of the rounds of elastic training and the epochs of published versions. Rounds can be restored only
-to a model that has run none in this cluster. View numbers and epochs never decrease, and later ones continue above the
-restored values. The catalogue's state machine calls these pure functions.
+if the model has not yet run a round in this cluster.
+
+Each round has a view number, which identifies its list of workers. Each published version has an epoch, which counts
+rollbacks. Neither number ever decreases, so both continue from the restored values.
+
+The state machine of the metadata group (group 0) calls these pure functions.
 """
 
 from __future__ import annotations

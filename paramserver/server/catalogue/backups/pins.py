@@ -1,13 +1,13 @@
 """Applies the commands that place and release pins (R4 pinned-step).
 
-A pin makes the data groups keep one version of a model while it is saved. The catalogue's state machine calls these
-pure functions.
+A pin makes the data groups keep one version of a model while it is saved. That version is called the pin's step. The
+state machine of the metadata group (group 0) calls these pure functions.
 
 Invariants:
 - Each model has at most one pin, so pinning costs at most one extra copy of its weights and optimizer state.
-- The cluster has at most `PINS_MAX` pins, except during a backup, whose cut pins all models at once.
+- The cluster has at most `PINS_MAX` pins. The exception is a backup, which pins all models at once (a *cut*).
 - A pin's step can only increase, and is final once all groups have the pin.
-- A pin ends when its session releases it, or when the catalogue's leader finds that it has expired.
+- A pin ends when the client's session releases it, or when group 0's leader finds that it has expired.
 """
 
 from __future__ import annotations

@@ -1,12 +1,14 @@
-"""Tracks the parties that wait at barriers, on the catalogue's leader (L4 live-parties).
+"""Tracks the parties that wait at barriers, on the leader of the metadata group (L4 live-parties).
 
-A party is one call of `barrier`, identified by a random id. Arrivals are not logged. Parties poll instead, so a new
-leader learns of them.
+A party is one call of `barrier`, identified by a random id. Arrivals are not written to the Raft log. Each party polls
+the leader repeatedly instead, so a new leader learns of it.
 
-Each new party starts a *roll call* with a new number, and the barrier passes when enough parties have echoed that
-number. This keeps a restarted rank from counting twice. Suppose that a barrier needs two parties, and process A arrives
-and dies. When its replacement arrives, two parties are listed. However, A never echoes the new number, so the barrier
-keeps waiting.
+Whenever a new party arrives, the leader starts a *roll call*: it puts a new number in its responses, and each party
+echoes the number in its next poll. The barrier passes when enough parties have echoed the latest number.
+
+This keeps a restarted rank from counting twice. Suppose that a barrier needs two parties, and process A arrives and
+dies. When its replacement arrives, two parties are listed. However, A never echoes the new number, so the barrier keeps
+waiting.
 """
 
 from __future__ import annotations

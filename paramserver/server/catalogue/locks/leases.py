@@ -1,11 +1,11 @@
 """Tracks the leases of lock holders and waiters, on the leader of the metadata group (L2 holder-knows-first).
 
 A claim is a client's place in a lock's queue. Its lease runs from the last renewal on this leader, or from when this
-leader first saw the claim. Renewals are not logged.
+leader first saw the claim. Renewals are not written to the Raft log.
 
-After a successful renewal, the holder assumes that it has the lock for another lease period. The leader therefore
-confirms with a quorum that it still leads before each renewal. It also rejects renewals once it has started to expire
-the claim.
+After a successful renewal, the holder assumes that it has the lock for another lease period. Before each renewal, the
+leader therefore confirms its leadership with a quorum. It also rejects renewals once it has started to expire the
+claim.
 """
 
 from __future__ import annotations

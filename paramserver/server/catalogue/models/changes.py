@@ -98,7 +98,9 @@ class ModelChanges:
         return await reconciler.until(model, placed)
 
     async def _pin_at_one_moment(self, caller: SessionProof, model: ModelRecord, step: int | None) -> PinRecord:
-        """Pin an asynchronous model. Its blocks share no version, so its groups are paused (Y4 one-moment)."""
+        """Pin an asynchronous model. Its blocks have no common version, so the data groups are paused while the pin is
+        placed (Y4 one-moment).
+        """
         if step is not None:
             raise no_common_step(model, "step", "the model is then saved as it is now")
         found = (await self._leader.cut(caller, model.model)).models.get(model.model)

@@ -21,7 +21,7 @@ from paramserver.server.catalogue.state import ModelId, ModelRecord, ShardRecord
 PROCESS_BYTES = 150 * 10**6
 """The memory that a server uses without any models."""
 WORKING_COPIES = 3
-"""The copies of each parameter: the current weights, the previous weights and the sum of a step's gradients."""
+"""The number of copies of each parameter: the current weights, the previous weights and the summed gradients."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,8 +52,8 @@ LOADING_RETRY_MS = 200
 UNCHECKED_BYTES = 64 * 10**6
 """Any server can hold this many bytes, so the memory check is skipped while all models together are smaller."""
 SURVEY_MS = 30_000
-"""How long the nodes' memory reports (a survey) are reused for models without tables. Reuse matters because each
-published version is a new model, and a dead node delays every survey.
+"""How long a *survey*, in which all nodes report their memory, is reused for models without tables. Without reuse, each
+published version would need a survey, because it is stored as a new model. A dead node delays every survey.
 """
 
 
@@ -207,8 +207,8 @@ class Lifecycle:
         self._check_all_nodes_know(spec)
         saved_shifts = [table.shift for table in spec.tables]
         spec = await self._grow_existing(caller, spec)
-        # An asynchronous checkpoint stores push counters for each part of the tables, so its rows must return to the
-        # same parts.
+        # The checkpoint of an asynchronous model stores push counters for each data group's part of the tables. The
+        # rows must therefore be loaded into the same parts, so the saved shifts are kept.
         keeps_shifts = spec.tables and spec.mode.asynchronous
         spec = with_shifts(spec, saved_shifts) if keeps_shifts else self._spread(spec, shifts=shifts)
         await self._check_memory(spec, stripes=stripes)
@@ -218,7 +218,8 @@ class Lifecycle:
             if refused.answer.reason != Reason.CONFLICT or not refused.answer.value:
                 raise
             raise self._loaded_by_another(spec.name, refused.answer) from None
-        # The caller cannot renew the lease yet, but a retry shows that it is alive.
+        # The caller cannot renew its initialization lease before it gets the response. A retry of this request shows
+        # that the caller is alive, so it counts as a renewal.
         lease = LeaseKey(answer.value, 0, 1, initialization=True)
         self._leader.renewed(lease)
         model = await self._complete(reconciler, answer.value)
@@ -241,9 +242,9 @@ class Lifecycle:
         neither a published version nor a publisher.
         """
         reconciler = self._leader.require_leadership().reconciler
-        # The proposal follows this check without an `await`, so no version can be published in between. Publishing
-        # needs a lease. If that lease was already granted, this check sees it. If its claim is in the log but not
-        # applied yet, the state machine rejects the deletion.
+        # The proposal follows this check without an `await`, so no version can be published in between. A publisher
+        # must first claim a lease. If the lease was already granted, this check sees it. If the claim is in the log but
+        # not applied yet, the state machine rejects the deletion.
         found = self._machine.models.get(model) if unpublished else None
         if found is not None and (found.published or found.leases[0].held):
             raise Refusal(Reason.CONFLICT, f"{found.spec.name!r} has a version or a publisher")
@@ -424,8 +425,8 @@ class Lifecycle:
     def _check_initialization_lease(model: ModelRecord, caller: SessionProof, epoch: int) -> None:
         """Raise `Refusal` if the caller does not hold the initialization lease in `epoch`.
 
-        The state machine checks this too, but its message does not distinguish the two causes. That message is
-        replicated state, so it cannot be changed.
+        The state machine checks this too, but its error message does not distinguish a wrong epoch from an expired
+        lease. That message is part of the replicated state, so it cannot be changed.
         """
         lease = model.initialization
         if epoch != lease.epoch:
@@ -439,10 +440,10 @@ class Lifecycle:
     async def _refuse_incomplete(
         self, reconciler: ShardReconciler, model: ModelRecord, epoch: int, *, opens: bool = False
     ) -> None:
-        """Raise `Refusal` unless every group has complete values of `epoch`.
+        """Raise `Refusal` unless every group has received all initial values under the lease `epoch`.
 
-        With `opens`, the groups also open their shards now. That is safe for a published version, which no client reads
-        before the catalogue commits it.
+        With `opens`, the groups also open their shards now. That is safe for a published version, because no client
+        reads the version before the metadata group commits it.
         """
         question = OpenShard(model=model.model, generation=model.generation, epoch=epoch, check_only=not opens)
         replies = await reconciler.ask_all(model, question)

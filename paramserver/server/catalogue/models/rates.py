@@ -1,8 +1,10 @@
 """Applies the commands that change a model's learning rate (S11 rate-by-step).
 
-A change passes through the stages of `RateStage`, and each model has at most one change in progress. The change's step
-can increase during the HOLDING stage, and is final from SETTLED on. The catalogue's state machine calls these pure
-functions.
+A change passes through the stages of `RateStage`, and each model has at most one change in progress. The new rate takes
+effect at a given training step. That step can be postponed during the HOLDING stage, and is final once the stage is
+SETTLED.
+
+The state machine of the metadata group (group 0) calls these pure functions.
 """
 
 from __future__ import annotations
@@ -16,8 +18,8 @@ from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import ModelRecord, RateChange, RateStage
 
 RATES_KEPT = 1024
-"""The number of changes kept per model. Waiting clients, checkpoints and operators read this history. It is larger than
-the number of changes that can be scheduled for future steps.
+"""The number of changes kept per model. Waiting clients, checkpoints and operators read this history. This limit
+exceeds the number of changes that can be scheduled for future steps.
 """
 
 

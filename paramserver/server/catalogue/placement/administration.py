@@ -1,9 +1,10 @@
 """Handles an operator's requests to change nodes and replicas, on the leader of the metadata group (group 0).
 
 Each request starts with a survey, which queries the status of all nodes. A plan is made from the survey, and a dry run
-stops there. Otherwise, the plan is recorded as one command in the caller's session, so a retry starts nothing twice.
-Leadership transfers come last. Recorded moves continue in the background (`replica_moves.py`), whether or not the
-caller waits.
+stops there. Otherwise, the plan is committed as one command in the caller's session. Sessions deduplicate commands, so
+a retry starts nothing twice. Leadership transfers come last.
+
+The plan's replica moves continue in the background (`replica_moves.py`), whether or not the caller waits.
 """
 
 from __future__ import annotations
@@ -85,7 +86,9 @@ AdminRequest: TypeAlias = (
 )
 
 CheckStreams: TypeAlias = Callable[[ModelRecord, int, int], None]
-"""Receives a model and the number of nodes with its groups before and after a change. It may raise `Refusal`."""
+"""Checks that a model's workers can still open their push streams after a change, and raises `Refusal` if not. The
+arguments are the model and the number of nodes that host its groups, before and after the change.
+"""
 
 
 class Administration:
@@ -150,7 +153,8 @@ class Administration:
     async def carry_out(self, plan: PlacementPlan, commit: Callable[[Reshape], Awaitable[CommandResult]]) -> list[int]:
         """Record the plan and transfer leaderships. Return the numbers of the moves that now run in the background."""
         moves: list[int] = []
-        # Do these first, because a retry is not planned again once `reshape` has been recorded.
+        # Delete former members and change voters first. Once `plan.reshape` is committed, a retry of the request skips
+        # planning and would not repeat these steps.
         await asyncio.gather(*map(self._delete, plan.strays))
         for regroup in plan.regroups:
             await self._regroup(regroup)

@@ -95,7 +95,9 @@ class Balance:
         return sum(max(0, zones.count(zone) - _per_zone(len(zones))) for zone in set(zones))
 
     def can_spread(self, voters: int) -> bool:
-        """Return whether the targets can hold that many voters so that the group survives the loss of any one zone."""
+        """Return whether this many voters can be placed on `targets` so that the group survives the loss of any one
+        zone.
+        """
         zones = Counter(self._zones[node] for node in self.targets)
         return sum(min(nodes, _per_zone(voters)) for nodes in zones.values()) >= voters
 
@@ -216,9 +218,9 @@ class Balance:
         return changes if changes or drain_only else self._relayed() or self._reordered()
 
     def _relayed(self) -> Layout:
-        """Find pairs of moves that shift load from a busy node to an idle one through a third node.
+        """Find pairs of moves that shift load from a busy node to an idle node through a third node.
 
-        This helps when the zone rule forbids every direct move between the two.
+        This helps when every direct move would put too many of a group's voters in one zone.
         """
         changes: dict[GroupId, Voters] = {}
         held = {node: [group for group, on in self._layout.items() if group and node in on] for node in self.targets}

@@ -26,8 +26,9 @@ async def find(
 ) -> Reshape | None:
     """Return the command that records the new addresses, or None if no node has moved.
 
-    `sure` lists the nodes that have certainly moved. Their old addresses are not checked. This cluster may have been
-    started from copied data directories, and the original cluster may still respond at those addresses.
+    `sure` lists the nodes that have certainly moved. Their old addresses are not checked, because a response there
+    would be misleading: if this cluster was started from copied data directories, the original cluster may still
+    respond.
     """
     elsewhere = [
         (node, told[node.node][1])

@@ -22,7 +22,7 @@ from paramserver.server.catalogue.placement.records import Leftover, Placement, 
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 LINES_SHOWN = 2
-"""The number of groups whose quorum an error message describes. Groups that would lose their quorum come first."""
+"""The maximum number of groups that one error message describes. Groups that would lose their quorum come first."""
 MORE_MEMORY = "add nodes or memory, or delete models; paramserver plan estimates what a model needs"
 
 
@@ -431,7 +431,7 @@ def one_at_a_time(placement: Placement, group: GroupId) -> None:
 
 
 def nothing_arrives(placement: Placement, number: NodeId) -> None:
-    """Raise `Refusal` if a replica is moving to this node, which would leave the node not empty after a drain."""
+    """Raise `Refusal` if a replica is moving to this node. The node would then not be empty after a drain."""
     for move in placement.moves.values():
         if move.to_node == number and not move.cancelled:
             one_at_a_time(placement, move.group)

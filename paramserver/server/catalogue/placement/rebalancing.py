@@ -1,7 +1,8 @@
 """Plans the next round (batch of replica moves) of a rebalance, or of a drain of several nodes.
 
-The caller repeats its request until the plan is `settled`. Each request first simulates all remaining rounds, so a
-rebalance that cannot finish is rejected before it changes anything. All functions are pure.
+The client repeats its request until the plan reports `settled`, which means that nothing is left to do. Each request
+first simulates all remaining rounds, so a rebalance that cannot finish is rejected before it changes anything. All
+functions are pure.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
 """Defines the replicated records of nodes and replica moves, and applies the commands that change them.
 
-These records describe where replicas should be. A group's actual members are decided only by its own log. The members
-recorded here are the last known ones, which let nodes without a replica find the group. Nodes, members and access
-tokens together form the *directory*, which the leader sends to every node.
+The metadata group (group 0) stores these records, which describe where replicas should be. A Raft group's actual
+members are decided only by its own log. The records hold each group's last known members, so that a node without a
+replica can find the group.
+
+Nodes, members and access tokens together form the cluster's *directory*, which group 0's leader sends to every node. It
+is unrelated to a node's data directory on disk.
 
 Invariants:
 - A replica id is assigned only once, and is higher than every id in the group's log.

@@ -208,7 +208,9 @@ class Mover:
         await self._node_client.change(observed, voters=configuration.voters, learners=learners, new=home)
 
     async def _swap(self, move: Move, observed: ObservedGroup) -> bool:
-        """Replace the old voter with the new replica in one joint change. This fails until it has caught up."""
+        """Replace the old voter with the new replica in one joint change. This fails until the new replica has caught
+        up.
+        """
         configuration = observed.configuration
         if move.old and observed.leader == move.old and (successor := self._successor(move, observed)):
             if await self._handed_over(observed, successor):

@@ -181,9 +181,9 @@ def roll_back_together(
 ) -> tuple[ModelRecord, ...] | CommandResult:
     """Roll back the combined model and all its parts, and return the changed models (P1 whole-versions).
 
-    `model` is the one that the caller publishes. The other publishers lose their leases, so that none continues from a
-    dropped version. Each learns of the rollback when it reclaims its lease, and requests the same rollback, which then
-    has no effect.
+    `model` is the model that the caller publishes. The publishers of the other models lose their leases, so that they
+    cannot continue from a dropped version. Each of them learns of the rollback when it reclaims its lease. It then
+    requests the same rollback, which has no further effect.
     """
     rolled = roll_back(model, command, session)
     if isinstance(rolled, CommandResult):
@@ -239,7 +239,7 @@ def _up_to(published: tuple[VersionRecord, ...], version: int) -> tuple[VersionR
 
 
 def relatives(models: Iterable[ModelRecord], model: ModelRecord) -> dict[str, ModelRecord]:
-    """Return the combined model and the parts that `model` belongs with, by name. The result includes `model`."""
+    """Return `model`'s combined model and all its parts, by name. The result includes `model`."""
     whole = whole_name(model.spec.name)
     return {
         one.spec.name: one

@@ -1,1 +1,4 @@
-"""The leases on ranks, on the initialization of models and on pins. `leases` decides when they expire."""
+"""Manages the leases that clients hold on ranks, on the initialization of models, and on pinned model versions.
+
+`leases` decides when they expire.
+"""

@@ -19,8 +19,8 @@ from paramserver.server.catalogue.state import ModelId, ModelRecord, PinStage
 
 PIN_LIFE_MS = 30 * 60_000
 """The maximum lifetime of a pin, even if it is renewed. The limit exists because the pinned version takes memory on
-every replica. Whenever a pin ends, this time restarts for the other pins, so that a long backup that makes progress
-keeps its pins.
+every replica. Whenever a pin ends, the lifetime of the other pins restarts. A long backup therefore keeps its pins as
+long as it makes progress.
 """
 
 
