@@ -1,7 +1,7 @@
 """Defines and validates a server's configuration.
 
-If `NodeConfig.validate` finds no problem, the server can start, unless a port or the disk prevents it. Validation
-touches neither.
+Validation does not touch the network or the disk. If `NodeConfig.validate` finds no problem, only a port or the disk
+can still prevent the server from starting.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ WINDOW_BYTES_MIN = 64 << 10
 READER_TIMEOUT_MS_MIN = 10
 NUMBER_MAX = 2**40
 FOLLOWER_BEHIND_BYTES = 32 << 20
-"""Extra room for uncommitted entries on a follower, which learns of commits later than its leader. It is twice the data
-that can be in flight to the follower.
+"""Extra room for uncommitted entries on a follower, which learns of commits later than its leader. The value is twice
+the amount of data that can be in flight to the follower.
 """
 
 TOKEN_TRUST_MS_MIN = 30_000
-"""The lowest nonzero `token_trust_ms`. It is several times as long as an election on a busy machine, and as the
+"""The lowest nonzero `token_trust_ms`. It is several times longer than both an election on a busy machine and the
 interval between messages from the metadata group's leader.
 """
 
@@ -105,8 +105,8 @@ class NodeConfig:
     lease_ms: int = defaults.LEASE_MS
     """How long a silent worker keeps its rank."""
     token_trust_ms: int = defaults.TOKEN_TRUST_MS
-    """How long access tokens stay valid without a message from the metadata group's leader, which may have revoked
-    them. 0 means forever.
+    """How long this node keeps accepting access tokens without a message from the metadata group's leader. The tokens
+    may have been revoked in the meantime. 0 means forever.
     """
     zone: str = ""
     """This server's location, which lets workers pull from nearby replicas. It may be empty."""
@@ -126,12 +126,14 @@ class NodeConfig:
     reaches both this size and the size of the state. This limits a group's disk use, and how much log a restart reads.
     """
     window_blocks: int = defaults.WINDOW_BLOCKS
-    """The number of blocks per model and group whose sums may be open at once. A rank that is further ahead waits."""
+    """The number of blocks (slices of a model) per model and group whose gradients may be summed at once. A rank that
+    pushes further ahead must wait.
+    """
     window_bytes: int = defaults.WINDOW_BYTES
-    """The memory for gradients in open sums, across all groups and models of this node."""
+    """The memory for gradients whose sums are still incomplete, across all groups and models of this node."""
     uncommitted_bytes_max: int = defaults.UNCOMMITTED_BYTES_MAX
-    """The limit on a group's proposed but uncommitted data. At this limit, sums wait. A follower allows
-    FOLLOWER_BEHIND_BYTES more.
+    """The limit on a group's proposed but uncommitted data. At this limit, the leader waits before it proposes more
+    gradient sums. A follower allows FOLLOWER_BEHIND_BYTES more.
     """
     stream_window_bytes: int = defaults.STREAM_WINDOW_BYTES
     """The flow control window of a stream. A high-latency link carries at most this much per round trip."""
@@ -258,8 +260,8 @@ class NodeConfig:
             election_spread_ms=max(1, round(usual.election_spread_ms * scale)),
             place_delay_ms=max(1, round(usual.place_delay_ms * scale)),
             recover_after_ms=max(1, round(usual.recover_after_ms * scale)),
-            # On a slow link, the next candidate hears of the first candidate only after one and a half round trips.
-            # With a shorter delay, the two would keep splitting the vote.
+            # On a slow link, a second candidate hears of the first candidate's election only after one and a half round
+            # trips. If it waited for less time before starting its own, the two would keep splitting the vote.
             hint_delay_ms=max(usual.hint_delay_ms, (self.election_timeout_ms - usual.election_timeout_ms) // 2),
             uncommitted_bytes_max=self.uncommitted_bytes_max,
             follower_bytes_max=self.uncommitted_bytes_max + FOLLOWER_BEHIND_BYTES,

@@ -50,9 +50,9 @@ class Disk:
     def cluster(self) -> ClusterIdentity:
         """Return the cluster identity against which incoming calls are checked.
 
-        A recreated cluster has the same id as the old one, so only the UUIDs of the data directories distinguish them.
-        The identity omits these UUIDs until this node is activated, which means that every member has stored its UUID.
-        Before then, the node does not know which of the clusters it will join.
+        A recreated cluster has the same id as the old cluster, so only the UUIDs of the data directories distinguish
+        the two. The identity omits these UUIDs until this node is activated, which means that every member has stored
+        this node's UUID. Before then, the node does not know which of the two clusters it will join.
         """
         folder = self.identity
         folders = {folder.uuid, *folder.peers.values()} if folder.activated else ()

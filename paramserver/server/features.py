@@ -29,7 +29,9 @@ GROUPS = "parameter groups"
 TABLES = "tables"
 """Models with embedding tables."""
 REVISED_TABLES = "revised tables"
-"""The command `ReviseTables`, after which tables follow a changing learning rate and count steps without a gradient."""
+"""The command `ReviseTables`. After this command, a model's embedding tables support a changing learning rate, and also
+count the steps in which they received no gradient.
+"""
 
 # Features that add only commands or fields.
 
@@ -40,7 +42,9 @@ RESTORED = "restored"
 CUT = "cut"
 """Pinning many models at once for a backup, and publishing deltas."""
 PARTS = "parts"
-"""Rolling back the parts of a published version together, and retaining them with that version."""
+"""For weights that several processes publish in parts: rolling back all parts together, and keeping each part for as
+long as the complete version is kept.
+"""
 DISCARD = "discard parts"
 """Discarding published parts that are newer than the newest complete version."""
 UNFINISHED = "unfinished steps"
@@ -52,7 +56,7 @@ STRIPES = "stripes"
 MANY_RANKS = "more than 64 ranks"
 """Models with more than 64 ranks."""
 SHIFTED_TABLES = "shifted tables"
-"""Tables that do not start in the model's first shard."""
+"""Embedding tables whose first range of keys is stored in a shard other than the model's first."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 

@@ -1,9 +1,9 @@
 """Keeps a server working when it reaches its limit of open files and sockets.
 
-When no file descriptor is left, the server raises an alarm and closes idle connections. A client can reconnect, but a
-failed write to the log cannot be retried. A connection is closed only if it was idle in two consecutive checks.
-
-`paramserver.consensus.descriptors` reserves descriptors for the log and for peers.
+When no file descriptor is left, the server raises an alarm and closes idle connections. It gives up connections because
+a client can reconnect, whereas a failed write to the write-ahead log cannot be retried. A connection is closed only if
+it was idle in two consecutive checks. `paramserver.consensus.descriptors` reserves descriptors for the log and for
+peers.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ log = logging.getLogger("paramserver")
 
 LOOK_S = 0.5
 TOLD_S = 10.0
-"""How long the alarm stays after the shortage ends. A status request needs a connection too, so it may come late."""
+"""How long the alarm stays after the shortage ends. A status request needs a descriptor too, so it may get through only
+after the shortage.
+"""
 RESERVED = 32
 """The descriptors that are reserved for the log, snapshots and other nodes."""
 OWN = 96

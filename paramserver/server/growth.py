@@ -1,8 +1,11 @@
 """Chooses the number of data groups for `--grow-to`, without changing the id of an existing cluster.
 
-The cluster's id depends on that number. An existing data directory has the number stored. With an empty directory, the
-server assumes that the cluster is new. If a member then reports an existing cluster with the default number of groups,
-the server restarts with that number.
+With `--grow-to N`, a new cluster gets enough data groups for N servers. The cluster's id depends on the number of
+groups, so an existing cluster must keep its number.
+
+If the data directory is already in use, the server reads the number from there. If the directory is empty, the server
+assumes that the cluster is new. A member may then report that the cluster already exists with the default number of
+groups. In that case, the server restarts with the default.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Creates and deletes this node's replicas, and connects to other nodes, as the metadata group (group 0) orders.
 
-A founding node starts with its replicas from the cluster's initial layout, except those that were deleted since. Every
-node also starts the replicas that earlier orders created. A node that joined later never hosts replicas of the initial
-layout.
+At startup, every node starts the replicas that earlier orders created. A founding node (an original member of the
+cluster) also starts its replicas from the cluster's initial layout, unless they have been deleted. A node that joined
+later never hosts replicas of the initial layout.
 
 In this module, a "directory" is the versioned list of nodes, groups and access tokens that group 0 sends. It is saved
 before it takes effect, unless the disk is full. An older version is ignored.
@@ -104,7 +104,9 @@ class Hosting:
         """Set once group 0 has admitted this node to the cluster, now or before a restart."""
         self._begun = False
         self._repeats = False
-        """The saved directory's `repeats` flag. An upgrade of group 0's leader can change it within one version."""
+        """Whether group 0 resends the directory periodically, according to the saved directory. An upgrade of group 0's
+        leader can change this flag without changing the directory's version.
+        """
         self._under_way: dict[GroupId, tuple[int, asyncio.Task[None]]] = {}
         """The one operation in progress per group, as (replica id, task). A negative id means a deletion."""
         self.removed = False
@@ -210,7 +212,8 @@ class Hosting:
     async def _keep(self, told: pb.Directory) -> None:
         """Save the directory, but continue if the disk is full.
 
-        The directory may contain the change that relieves this node, and group 0 sends it again after a restart.
+        The directory must still take effect, because it may contain the change that moves work off this node. Not
+        saving it is safe, because group 0 sends it again after a restart.
         """
         try:
             await self._blocking(lambda: self._save(told))
@@ -250,8 +253,8 @@ class Hosting:
     def _ended(self, group: GroupId, task: asyncio.Task[None]) -> None:
         del self._under_way[group]
         if not task.cancelled():
-            # Mark the exception as retrieved. Waiting callers have received it, and otherwise group 0 repeats the
-            # order.
+            # Mark the exception as retrieved. Any waiting caller has received it. If no caller was waiting, group 0
+            # repeats the order.
             task.exception()
 
     async def _create(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:

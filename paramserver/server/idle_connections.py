@@ -1,8 +1,8 @@
 """Closes the idle connections of any host that has more than its share of connections.
 
-gRPC accepts every connection and does not report it until a call arrives. This module therefore lists connections
-through the kernel, but only when enough files are open that a host could exceed its share. Clients are identified by
-host, because tokens and certificates are visible only in calls.
+gRPC accepts every connection and does not report it until a call arrives. This module therefore asks the kernel for the
+list of connections. It does so only when enough files are open that a host could exceed its share. Clients are
+identified by host, because tokens and certificates are visible only in calls.
 
 A connection is closed only if it was idle in two consecutive checks. A host within its share loses no connections.
 """

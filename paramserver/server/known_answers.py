@@ -1,10 +1,11 @@
 """Checks that this machine's arithmetic is bit-identical to the cluster's (S13 deterministic-arithmetic).
 
-A known answer is the digest of what an optimizer, a codec or a sum computes from fixed inputs, which include ordinary,
-huge, subnormal and infinite numbers. Optimizers and codecs declare their own expected digests. The others are below.
+A known answer is the digest of what an optimizer, a codec or a sum computes from fixed inputs. The inputs include
+ordinary, huge, subnormal and infinite numbers. Optimizers and codecs declare their own expected digests, and
+`_EXPECTED` holds the rest.
 
 The apply thread and the sum thread each call `check_arithmetic` when they start. Nodes also send `known_answers()` to
-their peers, as part of `features.announcement`, and compare the digests that both have.
+their peers, as part of `features.announcement`. Two nodes compare every digest whose name they both know.
 """
 
 from __future__ import annotations
@@ -132,7 +133,9 @@ def _finite(seed: int) -> Flat:
 
 
 def _numbers(seed: int) -> Flat:
-    """Return a writable copy of the inputs for `seed`. They are cached, because a start uses them over 100 times."""
+    """Return a writable copy of the inputs for `seed`. They are cached, because server startup uses them over 100
+    times.
+    """
     return _drawn(seed).copy()
 
 

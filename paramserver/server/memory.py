@@ -29,8 +29,8 @@ CONNECTION_BYTES = 256 << 10
 SLACK_PERCENT = 25
 """The allocator's overhead on top of the state, from temporary buffers and fragmentation."""
 RETURN_AFTER_S = 2.0
-"""The delay before memory is returned. Streams and snapshot transfers briefly keep a deleted replica alive, and
-deletions come in bursts.
+"""The delay between a replica's deletion and the return of its memory. Streams and snapshot transfers briefly keep a
+deleted replica alive, and deletions come in bursts.
 """
 
 

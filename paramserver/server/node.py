@@ -78,7 +78,9 @@ log = logging.getLogger("paramserver")
 STOP_GRACE_S = 0.3
 """How long calls in progress may continue during a clean stop."""
 COMPARE_S = 1.0
-"""The interval between ticks of the state checks. `LeaderOptions.scrub_period_ms` determines the blocks per tick."""
+"""The interval between the periodic checks that compare the replicas' states. `LeaderOptions.scrub_period_ms`
+determines how many blocks each check covers.
+"""
 CONNECT_CHECK_MS = 5
 CONNECT_MS = 500
 """How long a starting node waits for connections to its peers before it continues without them."""
@@ -313,8 +315,8 @@ class Node:
     async def serve(self, stop: asyncio.Event) -> None:
         """Run until `stop` is set.
 
-        Raises `CannotStart` if a member that was unreachable at the start reports that it has seen a newer state of
-        this data directory. This node must then not participate.
+        A member that was unreachable at startup may later report that it has seen a newer state of this data directory.
+        This node must then not participate, so the method raises `CannotStart`.
         """
         stopped = asyncio.create_task(stop.wait())
         outdated = asyncio.create_task(self._transport.outdated())

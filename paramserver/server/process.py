@@ -47,8 +47,9 @@ EXIT_CONFIGURATION = 2
 MESSAGE_BYTES_MAX = (4 << 20) + (64 << 10)
 """The largest gRPC message: 4 MiB of content plus a header. Larger messages are rejected before they are buffered."""
 CALLS_MAX = 8192
-"""gRPC's limit on concurrent calls and streams, including those of other nodes. Clients have the lower limit
-`NodeConfig.calls_max`, which returns a retry delay, so nodes can always reach each other.
+"""gRPC's limit on concurrent calls and streams, including calls from other nodes. Clients have the lower limit
+`NodeConfig.calls_max`, at which they are told to retry later. The difference ensures that nodes can always reach each
+other.
 """
 HELPERS = 6
 IDLE_MS = 600_000

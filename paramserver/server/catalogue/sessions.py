@@ -1,11 +1,12 @@
 """Stores the latest results of each client session, so that a retried command takes effect only once.
 
-The sessions are part of the catalogue's replicated state (A4 catalogue-deduplication).
+A client numbers the commands in its session, and a retry has the same sequence number. The sessions are part of the
+metadata group's replicated state (A4 catalogue-deduplication).
 
 Invariants:
 - Session ids are never reused.
 - A sequence number that is older than the stored results is rejected, and never applied again.
-- When the table is full, the least recently used session without a lease is evicted, and is unknown from then on.
+- At the limit of sessions, the least recently used session without a lease is evicted, and is unknown from then on.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ ModelId: TypeAlias = int
 SessionId: TypeAlias = int
 
 FIRST_VIEW = 1
-"""The number of a new model's view. A view records which lease holds each rank. In the first, no rank is held."""
+"""The number of a new model's view. A view records which lease holds each rank. In the first view, no rank is held."""
 FIRST_GENERATION = 1
 FIRST_PLACEMENT_EPOCH = 1
 
@@ -116,9 +116,9 @@ class RateStage(IntEnum):
     """The progress of a learning rate change."""
 
     HOLDING = 1
-    """The data groups are being told to wait before applying the change's step. That step may still increase."""
+    """The data groups are being told to pause when they reach the change's step. That step may still be postponed."""
     SETTLED = 2
-    """All groups will wait at that step. The step is now final, and the groups are being sent the new rate."""
+    """All groups will pause at the change's step. The step is now final, and the groups are being sent the new rate."""
     DONE = 3
     """All groups have the new rate."""
 
@@ -134,7 +134,7 @@ class RateChange:
 
 
 class PinStage(IntEnum):
-    """The progress of a pin."""
+    """The progress of a pin, which makes the data groups keep one version of a model while it is saved."""
 
     PLACING = 1
     """The pin is being sent to the data groups. Its step may still increase."""
@@ -219,8 +219,8 @@ class DeletedModel:
 class ModelRecord:
     """A model.
 
-    `created` lists the groups that have confirmed their shard. `open` means that all initial values have arrived. It is
-    set here first, and then in the data groups.
+    `created` lists the groups that have confirmed their shard. `open` means that all initial values have arrived. A
+    model is marked as open in this record first, and then in the data groups.
     """
 
     model: ModelId

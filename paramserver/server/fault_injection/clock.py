@@ -4,8 +4,8 @@
 the wall clock for log timestamps and for the expiry of tokens and certificates. Timeouts use the monotonic clock, which
 stays unchanged, as it does when an operator sets the system time.
 
-gRPC's Python code keeps the real clock. It computes deadlines that gRPC's C code compares with the kernel's clock, and
-a real clock change would affect both sides equally.
+gRPC's Python code keeps the real clock. It computes deadlines, and gRPC's C code compares them with the kernel's clock.
+A real change of the system time would affect both clocks equally, so they must not differ here.
 """
 
 from __future__ import annotations

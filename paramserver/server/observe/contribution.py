@@ -68,8 +68,8 @@ class Contribution:
         self._incidents = incidents
         self._history = History(now_s)
         self._recovered: dict[int, int] = {}
-        """For each group, the last log index when its replica was first seen. The replica is replaying until it has
-        applied that index.
+        """For each group, the last log index when its replica was first seen. Until the replica has applied that index,
+        it is replaying its log.
         """
         self._replaying: set[int] = set()
 
@@ -77,8 +77,8 @@ class Contribution:
         """Record the step counts and commit times in the history. Call this about once per second."""
         counts = {model: local.steps for model, local in self._models().items()}
         replayed, self._replaying = self._replaying, set(self._groups_replaying())
-        # Replayed entries must not count as new steps. Exclude only the models of the groups that are replaying,
-        # because a group without a leader can stay in that state indefinitely.
+        # Replayed log entries must not count as new steps. Exclude only the models of the replaying groups, and not all
+        # models, because a group without a leader can count as replaying indefinitely.
         groups = replayed | self._replaying
         stale = {shard.info.create.model for group in groups - {0} for shard in self._shards_of(group)}
         if 0 in groups:
@@ -169,7 +169,8 @@ class Contribution:
 def _versions(model: ModelRecord, parts: list[ModelRecord]) -> Iterator[pb.VersionSize]:
     """Yield the versions that a subscriber can pull, newest first.
 
-    If a version is split into parts, its own record holds only their digests, so its size is the sum of the parts.
+    If a version is split into parts, the version's own record holds only the parts' digests. Its size is then the sum
+    of the parts' sizes.
     """
     for at, one in reversed(list(enumerate(model.published))):
         if rests_on(model.published, at) is not None:

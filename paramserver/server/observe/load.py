@@ -108,8 +108,9 @@ class Load:
     def sample(self, now_s: float) -> None:
         """Take a sample for the rates. Call this about once per second.
 
-        This also marks the models with new traffic as recently served. Each published version is a new model, so a
-        series of versions would otherwise evict a busy model whose streams were opened long ago.
+        This also marks the models with new traffic as recently served. Otherwise, a busy model whose streams were
+        opened long ago could lose its counters to newer models. New models are frequent, because each published version
+        is a separate model.
         """
         done = {model: load.pushes + load.pulls for model, load in self._models.items()}
         for model, blocks in done.items():

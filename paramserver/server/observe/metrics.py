@@ -115,7 +115,9 @@ class Metrics:
         )
 
     def _models(self) -> Iterator[Metric]:
-        """Yield the per-model metrics. They are labelled with the model's name, which is unique at any given time."""
+        """Yield the per-model metrics, labelled with the model's name. No two models have the same name at the same
+        time.
+        """
         names: dict[int, str] = {}
         streams: dict[tuple[str, str], int] = {}
         steps: dict[str, int] = {}

@@ -48,7 +48,8 @@ def _summary(replicas: list[pb.ModelProgress], use: pb.ModelUse | None) -> Summa
     first, steps = replicas[0], max(one.steps for one in replicas)
     mode = next((pb.Mode.Name(one.mode).lower() for one in replicas if one.mode), None)
     straggler = max(replicas, key=lambda one: one.late_seconds)
-    # A lagging replica applies the last step late, so the longest idle time is the most accurate.
+    # Estimate the time since the model's last step. A lagging replica applies that step late, so the longest idle time
+    # is the most accurate.
     timed = [one for one in replicas if one.steps == steps and one.HasField("idle_seconds")]
     witness = max(timed, key=lambda one: one.idle_seconds, default=None)
     recent = witness is not None and witness.stepped and witness.idle_seconds < WINDOW_S
@@ -83,7 +84,7 @@ def _combined(series: Iterable[Rates], combine: Callable[[list[float]], float]) 
 
 
 def _with_runs(models: list[Summary], uses: Mapping[int, pb.ModelUse]) -> list[Summary]:
-    """Merge the fragments of each DiLoCo run into one summary."""
+    """Merge the fragments of each DiLoCo run into one summary. Each fragment is stored as a separate model."""
     runs: dict[str, list[Summary]] = {}
     for one in models:
         runs.setdefault(uses.get(one["model"], pb.ModelUse()).run, []).append(one)

@@ -27,7 +27,7 @@ COMMIT_STEPS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 
 @dataclass(slots=True)
 class RankWaits:
     late_s: float = 0.0
-    """How long after the first rank's gradient this rank's gradient arrived, summed over all steps."""
+    """The delay between the first gradient of a step and this rank's gradient, summed over all steps."""
     last: int = 0
     """The number of steps in which this rank's gradient arrived last."""
 

@@ -71,7 +71,7 @@ class AdminService:
         picture: Callable[[pb.NodeStatus], None] = lambda _: None,
         leaders: Callable[[], Iterable[ShardLeader]] = tuple,
     ) -> None:
-        """`picture` adds the extra fields for live monitoring to a status, if the request asks for them."""
+        """`picture` adds the monitoring page's extra fields to a status, if the request asks for them."""
         self._identity = identity
         self._groups = groups
         self._catalogue = catalogue

@@ -58,7 +58,7 @@ class BackupService:
             if model.loading or (model.spec.mode is Mode.PUBLISHED and not model.published):
                 continue
             one = response.models.add(model=protos.from_model(model))
-            # Specs never change, and the specs of all models might not fit in one response.
+            # Omit the spec, because it never changes and the specs of all models might not fit in one response.
             one.model.ClearField("spec")
             if number in cut.pinned and model.pin is not None:
                 one.pin, one.step = model.pin.number, model.pin.step
@@ -101,7 +101,7 @@ class BackupService:
                 f"the cluster already has access tokens, such as {others[0].token}",
                 hint="restore the backup into a new cluster",
             )
-        # Creating the first token locks out all callers without one, so it must be an admin token.
+        # As soon as one token exists, callers without a token are locked out. Create an admin token first.
         wanted.sort(key=lambda one: not _administers(one))
         if not _administers(wanted[0]):
             raise Refusal(Reason.CONFLICT, "these tokens include no non-expiring admin token")

@@ -41,8 +41,8 @@ SERVICE = "paramserver.v1.Catalogue"
 SECRET_BYTES = (16, 64)
 """The minimum and maximum length of a client's session secret."""
 SPEC_BYTES_LARGE = 32 << 10
-"""A larger model spec is parsed on a thread. Thousands of tensors take tens of milliseconds to parse, which would delay
-votes and heartbeats on the event loop.
+"""A model spec above this size is parsed on a thread. Thousands of tensors take tens of milliseconds to parse, which
+would delay votes and heartbeats on the event loop.
 """
 WITHIN = ("publish", "roll_back")
 """The request fields that hold a nested message with the model's id."""
@@ -132,8 +132,10 @@ class CatalogueService:
     def _check_may_delete(self, request: pb.DeleteModelRequest) -> None:
         """Raise `Refusal` if the caller may not delete the model.
 
-        Without the admin role, a caller may delete only a model that has no values yet. That is its own unfinished
-        load, a model whose initialization lease it holds, or a published model without versions.
+        Without the admin role, a caller may delete only a model that has no values yet:
+        - a model that the caller is still loading,
+        - a model whose initialization lease the caller holds, or
+        - a published model without versions.
         """
         caller = CALLER.get()
         if caller is None or caller.role is TokenRole.ADMIN:
@@ -151,8 +153,8 @@ class CatalogueService:
     async def _describe_cluster(self, _: pb.DescribeClusterRequest, context: Context) -> pb.ClusterDescription:
         """Describe the cluster from this node's local knowledge. Any node can serve this call."""
         registered = {**self._members(), **self._groups.nodes}
-        # A restarted node replays its log. Until it has caught up, its state is older than the directory that the
-        # leader sent.
+        # A restarted node replays its log. Until it has caught up, its replica has an older list of nodes than the one
+        # that group 0's leader sent (the directory).
         if self._machine is not None and self._machine.placement.directory >= self._groups.directory:
             registered.update(self._machine.nodes)
         nodes = [

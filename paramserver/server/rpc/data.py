@@ -245,8 +245,8 @@ class DataService:
     def _check_model(self, group: GroupId, model: int, unknown: Reason = Reason.NOT_READY) -> None:
         """Raise `Refusal` if the caller's token is restricted to other models.
 
-        Groups that are not hosted here are skipped, because the node that hosts them does the check. `unknown` is the
-        reason to report if this replica lacks the model. The client may retry that error, whichever reason it has.
+        If this node does not host the group, the check is left to the node that does. If the local replica does not
+        know the model, the error has the reason `unknown`. The client may retry that error, regardless of the reason.
         """
         hosted = self._groups.hosted.get(group)
         if hosted is not None and group and limited():
@@ -392,8 +392,8 @@ class DataService:
             raise self._busy.not_reading(self._limits.reader_patience_ms) from None
 
     async def _write_pulled(self, wanted: PullRequirement, frame: BlockFrame, replies: PullResponses) -> None:
-        # Only groups hosted here reach this point, so the number of counters is limited. Count before writing, because
-        # a client that has received everything may cancel during the last write.
+        # Only groups that this node hosts reach this point, so a client cannot create arbitrarily many counters. Count
+        # before writing, because a client that has received everything may cancel during the last write.
         self._load.stream(wanted.group, wanted.model).pulled(len(frame.payload))
         try:
             async with self._writing.room(len(frame.payload)), self._writing.write():

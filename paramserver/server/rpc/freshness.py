@@ -1,12 +1,12 @@
 """Tracks how current this node's replicas are, for linearizable and bounded-staleness reads (R3 bounded-reads).
 
-A confirmation states that a replica's log up to some index included every write acknowledged before some time. It
-always comes from a Raft read index, never from heartbeats. Its time is the time of the request, minus the age that the
-response reports.
+A *confirmation* consists of a log index and a time. It guarantees that the replica's log, up to that index, contains
+every write that was acknowledged before that time. A confirmation always comes from a Raft read index request, never
+from heartbeats. Its time is when the request was made, minus the age that the response reports.
 
-A linearizable read always requests a new confirmation. A bounded read reuses the last one if it is recent enough. For
-example, a replica that was confirmed at 10.0 s and then loses its quorum serves reads with a 500 ms limit until 10.5 s,
-and rejects them afterwards.
+A linearizable read always requests a new confirmation. A bounded read reuses the last confirmation if it is recent
+enough. For example, suppose that a replica was confirmed at 10.0 s and then loses its quorum. It serves reads with a
+staleness limit of 500 ms until 10.5 s, and rejects them afterwards.
 
 Times come from the event loop's clock, which is monotonic and keeps running while the process is suspended.
 """

@@ -83,7 +83,8 @@ class Groups:
     def with_current_address(self, node: NodeRecord) -> NodeRecord:
         """Return the node's record, with its new address if it has moved."""
         uuid, address = self.moved.get(node.node, (b"", ""))
-        # Check the address too. While a cluster starts, a record's id is empty and equals the default above.
+        # Check the address too. While a cluster starts, a record's uuid is empty, so it would match the default `b""`
+        # above.
         return replace(node, address=address) if address and uuid == node.node_uuid else node
 
     def adopt_reported_address(self, node: NodeId, address: str) -> None:

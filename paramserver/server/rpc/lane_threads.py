@@ -24,8 +24,8 @@ from paramserver.net.lane_threads import LaneCallbacks, LaneThreads, notify
 DEDICATED_MAX = 32
 POLLERS = 4
 AHEAD = 2
-"""How many frames a dedicated lane may deliver before the server takes one, so that receiving overlaps with processing.
-A shared lane delivers only one, because there may be thousands of shared lanes.
+"""How many received frames may wait for the server on a lane with dedicated threads. Reading ahead lets receiving
+overlap with processing. On a shared lane only one frame may wait, because there may be thousands of shared lanes.
 """
 
 
@@ -164,8 +164,8 @@ class _Shared:
             self._readable()
 
     def _readable(self) -> None:
-        # Unregister only if more data arrives before the frame is taken. Usually none does, which saves two system
-        # calls.
+        # Stop watching the socket only if more data arrives before the server has taken the last frame. Usually no data
+        # arrives, so this saves two system calls.
         if self._full:
             self._stop_reading()
             return

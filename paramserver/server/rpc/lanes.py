@@ -1,9 +1,11 @@
 """Accepts data connections (lanes) from clients, and serves push streams on them.
 
 A lane is a TCP connection that carries gradients and weights outside gRPC (`paramserver.net.lanes`). The server offers
-a single-use key within an authenticated gRPC call. A new connection becomes a lane only if it presents that key in
-time. Any other connection is closed and counted, and does not delay other clients. If too many connections are waiting,
-the host with the most loses its oldest one.
+a single-use key within an authenticated gRPC call. A new connection becomes a lane only if its first message (the
+hello) presents that key in time. Any other connection is closed and counted, and does not delay other clients.
+
+If too many connections have not sent a key yet, the server finds the host with the most such connections and closes the
+oldest of them.
 
 The lane's threads move the bytes (`lane_threads.py`), and the event loop handles only references to frames. The threads
 limit how many received frames wait for the leader, and `StreamOutbox` limits the queued replies.
@@ -57,7 +59,7 @@ class UnidentifiedConnection:
 
 
 def first_of_most(hosts: Mapping[T, str]) -> T:
-    """Return the oldest connection of the host that has the most. `hosts` maps each connection to its host."""
+    """Return the oldest connection of the host with the most connections. `hosts` maps each connection to its host."""
     most = Counter(hosts.values()).most_common(1)[0][0]
     return next(one for one, host in hosts.items() if host == most)
 

@@ -14,7 +14,9 @@ from paramserver.server import defaults
 
 MIB = 1 << 20
 SHARE_MIN = 64
-"""The smallest share of a limit that one identity gets. A node with lower limits is assumed to serve a single job."""
+"""Each identity (a token, certificate or host) may use at least this much of a limit. A node with lower limits is
+assumed to serve a single job.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,8 +42,8 @@ class Limits:
     group's blocks.
     """
     pulls_bytes_max: int = defaults.PULLS_BYTES_MAX
-    """The most bytes being written to pulls at once. Further blocks wait, and meanwhile stalled pulls are terminated
-    after `reader_patience_ms`.
+    """The most bytes that are being written to pulls at once. Further blocks must wait. While they wait, any pull whose
+    client stops reading is terminated after `reader_patience_ms`.
     """
     replies_bytes_max: int = defaults.REPLIES_BYTES_MAX
     """The most bytes of weights queued for all push streams, counting each version of a block once. Beyond this limit,
@@ -59,7 +61,8 @@ class Limits:
     retry_after_ms_max: int = 5000
     """The suggested retry delay grows with the load, from `retry_after_ms` up to this value."""
     refusals_per_s: int = 100
-    """The target rate of rejections, which the retry delay is adjusted to reach. Rejecting a call costs CPU time too.
+    """The target number of rejected calls per second. The retry delay is adjusted to reach this rate, because rejecting
+    a call costs CPU time too.
     """
 
     def share(self, places: int) -> int:

@@ -79,8 +79,8 @@ class LocksService:
         meeting = await self._leader.barriers.arrive(arrival, request.wait_ms)
         if meeting is None:
             return pb.ArriveResponse(passed=True)
-        # A call that timed out stays in `arrivals` briefly. Skip such an earlier call of this client, which is
-        # recognizable because it has not echoed the current roll-call number (`roll`).
+        # If an earlier call of this client timed out, it stays in `arrivals` briefly. Skip it. Live calls echo the
+        # barrier's current roll-call number (`roll`) in each poll, and the abandoned call does not.
         live = (one for one in meeting.arrivals if one.client != arrival.client or one.roll == meeting.roll)
         others = (one for one in live if one.party != arrival.party and one.step >= request.step)
         present = sorted([arrival.client, *(one.client for one in others)])
@@ -108,8 +108,8 @@ class LocksService:
     async def raise_tokens(self, floor: int) -> None:
         """Make future fencing tokens exceed both `floor` and the Unix time in microseconds. May raise `Refusal`.
 
-        No cluster issues a token every microsecond, so the new tokens also exceed those of every earlier cluster
-        (L3 rising-tokens).
+        A cluster issues less than one token per microsecond, so its tokens do not overtake the clock. The new tokens
+        therefore also exceed the tokens of every earlier cluster (L3 rising-tokens).
         """
         _within("lock_token", floor, 0, NUMBER_MAX)
         self._leader.require_leadership()

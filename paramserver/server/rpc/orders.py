@@ -3,9 +3,9 @@
 An order updates the list of nodes, creates or deletes a replica, changes a group's members or leader, or pauses and
 resumes training. Every order is safe to repeat.
 
-An order names the cluster, the node's data directory and the sender's term. It is rejected if the cluster or the
-directory differs, or if this node has seen a higher term. A membership change also names the configuration that it is
-based on, and is rejected if the group's configuration has changed since.
+An order names the cluster, the node's data directory and the sender's term. It is rejected if it is meant for another
+cluster or data directory, or if this node has seen a higher term. A membership change also names the configuration that
+it is based on, and is rejected if the group's configuration has changed since.
 """
 
 from __future__ import annotations

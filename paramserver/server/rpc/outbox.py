@@ -95,7 +95,10 @@ class StreamOutbox:
         return self._replies[0][0] if self._replies else None
 
     def take(self) -> BlockFrame | None:
-        """Return the oldest reply not yet taken, for a writer that sends several at once. Call `written` for each."""
+        """Return the oldest reply that `take` has not returned yet, or None.
+
+        This lets a writer send several replies at once. The writer must call `written` for each.
+        """
         if self._taken == len(self._replies):
             return None
         self._taken += 1

@@ -3,7 +3,8 @@
 - Only committed state that this replica has applied is served.
 - A linearizable pull waits until a quorum confirms, after the request arrived, that the replica is current.
 - A bounded pull never receives state that is older than its staleness limit.
-- A leader waits for any version. A follower waits only for the next one, and rejects later ones.
+- If the requested version does not exist yet, a leader waits for it. A follower waits only for the next version, and
+  rejects pulls of later versions.
 - A wait ends at the client's deadline or the server's deadline, whichever is earlier.
 - At most `pulls_max` pulls are served at a time.
 
@@ -38,9 +39,8 @@ BOUNDED_MS_MAX = 86_400_000
 BEHIND_MAX = 1
 """How many updates a follower may be missing and still wait for the requested version.
 
-All blocks of a model are at version m or m + 1. If a follower is at version 7, it waits for version 8 but rejects a
-pull of version 9. Either another replica already has version 9, or it does not exist yet and the leader can wait for
-it.
+The versions of a model's blocks differ by at most one. A follower at version 7 waits for version 8, but rejects a pull
+of version 9. If version 9 exists, another replica can serve it. If it does not exist yet, the leader can wait for it.
 """
 NOT_YET_MS = 20
 """The polling interval for a model that this replica has not created or opened yet."""

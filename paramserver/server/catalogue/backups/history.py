@@ -3,8 +3,8 @@
 The history consists of the rounds of elastic training and the epochs of published versions. Rounds can be restored only
 if the model has not yet run a round in this cluster.
 
-Each round has a view number, which identifies its list of workers. Each published version has an epoch, which counts
-rollbacks. Neither number ever decreases, so both continue from the restored values.
+Each round has a view number, which identifies its list of workers. Each published version has an epoch, which increases
+with a rollback or a new tensor layout. Neither number ever decreases, so both continue from the restored values.
 
 The state machine of the metadata group (group 0) calls these pure functions.
 """

@@ -40,10 +40,10 @@ ROUNDS_LISTED = 100
 
 @dataclass(frozen=True, slots=True)
 class ReadyResult:
-    """The response to a member that is ready.
+    """The response to a member's report that it is ready.
 
-    `standing` is the progress of the next roster. If the member was late, `begin_with` is the version from which it
-    should rejoin, or 0 for any newer version.
+    `standing` tells which members the next roster is still waiting for. If the member was late, `begin_with` is the
+    version of the weights from which it should resume training, or 0 for any newer version.
     """
 
     model: ModelRecord
@@ -165,8 +165,8 @@ class RoundCoordinator:
     async def _make_again(self, model: ModelRecord, roster: SetRoster) -> None:
         """Replace the roster of the current round.
 
-        The data groups first learn that the old roster has ended. Their responses then show exactly which blocks were
-        updated under it (E7 listed-rounds).
+        First, tell the data groups that the old roster has ended. Their responses show exactly which blocks of the
+        model were updated under the old roster (E7 listed-rounds).
         """
         if not stands_still(model):
             await self._leader.commit(replace(roster, members=()))

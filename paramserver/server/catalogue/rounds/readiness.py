@@ -1,8 +1,9 @@
 """Decides when a round of elastic training gets its roster, and who is on it (E2 roster-first, E4 lost-members).
 
-A roster lists the members (workers) that contribute to a round. This module tracks which members have told the metadata
-group's leader that they are ready, with which weight, and when. These reports are not logged, because members repeat
-them until the round has a roster. The module only returns commands to propose, and the state machine validates them.
+A roster lists the members (workers) that contribute to a round. Each member reports to the metadata group's leader that
+it is ready, and states the weight of its update. This module tracks those reports. They are not written to the Raft
+log, because members repeat them until the round has a roster. The module only returns commands to propose, and the
+state machine validates them.
 
 A roster is due when at least `min_workers` members are ready, and either no other member is expected or the grace
 period has passed. For example, take four members, `min_workers=2` and a grace period of 5 s. The roster is made when
@@ -22,7 +23,8 @@ from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
 from paramserver.server.catalogue.state import Member, ModelId, ModelRecord
 
 SILENT_MS_MIN = 500
-"""The minimum time of silence after which a member on a roster counts as lost. A longer grace period overrides it."""
+"""A member on a roster counts as lost once it has been silent for this long, or for the grace period if that is longer.
+"""
 STANDS_BY_MS = 1000
 """A late member that is waiting for the next weights reports at least this often."""
 
@@ -65,7 +67,9 @@ class RoundReadiness:
         self._enough: dict[ModelId, tuple[int, int]] = {}
         """The next round, and the time since which enough members have been ready for it."""
         self._view: dict[ModelId, tuple[int, int]] = {}
-        """The number of the current view, and the time from which its members' silence is measured."""
+        """The number of the model's current view, which changes with each roster, and the time from which the members'
+        silence is measured.
+        """
         self._begun: dict[ModelId, RoundStart] = {}
         """The latest round that has a roster."""
         self._over: dict[ModelId, int] = {}
@@ -138,13 +142,13 @@ class RoundReadiness:
         return offer is None or offer.heard_ms < self._begun[model.model].at_ms - STANDS_BY_MS
 
     def begin_with(self, model: ModelRecord, rank: int, now_ms: int) -> int:
-        """Return the version from which a late member should start training, to be in time for a later round.
+        """Return the version of the weights from which a late member should train, to be in time for a later round.
 
         Normally this is the version that the latest round produces. If that round began more than the grace period ago,
-        the member would be late again, so it gets the version after that.
+        the member would be late again, so it gets the following version.
 
         A return value of 0 tells the member to start from any newer version. This happens if the other members cannot
-        continue without it, or if they take longer than in the previous round.
+        continue without the late member, or if they take longer than in the previous round.
         """
         self._look(model, now_ms)
         if not model.rounds or stands_still(model):
@@ -182,7 +186,7 @@ class RoundReadiness:
         return self._without_lost(model, now_ms)
 
     def next_ms(self, model: ModelRecord, now_ms: int) -> int | None:
-        """Return the time after which `due` may change its result without any new report."""
+        """Return the time in ms after which the result of `due` may change even without a new report, or None."""
         ready = self._look(model, now_ms)
         if ready:
             return self.standing(model, now_ms).closes_in_ms
@@ -208,7 +212,8 @@ class RoundReadiness:
         staying = {rank: offer.member for rank, offer in waiting.items() if on.get(rank) == offer.member.lease_epoch}
         if len(staying) == len(on) and not stands_still(model):
             return None
-        if len(staying) < model.spec.min_workers:  # The round also needs the members that were late for it.
+        # Too few members of the old roster remain, so include the members that were late for this round.
+        if len(staying) < model.spec.min_workers:
             staying = {rank: offer.member for rank, offer in waiting.items()}
         if len(staying) < model.spec.min_workers:
             return None
