@@ -1,7 +1,7 @@
 """Escapes and measures text for terminals and logs.
 
-All external text, such as names, addresses and server messages, must pass through `escape` before it is printed. It
-then cannot move the cursor or forge another line. This module must not import anything that is slow to load.
+All external text, such as names, addresses and server messages, must pass through `escape` before it is printed.
+Escaped text cannot move the cursor or forge another line. This module must not import anything that is slow to load.
 """
 
 from __future__ import annotations

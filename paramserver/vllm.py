@@ -13,8 +13,8 @@ BACKEND = "paramserver"
 TIMEOUT_S = 300.0
 """The timeout to assume if the client has none. It is the default of vLLM's HTTP client."""
 PULL_SHARE = 0.9
-"""The fraction of the client's timeout that workers may spend pulling. They time out first, so that the caller learns
-the outcome.
+"""The fraction of the client's timeout that vLLM's workers may spend pulling weights. The workers therefore time out
+before the client does, and the caller learns the outcome.
 """
 
 

@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from paramserver.worker.types.tensors import Contributed, Pushed, Tensors
 
 # gRPC reads this variable when it is first imported. With fork support enabled, gRPC's fork handlers run in every child
-# of a training process, such as the workers of a torch DataLoader, and make those children hang or crash. A client
-# cannot be used after a fork with either setting, and its calls raise errors.Forked.
+# of a training process, such as the workers of a torch DataLoader, and make those children hang or crash. With either
+# setting, a forked child cannot use its parent's client, whose calls raise errors.Forked.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 _HOMES = {

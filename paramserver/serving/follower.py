@@ -1,7 +1,7 @@
 """Receives new versions of published weights on background threads, and tracks how stale the served version is.
 
-One thread receives versions. A second thread checks that the client still works. After a restore from backup, the
-servers at the same addresses form a different cluster, so that thread replaces the client.
+One thread receives versions. A second thread checks that the client still works, and replaces the client if the cluster
+has changed. That happens after a restore from backup, when the servers at the same addresses form a different cluster.
 
 Staleness is reset only when a version arrives or the servers confirm that the served version is the newest.
 """

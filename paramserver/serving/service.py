@@ -155,7 +155,8 @@ class Service:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._there.wait(), FIRST_S)
         begun = time.monotonic()
-        # A half-closed connection looks like a disconnected client, so only queued requests are dropped.
+        # Drop a request for a disconnected client only if the request had to queue. A client that has merely
+        # half-closed its connection looks disconnected too.
         left = client_left.get() if self._pending >= self._threads else None
         self._pending += 1
         try:

@@ -20,9 +20,9 @@ class AwaitedStep(NamedTuple):
 def awaited(statuses: Sequence[pb.NodeStatus]) -> dict[int, AwaitedStep]:
     """Return the stalled step of each model, keyed by model id.
 
-    A rank is reported only if all leaders that wait at the model's earliest step are waiting for it. Other ranks may be
-    missing at some leaders merely because the same rank blocks them. For example, if one leader waits for rank 2 and
-    another for ranks 1 and 2, only rank 2 is reported.
+    Only the leaders that wait at the model's earliest step are considered. A rank is reported only if all of them are
+    waiting for it. A rank that only some leaders miss may itself be blocked by the late rank. For example, if one
+    leader waits for rank 2 and another for ranks 1 and 2, only rank 2 is reported.
     """
     found = {}
     for model in {one.model: one for status in statuses for one in status.models}.values():

@@ -1,7 +1,9 @@
 """Compact representations of sets of blocks, the numbered fixed-size slices of a model.
 
-A run is a sequence of consecutive blocks. Runs are sorted and never adjacent, so the blocks {0, 1, 2, 5} become ((0,
-3), (5, 1)). A shard, the blocks of a model that one Raft group stores, is represented as a `range`.
+A run is a sequence of consecutive blocks, written as (first block, number of blocks). Runs are sorted and never
+adjacent. For example, the blocks {0, 1, 2, 5} become ((0, 3), (5, 1)).
+
+A shard is the set of a model's blocks that one Raft group stores. It is represented as a `range`.
 """
 
 from __future__ import annotations

@@ -138,8 +138,8 @@ class PushFrame:
     """Bit n is set if the rank has no value for the block's n-th tensor."""
     hold: bool = False
     norm: float = NO_NORM
-    """In a RELEASE frame, the norm of the entire mean gradient. It was computed from the sums of `view`, or of any view
-    if `view` is 0.
+    """In a RELEASE frame, the norm of the entire mean gradient. The rank computed it from the sums of the view numbered
+    `view`. If `view` is 0, the norm is valid in any view.
     """
     view: int = 0
     base_version: int | None = None
@@ -164,14 +164,14 @@ class BlockFrame:
     status: BlockStatus
     codec: Codec = Codec.FP32
     crc: int = 0
-    """The CRC32C of `payload`. In an acknowledgement without weights, it covers the block's fp32 weights instead, or is
-    0 if the server is an older release.
+    """The CRC32C of `payload`. An acknowledgement without weights carries the CRC32C of the block's fp32 weights
+    instead. Servers of older releases send 0 in that case.
     """
     view: int = 0
     term: int = 0
     age_ms: int = 0
-    """In a linearizable or bounded pull, an upper limit on staleness. The value includes every update that was
-    acknowledged at least this long before it was read.
+    """In a linearizable or bounded pull, an upper limit on staleness. The weights include every update that was
+    acknowledged at least `age_ms` before the server read them.
     """
     scalars: tuple[float, ...] = ()
     """In a pull of a pinned (checkpoint) version, the block's optimizer scalars. In a SUMMED frame for table rows,

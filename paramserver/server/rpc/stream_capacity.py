@@ -1,4 +1,6 @@
-"""Rejects a model, a rank or a drain if the push streams could not all be open at once. No step would complete.
+"""Checks that the nodes' limits allow all push streams of a model to be open at once.
+
+Otherwise no step could complete, so the new model, the rank claim or the drain of a node is rejected.
 
 Each rank needs one stream per Raft group of its model. For example, 100 ranks of a model with 6 groups on 3 nodes need
 at least 200 streams per node. The check assumes the best case, in which leadership is spread evenly. It also assumes
@@ -76,7 +78,7 @@ class StreamCapacity:
         self._identities = {model: known for model, known in self._identities.items() if exists(model)}
 
     def _holders(self, model: ModelRecord) -> dict[int, str]:
-        """Map each rank that is held or being claimed to its identity, which is empty if this node does not know it."""
+        """Map each held or claimed rank to its caller's identity. An identity that this node does not know is empty."""
         known = self._identities.get(model.model, {})
         holders = {rank: known.get(rank, "") for rank, lease in enumerate(model.leases) if lease.held}
         return holders | {rank: caller for of, rank, caller in self._claiming if of == model.model}

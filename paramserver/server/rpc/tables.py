@@ -39,8 +39,8 @@ LOOKUP_THREAD = "lookup"
 REQUEST_BYTES_MAX = 8 * (LOOKUP_KEYS_MAX + TABLES_MAX) + 1024
 PAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + (64 << 10)
 BEHIND_STEPS_MAX = 4
-"""A follower that is more steps behind than this rejects a lookup, so that the client tries another replica without
-waiting for a timeout.
+"""A follower rejects a lookup if it is more than this many steps behind the requested version. The client then tries
+another replica without waiting for a timeout.
 """
 
 
@@ -74,7 +74,7 @@ def check_lookup_bytes(data: bytes) -> None:
 
 
 class Lookup:
-    """One `Lookup` call. Memory for its rows is reserved in `room` before reading, until the last frame is sent."""
+    """One `Lookup` call. It reserves memory in `room` before reading rows, and frees it after the last frame."""
 
     def __init__(
         self, request: pb.LookupRequest, puller: PullService, replicas: Mapping[GroupId, ShardLeader], room: WritingRoom
@@ -149,7 +149,8 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
             check_hashes(table, keys, buckets)
         except ValueError as error:
             return invalid("keys", "ascending hashes of this group's part", str(error))
-    # In asynchronous training, more pushes may have been applied since `head`, so its version is only a minimum.
+    # `head` is the pulled placeholder block. In asynchronous training, more pushes may have been applied since that
+    # pull, so its version is only a minimum.
     rows = shard.lookup(hashes, None if head.clocks else head.version)
     if rows is None:
         now = shard.published[-1].version

@@ -27,8 +27,8 @@ from paramserver.server.security.tokens import CALLER, Caller, Tokens, audit
 CHANGE_TOKENS = ("/paramserver.v1.Admin/Tokens", "/paramserver.v1.Admin/Restore")
 OF_NODES = ("/consensus.v1.Peer/", "/paramserver.v1.Internal/", READ_CLOCK)
 CLEANS_UP = "/paramserver.v1.Catalogue/DeleteModel"
-"""Workers may call this admin method to delete models that were never initialized. The service rejects their other
-deletions.
+"""Workers may call this admin method to delete models that were never initialized. The service rejects a worker's
+request to delete any other model.
 """
 ALLOWED = {
     TokenRole.READER: (
@@ -115,7 +115,8 @@ class Gate(grpc.aio.ServerInterceptor):
                 caller = self._admitted(method, context)
             except Refusal as refusal:
                 return await self._refuse(method, context, refusal)
-            # A call that changes the tokens is not tied to its own token, because its change could otherwise cancel it.
+            # A call is normally cancelled when its token becomes invalid. Calls that change the tokens are exempt,
+            # because they could otherwise cancel themselves.
             if caller is None or method in CHANGE_TOKENS:
                 return await serve(request, context)
             CALLER.set(caller)

@@ -5,8 +5,9 @@ the cluster has no tokens, calls do not need one.
 
 Secrets are never stored or logged. Their digests are compared in constant time, and failed attempts are rate-limited.
 
-A token can be limited to the models that match a pattern. The pattern also covers the internal models that the library
-creates under a matching name. `gate.py` defines what each role may do. This module runs on the event loop.
+A token can be limited to the models that match a pattern. The client library creates internal models for a model
+`NAME`, such as `NAME.buffers`. A pattern that matches `NAME` covers those too. `gate.py` defines what each role may do.
+This module runs on the event loop.
 """
 
 from __future__ import annotations
@@ -142,8 +143,8 @@ class FailedAttempts:
 class Tokens:
     """This node's copy of the cluster's tokens.
 
-    `trust_s` is how long the copy stays valid without an update from the leader of group 0, which may have revoked a
-    token in the meantime. If it is 0, the copy never becomes invalid.
+    The copy stays valid for `trust_s` seconds after each update from the leader of group 0. The time is limited because
+    the leader may have revoked a token since. If `trust_s` is 0, the copy never becomes invalid.
     """
 
     def __init__(

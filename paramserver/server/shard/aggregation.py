@@ -2,14 +2,14 @@
 
 A contribution is one rank's gradient for one block and step. The aggregator accepts, delays or rejects each
 contribution. In this module, a "round" is the `BlockSum` that collects the contributions to one block and step. A
-"view" records which worker holds each rank. This code runs on the event loop. `leader.py` resets it when leadership
-changes.
+"view" records which worker holds each rank. A rank can ask the leader to delay a step's update until the rank sends a
+"release". This code runs on the event loop. `leader.py` resets it when leadership changes.
 
 Invariants:
 
 - A rank counts at most once in each sum.
-- Each sum is logged once. The exception is a sum that the state machine rejected during a hold, which blocks updates
-  until a change of the learning rate arrives.
+- Each sum is logged once, unless the state machine rejects it during a hold. A hold blocks updates until a change of
+  the learning rate arrives.
 - Open sums stay within a window of (step, block) pairs that starts at the lowest pair not yet proposed (S5
   one-block-order). This limits memory. The lowest pair always fits, so the window cannot deadlock.
 
@@ -241,9 +241,10 @@ class GradientAggregator(PushResponder):
                 self._take(stream, frame, index, wants)
         stream.position = (step, index)
         if frame.block == 0 and self._may_skip_gathers(stream.rank, step):
-            # Record which gathers this rank has passed. Normally, a rank may push a step early and still join that
-            # step's gathers. A restarted rank pushes its resumed step early only to get the sums back. Unless it tracks
-            # its state, it may have restarted after those gathers, so it counts as having passed them.
+            # Record which gathers this rank has passed (see `past`). Normally, a rank may push a step early and still
+            # join that step's gathers. A restarted rank is different: it pushes the step that it resumes only to get
+            # the sums back. Unless the rank tracks its state, it may have restarted after that step's gathers. It
+            # therefore counts as having passed them.
             exact = frame.hold and bool(decode_plan(frame.plan, self.info.create.spec).tracked)
             resumed = step == stream.hello.resumed_step and not exact
             self._passed.note(stream.rank, (step + 1, 0) if resumed else (step, step))

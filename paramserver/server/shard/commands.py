@@ -300,7 +300,7 @@ def new_buffer(elements: int, codec: Codec = Codec.FP32, trailer: bytes = b"") -
 
 
 def scalars_trailer(scalars: tuple[float, ...]) -> bytes:
-    """Return the bytes that follow loaded values. They hold the optimizer's scalars if these exceed the header."""
+    """Return the bytes that follow loaded values: the optimizer's scalars, if they do not fit in the header."""
     return struct.pack(f"<{len(scalars)}d", *scalars) if len(scalars) > _HEADER_SCALARS else b""
 
 
@@ -447,7 +447,11 @@ def decode(payload: bytes | memoryview) -> Command:
 
 @dataclass(frozen=True, slots=True)
 class CommandTarget:
-    """A block that a command changes. `initial` means all its state, and `gradient` its optimizer state."""
+    """A block that a command changes.
+
+    `initial` is true if the command replaces all of the block's state. `gradient` is true if the command applies a
+    gradient, which also changes the optimizer state.
+    """
 
     model: int
     block: int

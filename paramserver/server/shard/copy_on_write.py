@@ -46,7 +46,8 @@ class BorrowedBlock:
     def __init__(self, cost: CopyOnWriteCost, buffers: Iterable[Lent]) -> None:
         self._cost = cost
         self._shared = {id(buffer): buffer.nbytes for buffer in buffers}
-        """The size of each buffer that the state still uses, by `id`. The snapshot keeps it alive, so its id is unique.
+        """The size of each borrowed buffer that the state still uses, keyed by `id`. The ids are unique because the
+        snapshot keeps the buffers alive.
         """
         self._bytes = 0
         self.returned = False

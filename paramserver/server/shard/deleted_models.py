@@ -19,7 +19,7 @@ class Deleted:
     models: frozenset[int] = frozenset()
 
     def has(self, model: int) -> bool:
-        """Return whether a model that this group does not store must never be created here."""
+        """Return whether this group must never create the model. This applies only to models that it does not store."""
         return model < self.settled or model in self.models
 
     def and_also(self, model: int, settled: int) -> Deleted:

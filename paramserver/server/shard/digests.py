@@ -48,7 +48,7 @@ ALARMS_MAX = 1024
 
 @dataclass(frozen=True, slots=True)
 class DigestVerdict:
-    """A message that a majority has the digest `right` for this version of a block, and that the receiver differs.
+    """Tells a replica that its digest of a block version differs from `right`, the digest of the majority.
 
     `equal_at` is the last version at which the receiver's digest matched, or None.
     """
@@ -80,9 +80,9 @@ def decode_verdict(note: bytes) -> DigestVerdict | None:
 class DigestExchange:
     """One replica's side of the comparison.
 
-    `voters` returns the group's voters. While that list is empty, a difference only raises an alarm. On the leader,
-    `odd` is called with each diverged replica and its verdict. It can name the leader itself, and repeats while the
-    difference lasts.
+    `voters` returns the group's voters. While that list is empty, a difference only raises an alarm. The leader calls
+    `odd` with each diverged replica and its verdict. That replica can be the leader itself. The calls repeat for as
+    long as the digests differ.
     """
 
     def __init__(
@@ -240,7 +240,7 @@ class DigestExchange:
         self._judge(key)
 
     def _remember(self, key: Key) -> dict[ReplicaId, bytes] | None:
-        """Return the digests of a version, creating an entry if needed. Return None if the table is full of doubts."""
+        """Return a version's digests, creating an entry if needed. Return None if entries in doubt fill the table."""
         seen = self._seen.get(key)
         if seen is not None:
             return seen

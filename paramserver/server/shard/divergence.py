@@ -7,9 +7,9 @@ A replica that fails either check stops serving at once, and asks its group to r
 snapshot from another replica has replaced its state. That new state is compared too. While replicas differ and no
 digest has a majority, the group accepts no writes.
 
-The leader's verdict contains only the majority's digest, and the replica compares that digest with its own. Late or
-repeated verdicts are therefore harmless. If a verdict is lost in a change of leader, the next difference produces
-another.
+When a replica differs from the majority, the leader sends it a message called a verdict. The verdict contains only the
+majority's digest, and the replica compares that digest with its own. Late or repeated verdicts are therefore harmless.
+If a verdict is lost in a change of leader, the next difference produces another.
 """
 
 from __future__ import annotations

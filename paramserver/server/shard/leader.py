@@ -45,7 +45,7 @@ T = TypeVar("T")
 ALARMS_KEPT = 64
 """The number of recent alarms that are kept for the status page."""
 PAUSE_TICKS = 6
-"""The longest pause, in ticks of about one second. The limit is needed because the requester may have died."""
+"""The longest pause, in ticks of about one second. The limit is needed because the pause's requester may die."""
 
 
 class ShardLeader:
@@ -173,8 +173,9 @@ class ShardLeader:
         return self._machine.shards.get(model)
 
     def encoded(self, value: Value, codec: Codec, done: Callable[[EncodedBlock], None]) -> None:
-        """Call `done` with the value encoded in `codec`, at once if it is cached, or else after the sum thread encodes
-        it.
+        """Call `done` with the value encoded in `codec`.
+
+        If that encoding is cached, `done` is called at once. Otherwise the sum thread encodes the value first.
         """
         codec = Codec.FP32 if value.exact else codec
         encoded = value.encodings.ready(codec)
@@ -257,9 +258,10 @@ class ShardLeader:
         self.effects.flush()
 
     def confirm(self, done: Callable[[bool], None]) -> None:
-        """Call `done` with whether this replica still led at some moment after this call.
+        """Confirm leadership with the group, and pass the result to `done`.
 
-        If it did not, its state may be outdated.
+        True means that this replica was still the leader at some moment after this call. After False, its state may be
+        outdated.
         """
 
         def answered(outcome: ReadOutcome) -> None:
@@ -371,7 +373,7 @@ class ShardLeader:
         self.count("pauses")
 
     def resume(self, cut: int) -> bool:
-        """End the pause for `cut`. Return False if this leader has not been paused continuously since that `pause`."""
+        """End the pause for `cut`. Return False if that pause has already ended, or never began on this leader."""
         stood = self._pause[0] == cut
         if stood:
             self._pause = (0, 0)
@@ -489,7 +491,10 @@ class ShardLeader:
             raise invalid("hello.group", str(self.group), hello.group)
 
     def _expect_leadership(self) -> None:
-        """Raise `Refusal` unless this replica has won the election. Only then should a client wait for its no-op."""
+        """Raise `Refusal` unless this replica has won the election.
+
+        A client should wait here only if this replica is the leader and has yet to apply its no-op.
+        """
         if self._leader != self._replica:
             raise self.not_leader()
 

@@ -199,8 +199,9 @@ class ShardMachine:
         return self._update(replace(update, staged=False, grouped=grouped, kind=kind))
 
     def _check(self, command: UpdateBlock) -> tuple[Shard, int] | Duplicate | Rejected:
-        """Return the shard and the block's index if the command is the block's next update, or else the result to
-        report.
+        """Check that the command is the block's next update.
+
+        If it is, return the shard and the block's index. Otherwise return the result to report.
         """
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
@@ -453,9 +454,9 @@ class ShardMachine:
         if command.number <= steps.rate_number:
             return self._answer(found, ok=True)  # The rate change that ends this hold has already been applied.
         same = steps.hold if steps.hold is not None and steps.hold.number == command.number else None
-        # A hold blocks the updates from its step onward until a rate change arrives. It never moves to an earlier step,
-        # because another group may already have passed that step. An asynchronous model blocks no updates, and its rate
-        # changes take effect on arrival.
+        # A hold blocks the updates from its step onward until a rate change arrives. A hold never moves to an earlier
+        # step, because another group may already have passed the earlier step. An asynchronous model blocks no updates,
+        # and its rate changes take effect on arrival.
         earliest = max(found.highest_version, same.step if same is not None else 0)
         if command.step < earliest and not found.info.create.spec.mode.asynchronous:
             answer = self._answer(
@@ -572,7 +573,10 @@ class ShardMachine:
 
 
 def _fits(command: UpdateBlock, spec: ModelSpec) -> bool:
-    """Return whether the update's plan fits the model: valid with parameter groups, and absent without them."""
+    """Return whether the update's plan (its hyperparameters) fits the model.
+
+    A model with parameter groups needs a valid plan. The updates of other models must have no plan.
+    """
     if command.grouped is None or not spec.param_groups:
         return command.grouped is None and not spec.param_groups
     try:

@@ -79,7 +79,7 @@ class HeaderlessSum:
     norm: float
     holds_buffers: bool
     squares: tuple[float, ...] = ()
-    """If given, numbers whose exact sum is the squared norm."""
+    """If not empty, these numbers add up exactly to the squared norm."""
     values: EncodedBlock | None = field(default=None, kw_only=True)
     """The sum's bytes within `buffer`. They are sent to ranks that update their own copy of the model."""
 
@@ -124,13 +124,14 @@ class OpenSum:
         """A bit mask of the tensors for which no rank has sent a value so far. -1 means all tensors."""
         self._buffers: dict[int, SentBuffers] = {}
         self.info = info
-        """While the sum is incomplete, the event loop may replace this with the info of a new view with the same ranks.
+        """The shard's metadata. If the workers change but the ranks stay the same, the event loop may replace it while
+        the sum is incomplete.
         """
         self._block = block
         self._step = step
         self._leaves = {rank: leaf for leaf, rank in enumerate(info.members)}
-        """Each rank's leaf in the sum tree. Leaves have no gaps, so the sum over ranks 0, 2 and 5 is bit-identical to
-        that of a model with three ranks.
+        """Each rank's leaf in the sum tree. Leaves are numbered without gaps. For example, ranks 0, 2 and 5 get leaves
+        0, 1 and 2, so their sum is bit-identical to the sum in a model with three ranks.
         """
         self._ranks = len(info.members)
         self._elements = info.layout.block_elements(block)

@@ -19,7 +19,7 @@ class LeaderOptions:
     """
     window_bytes: int = defaults.WINDOW_BYTES
     """The memory for contributions in open sums, across all groups and models of the node. At this limit, only each
-    model's lowest open block is accepted, because its other blocks depend on it. All other frames wait.
+    model's lowest open block is accepted, because the model's other blocks wait for that block. All other frames wait.
     """
     streams_max: int = 256
     """The number of push streams in the group, including unopened ones. Further streams are rejected with BUSY."""

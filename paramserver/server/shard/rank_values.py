@@ -21,8 +21,9 @@ from paramserver.wire.frames import mask_bytes
 from paramserver.wire.records import GATHER_BYTES_MAX, KEY_BYTES_MAX, STATE_BYTES_MAX, Record
 
 GATHER_STEPS_KEPT = 2
-"""The number of past steps whose gathers are kept. A restarted rank repeats the step before the model's lowest version,
-and the first block may be one version ahead of that lowest version.
+"""The number of past steps whose gathers are kept, counted from the version of the model's first block. That block may
+be one version ahead of the model's slowest block. A restarted rank repeats the step before the slowest block's version,
+which makes two steps.
 """
 GATHERS_MAX = 4096
 GATHERS_BYTES_MAX = 64 << 20
@@ -196,7 +197,7 @@ NO_VALUES = RankValues({})
 
 
 def order_of(position: int, key: str) -> tuple[int, int]:
-    """Return a gather's sort key: its position, then the step that `Model.gather` prefixes to its name."""
+    """Return a gather's sort key: its position, then the step number that `Model.gather` puts at the start of `key`."""
     step = key[:KEY_BYTES_MAX].partition("/")[0]
     return position, int(step) if step.isdecimal() else 0
 

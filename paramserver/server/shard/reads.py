@@ -117,8 +117,8 @@ class ShardReads:
     def read(self, want: BlockRead, wake: Callable[[], None], *, certain: bool = False) -> Value | Waiter:
         """Return the value, or a waiter if its version has not arrived. Raises `Refusal`.
 
-        `certain` is true on the leader, where an unknown model does not exist. On a follower, it may not have arrived
-        yet.
+        `certain` is true on the leader. If the leader does not know a model, the model does not exist. A follower may
+        simply not have received the model yet.
         """
         if (want.version is None) == (want.min_version is None):
             raise invalid("want", "version or min_version", "both or none")
@@ -164,9 +164,9 @@ class ShardReads:
     ) -> Value | Waiter:
         """Read the current version with its optimizer state, without a pin.
 
-        The next update overwrites the optimizer's arrays. That update normally waits for the reader's own gradient, but
-        an elastic model may have dropped the reader. The reader therefore verifies its copy with a digest (S20
-        checked-copies).
+        The next update overwrites the optimizer's arrays. Normally that update cannot happen during the read, because
+        it needs the reader's own gradient. An elastic model, however, may have dropped the reader and continued. The
+        reader therefore verifies its copy with a digest (S20 checked-copies).
         """
         _check_part(shard, index, want.part)
         block, private = shard.published[index], shard.private[index]

@@ -47,10 +47,9 @@ class Releases:
         return self._steps[step][1]
 
     def view_changed(self, changed: int) -> None:
-        """Discard the releases of the ranks in the bit mask `changed`, and all releases that depend on the previous
-        view.
+        """Discard the releases of the ranks in the bit mask `changed`, and those valid only in the previous view.
 
-        Those ranks release the step again after they have received the sums of the new view.
+        The affected ranks release the step again after they have received the sums of the new view.
         """
         for rank in ranks_in(changed | self._of_view):
             self._forget(rank)

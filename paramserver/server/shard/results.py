@@ -43,7 +43,9 @@ class RejectReason(StrEnum):
     NOT_STAGED = "NOT_STAGED"
     """The block has no staged sum for this view and step."""
     NUMBER = "NUMBER"
-    """A rate change has no hold with the same number, or a later hold or pin has superseded this one."""
+    """Numbers identify holds and pins. Either a rate change has no hold with its number, or the command's hold or pin
+    has been superseded by one with a higher number.
+    """
     TOO_MANY = "TOO_MANY"
     SPEC = "SPEC"
     MALFORMED = "MALFORMED"
@@ -111,7 +113,7 @@ class Stored:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatusResult:
-    """The result of any other command.
+    """The result of a command that carries neither an update nor a block's initial values.
 
     `changed` is false if the state is unchanged, as after a repeated command. `steps` is true if only the `StepState`
     changed, in which case open sums and streams stay valid.

@@ -62,9 +62,8 @@ from paramserver.wire.protos import view_from_proto, view_to_proto
 from paramserver.wire.records import Record
 
 MAGIC_8 = b"PSSHARD\x08"
-"""The same layout as format 7, used if a table follows the revised rules for FTRL, `admit_after` or expiry.
-
-Older servers must reject it, because they would update such a table differently.
+"""Format 8 has the same layout as format 7. It is written if a table follows the revised rules for FTRL, `admit_after`
+or expiry. Older servers must reject such a snapshot, because they would update the table differently.
 """
 MAGIC_7 = b"PSSHARD\x07"
 MAGIC_6 = b"PSSHARD\x06"

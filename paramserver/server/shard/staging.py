@@ -20,7 +20,8 @@ from paramserver.server.shard.proposer import ShardProposer
 from paramserver.server.shard.rounds import BlockSum
 
 COMMAND_BYTES_MAX = 16 << 20
-"""The limit on the weights that one command updates. A snapshot in progress must be able to retain their old versions.
+"""The maximum bytes of weights that one command updates. The limit exists because a snapshot in progress must be able
+to retain the old versions of those weights.
 """
 
 
@@ -54,7 +55,8 @@ class ReleasedSums:
     def _propose(self) -> None:
         """Propose `ApplyStaged` for the sums that the log has accepted.
 
-        The other sums must wait, because the command could otherwise apply an earlier staged sum of the same block.
+        A sum that is not in the log yet must wait. Otherwise `ApplyStaged` could apply an earlier staged sum of the
+        same block.
         """
         alive = [one for one in self._due if one.alive]
         self._due = [one for one in alive if not one.logged]

@@ -83,7 +83,10 @@ class ShardInfo:
         return len(self.members) >= self.create.spec.min_workers
 
     def is_of(self, step: int) -> bool:
-        """Return whether the view is valid for `step`. In rounds, a view is valid for one step (E2 roster-first)."""
+        """Return whether the view is valid for `step`.
+
+        If the model trains in rounds, each view is valid for only one step (E2 roster-first).
+        """
         return self.create.spec.mode is not Mode.ROUNDS or (self.view.first_step == step and bool(self.view.weights))
 
     @property
@@ -160,10 +163,13 @@ class BlockVersion:
     encodings: Encodings | None = field(default=None, compare=False, repr=False)
     """The cache of `weights` in the requested codecs."""
     norm: float = NO_NORM
-    """The gradient norm of the step that produced this version, for ranks that resend it. It copies the first scalar.
+    """The gradient norm of the step that produced this version. Ranks that resend that step receive it. The value is a
+    copy of the block's first scalar.
     """
     clocks: tuple[int, ...] = ()
-    """For an asynchronous model, the number of each rank's pushes in this version. It copies the last scalars."""
+    """For an asynchronous model, the number of each rank's pushes in this version. The values are copies of the block's
+    last scalars.
+    """
 
     def __post_init__(self) -> None:
         if self.encodings is None and self.weights is not None:
@@ -236,8 +242,8 @@ class Shard:
         self.published: list[BlockVersion] = [BlockVersion(info.first_version) for _ in range(info.size)]
         self.private: list[ApplyOnlyState] = [ApplyOnlyState() for _ in range(info.size)]
         self.kept: list[PinnedBlock | None] = [None] * info.size
-        """Each block's pinned version. Until the block reaches it, this holds the preceding version, in case the step
-        never finishes. Any thread may read it.
+        """Each block's pinned version, which any thread may read. While a block is one step short of the pinned
+        version, this holds the block's current version, in case that step never finishes.
         """
         self.staged: list[Staged | None] = [None] * info.size
         """For each block, the sum that its next update will apply, if it was logged early (S19 staged-sums)."""
@@ -388,8 +394,8 @@ class Shard:
 
     def set_steps(self, steps: StepState) -> None:
         if steps.pin != self.info.steps.pin:
-            # Hide the old pin first. A reader that sees the same pin before and after reading `kept` has that pin's
-            # blocks.
+            # Hide the old pin first. A reader checks the pin before and after it reads `kept`. If the pin is the same
+            # both times, the blocks belong to that pin.
             self.info = replace(self.info, steps=replace(self.info.steps, pin=None))
             # Fill `kept` before the new pin becomes visible, so that a reader who sees the pin also finds its blocks.
             self.kept = [self._pinned(index, steps.pin) for index in range(len(self.published))]
@@ -465,7 +471,7 @@ class Shard:
         return np.empty(block.weights.shape if block.weights is not None else 0, FLOAT)
 
     def _slots_out(self, index: int, private: ApplyOnlyState) -> tuple[Flat, ...]:
-        """Return the arrays for the next slots: the current arrays, or new ones if a snapshot or a pin needs those."""
+        """Return the arrays for the next slots. The current arrays are reused unless a snapshot or a pin needs them."""
         kept = self.kept[index]
         if kept is not None and any(one is other for one in kept.slots for other in private.slots):
             return tuple(np.empty_like(slot) for slot in private.slots)

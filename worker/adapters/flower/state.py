@@ -176,8 +176,8 @@ class StrategyState:
     def _check_identities(self) -> None:
         """Raise InvalidArgument if a function attribute has changed, or if a shared object was modified in place.
 
-        A restart could not reproduce either case. It takes functions from the constructor, and restores each attribute
-        as a separate copy.
+        A restart could not reproduce either case. After a restart, functions come from the strategy's constructor, and
+        each attribute is restored as a separate copy.
         """
         code, before, self._shared = self._functions(), self._shared, self._shared_objects()
         for path in code | self._code:

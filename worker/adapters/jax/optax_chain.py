@@ -129,7 +129,7 @@ class Recipe:
         return {"optimizer": self._make(**self._values(0), **self._fixed), "param_groups": groups}
 
     def check_mask(self, grads: Any, names: list[str]) -> None:
-        """Raise InvalidArgument if the weight decay mask selects different leaves in `grads` than in `options`."""
+        """Raise InvalidArgument if the weight decay mask selects other leaves than it did when `options` was called."""
         if differing := set(self._without_decay(grads, names)) ^ set(self._exempt):
             cause = f"the mask of the weight decay treats leaf {min(differing)!r} differently in init() and in a step"
             raise InvalidArgument(cause, "pass a tree of booleans, or a function that depends only on the shapes")
@@ -169,7 +169,7 @@ def _require(kind: str, given: Mapping[str, Any], **allowed: tuple[Any, ...]) ->
 
 
 def check_callers(*, alone: bool, averages: bool, resumed: bool) -> None:
-    """Raise InvalidArgument if the optimizer is called from an optax transformation that would not work as usual.
+    """Raise InvalidArgument if an optax transformation around this optimizer would not have its usual effect.
 
     For example, a clipping transformation placed before the optimizer in a chain would clip each rank's gradient
     instead of the mean. A member of a chain has no access to the other members, so this function reads them from the

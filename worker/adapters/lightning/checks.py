@@ -25,9 +25,9 @@ _CALLBACKS = {
     "WeightAveraging": _AVERAGE,
     "ModelPruning": "prune the module before or after fit()",
 }
-"""The unsupported callbacks and their hints.
+"""The unsupported callbacks, each with the hint for its error message.
 
-The keys are class names, because older versions of Lightning lack some.
+The keys are names instead of classes, because older versions of Lightning lack some of these classes.
 """
 
 
@@ -66,7 +66,7 @@ def check_fit(trainer: pl.Trainer) -> None:
 
 
 def check_clipping(trainer: pl.Trainer, value: float, algorithm: Any) -> None:
-    """Raise InvalidArgument unless the servers apply this clipping. They only clip the norm to `gradient_clip_val`."""
+    """Raise InvalidArgument for any clipping other than by norm to `gradient_clip_val`, which the servers do."""
     if value > 0 and algorithm == "value":
         raise unsupported("gradient_clip_algorithm='value'", _CLIP)
     if value != (trainer.gradient_clip_val or 0):

@@ -20,7 +20,8 @@ from paramserver.worker.adapters.lightning.position import DataPosition
 from paramserver.worker.errors import FailedPrecondition
 
 _CHECKPOINT_FIELDS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
-"""The attributes of ModelCheckpoint that affect which collective calls it makes, but are missing from its state dict.
+"""The attributes of ModelCheckpoint that are missing from its state dict. They must be restored too, because they
+affect which collective calls the callback makes.
 """
 
 

@@ -253,7 +253,7 @@ class DiLoCo:
     def close(self) -> None:
         """Leave the run, remove the hooks, and close the client unless it was passed to the constructor.
 
-        The parameters keep the effect of the local steps since the last exchange, but no other worker receives it.
+        Local steps since the last exchange stay in this worker's parameters, but never reach the other workers.
 
         Raises:
             FailedPrecondition: The call is made in a callback of the client.

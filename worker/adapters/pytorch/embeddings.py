@@ -103,9 +103,10 @@ class TableModule(torch.nn.Module):
     def _reset(self) -> None:
         self._read: Read | None = None
         self._unstored_padding: Flat | None = None
-        """The row that a lookup returns for the padding key if the table does not store that key.
+        """The initial row of the padding key, which a lookup returns while the table does not store that key.
 
-        The module replaces this row with zeros. None means that the padding row is always replaced with zeros.
+        If a lookup returns exactly this row, the module uses zeros instead. If this is None, the module always uses
+        zeros for the padding key.
         """
         self._notify: Callable[[], None] | None = None
         """The callback that reports a new gradient to the optimizer that trains the table."""

@@ -1,12 +1,12 @@
 """Holds the replicated state of a shard whose model has embedding tables: dense blocks, and one `RowStore` per table.
 
 The group's share of the tables is called a part. It is represented as the shard's last block, which has no elements.
-The version of that block is the step of all the stores (T1 part-is-a-block).
+Every store is at the same step, which is that block's version (T1 part-is-a-block).
 
 A large update arrives in several log entries, called pieces. The shard keeps them until all have arrived, and then
 applies them atomically (T2 whole-steps).
 
-In a snapshot the stores come first. They are followed by a u32 count of pending pieces, and each piece after its u32
+In a snapshot the stores come first. A u32 count of pending pieces follows, and then each piece, prefixed with its u32
 length.
 """
 
@@ -70,8 +70,9 @@ class TableShard(Shard):
         self.stores: tuple[RowStore, ...] = ()
         """One store per table, in the order of the spec."""
         self.pinned_views: tuple[PartView, ...] = ()
-        """Read-only views of the stores at the version that is pinned for a checkpoint, or at the preceding version
-        until the stores reach it. Snapshots omit them, so a replica that is restored to a later version has none.
+        """Read-only views of the stores at the version that is pinned for a checkpoint. While the stores are one step
+        short of that version, the views show their current version. Snapshots omit the views, so a replica that is
+        restored to a version after the pin has none.
         """
         self._pieces: dict[int, dict[int, UpdateRows]] = {}
         """The pieces of each unfinished update, by `_sender`."""
@@ -188,7 +189,7 @@ class TableShard(Shard):
         return self._next_version(norm, contributors)
 
     def _next_version(self, norm: float | None, contributors: int) -> BlockVersion:
-        # Do this first, so that a reader who sees the new version also finds its views.
+        # Update the pinned views first, so that a reader who sees the new version also finds its views.
         self._keep_pinned(self.info.steps)
         return super().pass_over(self._part, norm, contributors)
 

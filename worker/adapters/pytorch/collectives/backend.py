@@ -36,7 +36,7 @@ _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
 }
 
 _exchanges: dict[tuple[str, int], CollectiveExchange] = {}
-"""The exchange of each (launch ID, rank) pair.
+"""The `CollectiveExchange` of each (launch ID, rank) pair, which makes that rank's calls to the servers.
 
 An exchange outlives `destroy_process_group`, so that its call counters keep increasing. If the counters were reset, a
 new call would receive the stored result of an earlier call.

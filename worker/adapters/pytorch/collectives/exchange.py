@@ -53,7 +53,10 @@ _RANKS_WITH_FULL_PIECES = 64
 """With more ranks than this, the pieces get smaller, because the servers limit the total size of a gather."""
 _DESCRIPTION_MAX = 300
 _AMBIGUOUS = "ambiguous"
-"""The key of the record that stores the error of an ambiguous call, so that a restarted rank raises it too."""
+"""The key of a record that stores the error of an ambiguous call, so that a restarted rank raises the same error.
+
+A call is ambiguous if a restarted rank could mistake it for another call.
+"""
 _LOOP = "no call, because its training loop began"
 _SAME_CALLS = "make the same calls in the same order on every rank, also after a restart"
 _LIBRARIES = {
@@ -124,8 +127,9 @@ class CollectiveExchange:
             self._places.observe(event, steps, number)
         elif spec.ranks == self._ranks:
             if self._places.in_set_up:
-                # Store a placeholder under the key of the next set-up call. If a restarted rank makes an extra set-up
-                # call, it finds the placeholder and fails instead of waiting.
+                # The training loop has begun, so this rank makes no more set-up calls. Store a placeholder under the
+                # key that the next set-up call would have. If a restarted rank makes an extra set-up call, it finds the
+                # placeholder and fails instead of waiting.
                 with contextlib.suppress(Ambiguous):
                     self._gather(self._places.next(""), 0, self._entry({"site": ""}, _LOOP, b""), "the first step")
             if event == "end" and steps.step == number and not spec.mode.asynchronous:
@@ -226,7 +230,7 @@ class CollectiveExchange:
         """Return the model with this name, opening it on first use. None selects the model of the launch."""
         name = name or PREFIX + self._launch
         if name not in self._models:
-            # This client needs its own session file, because the script's client locks the file from the launcher.
+            # This client needs its own session file, because the script's client has locked the launcher's file.
             if self._client is None:
                 session = os.environ.get(SESSION)
                 self._client = self._closing.enter_context(connect(session_file=session and f"{session}.collectives"))

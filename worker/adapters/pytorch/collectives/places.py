@@ -62,7 +62,7 @@ class Places:
         self._unmarked = False
         """Whether the script pushed a gradient without first marking the beginning of the step."""
         self._explicit: ModelSteps | None = None
-        """The model whose loop explicitly marks where steps begin. For that model, fetching a batch is not a mark."""
+        """The model whose loop explicitly marks its steps. For that model, fetching a batch does not begin a step."""
         self._early = False
         """Whether the script made a call after it fetched its first batch and before it marked its first step."""
 

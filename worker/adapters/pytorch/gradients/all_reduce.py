@@ -116,7 +116,9 @@ class AllReduce:
         self.local = False
         """Whether the script is inside `no_sync()`."""
         self.detached = False
-        """Whether a resumed script has not yet reached its next step. Until then, backward passes exchange nothing."""
+        """Whether a resumed script has yet to reach its next step. While this is true, backward passes exchange
+        nothing.
+        """
         self.waiting = False
         """Whether an exchange has been submitted and has not finished."""
         self.replaying = False
@@ -220,7 +222,8 @@ class AllReduce:
     def _begin(self) -> Handover:
         if self._open is None:
             steps = steps_of(self.connect())
-            # The servers then reject ranks that are at different optimizer steps, instead of summing their gradients.
+            # Announce the optimizer step, so that the servers reject ranks that are at different steps instead of
+            # summing their gradients.
             steps.announce(f"step {self._owner.step}")
             self._open, self._sending = steps.result(steps.begin(None, self._out, hold=True)), []
             self._views = {name: torch.from_numpy(array) for name, array in self._open.buffer.items()}

@@ -109,7 +109,9 @@ class GradientCollector:
         self._views: dict[str, torch.Tensor] = {}
         self._streams = False
         self.may_stream = watch and steps.layout.trained_blocks > 1
-        """Whether steps may be sent early. A model with one block gains nothing, as the block needs every gradient."""
+        """Whether steps may be sent early. A model with only one block gains nothing from that, because the block
+        cannot be sent until every gradient is ready.
+        """
         self.local = False
         """Whether the script is inside `no_sync()`."""
         self.waiting = False

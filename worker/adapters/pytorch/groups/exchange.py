@@ -44,9 +44,9 @@ class _Segment(NamedTuple):
     owner: int
     holders: tuple[int, ...]
     in_part: slice
-    """The position of the elements in this process's part of the tensor. It is valid only in the owner."""
+    """The position of the elements in this process's part of the tensor. It is valid only if this process owns them."""
     in_held: slice
-    """The position of the elements in the flattened local tensor. It is valid only in a holder."""
+    """The position of the elements in the flattened local tensor. It is valid only if this process holds them."""
 
 
 class ShareExchange:

@@ -1,7 +1,7 @@
 """Preserves a table's rows as they were at one moment, while training updates them in place.
 
-The store calls `keep` before it changes a row, and `keep` copies the row the first time. Copying is per row because one
-step would touch nearly every larger chunk.
+The store calls `keep` before it changes a row, and `keep` copies the row the first time. Rows are copied individually.
+Copying chunks of rows would not help, because one step touches nearly every chunk.
 
 Readers take no lock. A reader first reads the live arrays, and then replaces every row that has a copy. Any row that
 changed during the read has a copy by then.

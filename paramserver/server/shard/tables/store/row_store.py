@@ -201,7 +201,10 @@ class PartView:
         return page
 
     def drain(self) -> Iterator[Page]:
-        """Yield all pages to the view's only reader. Rows that have been read are no longer copied when they change."""
+        """Yield all pages. The caller must be the view's only reader.
+
+        After a page has been read, the view stops preserving that page's rows.
+        """
         start: int | None = 0
         while start is not None:
             page = self.page(start)
@@ -235,8 +238,9 @@ class PartView:
             if since not in orders:
                 if len(orders) >= _ORDERS_KEPT:
                     del orders[next(iter(orders))]
-                # If rows are stamped with the number of updates, convert `since` to that clock. It advances at most
-                # once per step, so no changed row is missed.
+                # `since` is a step, but rows may be stamped with the number of updates instead. In that case, subtract
+                # all steps that had no update. The update count advances at most once per step, so no changed row is
+                # missed.
                 behind = self.step - self.counters.updates if self._counts_updates else 0
                 order = orders[since] = _Order(self.spec, frozen, max(0, (since or 0) - behind))
                 recent = [hashes for step, hashes in self.evictions if since is not None and step >= since]
@@ -299,12 +303,12 @@ class RowStore:
 
     @property
     def turns_keys_away(self) -> bool:
-        """Whether gradients of new keys are being dropped. Expiry may have freed a few rows since then."""
+        """Whether gradients of new keys are being dropped, even if expiry has freed a few rows since the last drop."""
         return self.rejecting or (self.full and self.counters.rejected > 0)
 
     @property
     def counts_updates(self) -> bool:
-        """Whether rows age by updates instead of steps, so that the rows of a frozen table do not expire."""
+        """Whether a row's age counts updates instead of steps. If so, rows expire only while the table is trained."""
         return self.revised and bool(self.spec.expire_after_steps)
 
     @property
