@@ -28,7 +28,7 @@ class _Translation:
     kind: str
     """The name of the matching optimizer on the servers."""
     unsupported: Mapping[str, Any] = field(default_factory=dict)
-    """The options that the servers do not implement, each with the only value that is accepted."""
+    """Maps each option that the servers do not implement to the only value that is accepted for it."""
 
 
 _TRANSLATIONS: dict[type[torch.optim.Optimizer], _Translation] = {

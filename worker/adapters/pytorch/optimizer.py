@@ -131,7 +131,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         given: Any = optimizer
         if (reason := reason_for_workers(given, update_on)) is not None:
             participant = WorkerUpdate(self, given, named_parameters, reason, process_group=process_group, **options)
-        # If a subclass is given a DDP module, each process stays a separate rank, as in earlier releases.
+        # A subclass of `DistributedOptimizer` does not detect a DDP module. Each of its processes stays a separate
+        # rank, as in earlier releases.
         elif process_group is not None or (type(self) is DistributedOptimizer and is_distributed(named_parameters)):
             if collectives.is_active():
                 raise collectives.unsupported("a process group as one rank (DDP, FSDP2 or process_group=)")
@@ -191,8 +192,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 again to continue waiting.
         """
         participant, loss, scaling = self._participant, None, None
-        # `check_run` is a collective call in a process group. Every process must therefore make it, even if only some
-        # of them have read `model`.
+        # In a process group, `check_run` is a collective call, so every process must make it. `_ignores_position()` may
+        # differ between processes, so it is evaluated inside the call.
         if not participant.started:
             participant.check_run(lambda run: run.check_unaware() if self._ignores_position() else None)
         try:
@@ -301,7 +302,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def flush(self) -> None:
         """Wait until the servers have the weights that the last step produced. Every rank must call this.
 
-        Without this call, an optimizer that runs on the workers uploads them when the next step begins, or in `close`.
+        If the optimizer runs on the workers and you omit this call, the weights are uploaded when the next step begins,
+        or in `close`.
 
         Raises:
             FailedPrecondition: The ranks have different weights or state. The error names the tensor.

@@ -79,7 +79,10 @@ class OwnOptimizers:
 
     @property
     def defaults(self) -> dict[str, Any]:
-        """The defaults whose keys exist in every group. PyTorch would add any other key to the groups that lack it."""
+        """The first optimizer's defaults, limited to the keys that exist in every parameter group.
+
+        PyTorch would add any other key to the groups that lack it.
+        """
         groups = self.param_groups
         return {key: value for key, value in self.members[0].defaults.items() if all(key in one for one in groups)}
 
@@ -265,7 +268,9 @@ def _contents(value: Any) -> bytes | None:
 
 
 def _attributes(optimizer: torch.optim.Optimizer, initial: Mapping[str, bytes | None]) -> dict[str, Any]:
-    """Return the attributes that hold tensors, or plain data that has changed since construction.
+    """Return the optimizer's attributes that must be stored.
+
+    An attribute is stored if it holds tensors, or if it is plain data that has changed since construction.
 
     Raises:
         InvalidArgument: An attribute holds state that cannot be restored.

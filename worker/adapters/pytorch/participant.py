@@ -29,7 +29,7 @@ from paramserver.worker.api.run_identity import DATA, RunIdentity
 from paramserver.worker.errors import FailedPrecondition
 
 _threads = threading.local()
-"""Its `open` attribute lists weak references to the participants that the thread has created, oldest first."""
+"""`_threads.open` lists weak references to the participants that the current thread has created, oldest first."""
 
 
 class Participant(abc.ABC):
@@ -48,7 +48,8 @@ class Participant(abc.ABC):
     def join(self, *, elastic: bool) -> None:
         """Register this participant with its thread, once the model is open.
 
-        If another optimizer of the thread is tracked and its loop has not begun, this one becomes its follower.
+        If another optimizer of the thread has called `track()` and has not begun its loop, this participant becomes a
+        follower of that optimizer.
         """
         self._elastic = elastic
         for other in self._neighbors():
@@ -136,7 +137,10 @@ class Participant(abc.ABC):
 
     @abc.abstractmethod
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
-        """Run the step, or continue a step that timed out. Return False if only this rank skips it for an overflow."""
+        """Run the step, or continue a step that timed out.
+
+        Return False if a GradScaler overflow skips the step on this rank only.
+        """
 
     @abc.abstractmethod
     def check_run(self, check: Callable[[RunIdentity], None]) -> None:
@@ -150,10 +154,17 @@ class Participant(abc.ABC):
 
     @abc.abstractmethod
     def rewind(self) -> None:
-        """Go back by one fully applied step, so that the script also repeats the code after that `step()` call."""
+        """Go back to the last step that the servers applied, so that the script repeats it.
+
+        The script then also repeats the code that follows its `step()` call.
+        """
 
     def rewind_to(self, step: int) -> None:
-        """Take a follower back to its recorded step. Raises FailedPrecondition if it cannot go back that far."""
+        """Take this follower back to `step`, which is the step that `track()` stored for it.
+
+        Raises:
+            FailedPrecondition: The participant cannot go back that far.
+        """
         if step != self.model.step - 1:
             raise FailedPrecondition(
                 f"the optimizers are out of step: model {self.model.name!r} has made {self.model.step - step} steps in "
@@ -185,6 +196,7 @@ class Participant(abc.ABC):
 
 
 def _check_tracked(run: RunIdentity, objects: dict[str, Any]) -> None:
-    run.require_hyperparameters()  # Compare them now, because the stored values are about to replace them.
+    # Compare the script's hyperparameters now, because the stored values are about to replace them.
+    run.require_hyperparameters()
     if loaders := [one for _, one in sorted(objects.items()) if issubclass(type(one), torch.utils.data.DataLoader)]:
         run.expect({DATA: data_digest(*loaders)})

@@ -143,7 +143,7 @@ class TorchGroup(WorkerGroup):
 
     @torch.no_grad()
     def scatter(self, tensor: torch.Tensor, values: torch.Tensor | None) -> None:
-        """Set the tensor in place in every process. Only the first process passes `values`, for the complete tensor."""
+        """Set the tensor in place in every process. Only the first process passes `values`, the complete tensor."""
         if self.size > 1:
             whole = torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
             if values is not None:
@@ -203,15 +203,15 @@ class TorchGroup(WorkerGroup):
         self._messages += 1
         store.set(f"{self._place}/{self.index}/{self._messages}", data)
         found = [store.get(f"{self._place}/{index}/{self._messages}") for index in range(self.size)]
-        # Every process has read the previous message.
+        # Delete this process's previous message, which every process has read by now.
         store.delete_key(f"{self._place}/{self.index}/{self._messages - 1}")
         return found
 
     def _meet(self, what: str, data: bytes, timeout: float | None) -> list[bytes]:
         """Exchange `data` with all processes through the group's key-value store.
 
-        A collective call would be unsafe here. If one process skipped this call and started to train, PyTorch would
-        match this call with one of its training calls.
+        A collective call would be unsafe here. One process might skip this method and start to train. PyTorch would
+        then match its training collectives with the call that the other processes make here.
         """
         store = dist.distributed_c10d._get_process_group_store(self._group)
         place = f"paramserver/{os.environ.get('TORCHELASTIC_RESTART_COUNT', 0)}/{self.ranks}/{what}"

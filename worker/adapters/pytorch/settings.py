@@ -75,8 +75,8 @@ class OptimizerSettings:
                 raise other_place(mismatch, "the workers", "update_on='workers'") from None
             if found is None or len(found.param_groups) != len(groups) or found.optimizer.kind != groups[0].kind:
                 raise
-        # The model may have been created with different hyperparameters. That is harmless, because every step sends its
-        # own, so retry with the stored values.
+        # The model may have been created with different hyperparameters. That is harmless, because every step sends the
+        # current hyperparameters. Retry with the values that the model was created with.
         return once_free(lambda: open_with(found, optimizer=found.optimizer, param_groups=found.param_groups))
 
     def parameters(self) -> list[Any]:
@@ -102,7 +102,7 @@ class OptimizerSettings:
 
 
 def other_place(mismatch: SpecMismatch, place: str, remedy: str) -> SpecMismatch:
-    """Return the error for a model whose optimizer runs on the servers while the script's does not, or vice versa."""
+    """Return the error for a script and a model that disagree on where the optimizer runs (servers or workers)."""
     assert mismatch.found is not None
     return SpecMismatch(
         f"the optimizer of model {mismatch.found.name!r} runs on {place}, but this script's optimizer does not",

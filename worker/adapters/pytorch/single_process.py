@@ -148,7 +148,8 @@ class SingleProcess(Participant):
         self.gradients.close()
         if self.tracker is not None:
             self.tracker.close()
-            # An error is harmless, because without this record a restart merely repeats the last step.
+            # Ignore a failure to store the last tracked state. Without that state, a restart merely repeats the last
+            # step.
             with contextlib.suppress(ParameterServerError):
                 self.tracker.wait()
         self._closing.close()
@@ -216,7 +217,7 @@ class SingleProcess(Participant):
             self.gradients.stop_watching()
 
     def _prepare_to_send(self) -> None:
-        """Run the first step's checks ahead of `_submit`, because that step is about to be sent during `backward()`."""
+        """Run the first step's checks early, because its gradients are sent during `backward()`, before `_submit`."""
         if not self.started:
             self._check_wrappers()
             self._check_weights(may_restore=False)
@@ -265,7 +266,9 @@ class SingleProcess(Participant):
 
     def rewind(self) -> None:
         self.rewind_to(self.model.step - 1)
-        self._applied = 0  # This rank has not submitted a later step, so the servers still have this step's result.
+        # The repeated step can be pushed again. This rank has not submitted a later step, so the servers still have the
+        # result.
+        self._applied = 0
 
     def rewind_to(self, step: int) -> None:
         model = self.model

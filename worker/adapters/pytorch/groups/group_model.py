@@ -76,7 +76,7 @@ class GroupModel:
 
 
 class GroupTracker(Tracker):
-    """A tracker that stores the states of all processes together, in one record for the group's rank."""
+    """Implements `track()` for a group. It stores the states of all processes in one record for the group's rank."""
 
     def __init__(self, group: WorkerGroup, model: GroupModel, *arguments: Any) -> None:
         self._group, self._shared = group, model

@@ -86,7 +86,7 @@ class GroupWeights:
     def specs(self) -> list[TensorSpec]:
         """Return the same tensor specs that a single process would create for this module.
 
-        They come from a `ModuleWeights` whose tensors have the full shapes but use no memory.
+        The specs come from a temporary `ModuleWeights`, whose tensors have the full shapes but use no memory.
         """
         tensors, local = self._tensors, set(self._local)
 
@@ -151,7 +151,10 @@ class GroupWeights:
         return self._changes.among(self._tensors.buffers)
 
     def changed(self) -> tuple[list[str], list[str]]:
-        """Return the tensors that any process has changed since `copy_in`, in the format of `ModuleWeights.changed`."""
+        """Return the names of the tensors that any process has changed since `copy_in`.
+
+        The result has the same format as the result of `ModuleWeights.changed`.
+        """
         tensors = self._tensors
 
         def own() -> list[str]:
@@ -177,10 +180,10 @@ class GroupWeights:
     # --- a step
 
     def copy_out(self, names: Collection[str], buffers: Collection[str], factor: float | None) -> dict[int, Codec]:
-        """Copy the gradients in `names`, multiplied by `factor`, and the `buffers` into the shares.
+        """Copy the gradients of the parameters `names`, and the values of the `buffers`, into the shares.
 
-        A parameter without a gradient gets zeros. Return the codec of each block that can be sent in half precision
-        without loss.
+        The gradients are multiplied by `factor`. A parameter without a gradient gets zeros. Return the codec of each
+        block that can be sent in half precision without loss.
         """
         present = {name: self._gradients[name] for name in names if self.parameters[name].grad is not None}
         self._exchange.read(present, gradients=True)

@@ -76,7 +76,7 @@ def were_loaded_before(steps: SharedSteps, weights: GroupWeights, names: list[st
 def replace_model(
     connections: Connections, steps: SharedSteps, weights: GroupWeights, timeout: float | None
 ) -> int | None:
-    """Replace the model with a new generation that starts from the module's weights, and reopen it.
+    """Replace the model on the servers with a new one that starts from the module's weights, and reopen it.
 
     Return the rank that uploaded the weights.
     """
@@ -399,7 +399,7 @@ class MultiProcess(Participant):
 
 
 def _check_equal(groups: Sequence[list[str]], present: Sequence[list[str]]) -> None:
-    """Raise an error unless all processes have the same hyperparameters, and gradients for the same parameters."""
+    """Raise an error if the processes differ in their hyperparameters, or in which parameters have a gradient."""
     for index, own in enumerate(groups):
         if own != groups[0]:
             raise FailedPrecondition(

@@ -65,9 +65,15 @@ class SecondaryOptimizer:
         self.beginning = own.beginning
         self._tracks = False
         self._spent: tuple[int, int] | None = None
-        """The `id` and the version counter of a sample gradient, as of the last `step()` or `zero_grad()`."""
+        """The `id` and the version counter of the sample gradient, as of the last `step()` or `zero_grad()`.
+
+        The sample gradient is the gradient of the first parameter that has one (`_gradient`).
+        """
         self._carried: weakref.ref[torch.Tensor] | None = None
-        """The sample gradient, if it still held an unused result of a backward pass when this iteration began."""
+        """The sample gradient, if it had changed since the last `step()` or `zero_grad()` when the record was captured.
+
+        Such a gradient is being accumulated across steps of the lead.
+        """
         self._warned = False
         self.begin, self.epochs, self.enumerate = tracker.begin, tracker.epochs, tracker.enumerate
         self.scalers = tracker.scalers

@@ -1,12 +1,12 @@
 """Lets `track()` accept objects that are too large for a record, such as an average of the weights.
 
-A record is the state that one rank stores for one step, and it is limited to 1 MiB. The bulk of a larger object must be
-equal on all ranks. That bulk is stored once, in the shared state (`shared_state.py`), and each record holds the string
-`MARK` in its place.
+A record is the state that one rank stores for one step, and it is limited to 1 MiB. A larger object is split into a
+small part and a large part. The large part must be equal on all ranks. It is stored once, in the shared state
+(`shared_state.py`), and each record holds the string `MARK` in its place.
 
-Each rank uploads a part of the shared state, but only after its own record is durable. If the shared state of a step is
-complete, all ranks therefore have a record for that step. If it is incomplete, a restart resumes from the previous
-record.
+Each rank uploads some blocks of the shared state, but only after its own record is durable. If the shared state of a
+step is complete, all ranks therefore have a record for that step. If the shared state is incomplete, a restart resumes
+from the previous record.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ REST_BYTES = 64 << 10
 
 
 class SharingTracker(Tracker):
-    """A tracker that moves the bulk of each large object from the record into the shared state."""
+    """A tracker that moves the large part of each large object from the record into the shared state."""
 
     def __init__(
         self, shared: SharedState, model: Model, weights: Any, groups: Any, objects: Mapping[str, Any], *more: Any
@@ -50,7 +50,7 @@ class SharingTracker(Tracker):
         self._stored_objects: Mapping[str, Any] = {}
         """The large part of each large object in the record that is being restored."""
         self._leaving = False
-        """Whether the script is exiting with an error. The other ranks may then never upload their parts."""
+        """Whether the script is exiting with an error. The other ranks may then never upload their blocks."""
         self._handled = sys.exception()
         self._fixed = model.spec.mode is Mode.FIXED
         # Data loaders and other sources of batches differ between ranks, so they cannot be shared.

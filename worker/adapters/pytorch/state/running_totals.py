@@ -26,7 +26,10 @@ class RunningTotals:
     """Watches the local variables of the function that iterates over a loader, during a resumed epoch."""
 
     def __init__(self, loader: str, skipped: int) -> None:
-        """Note which variables are zero, before the first fetch. `skipped` counts the batches before the restart."""
+        """Note which variables are zero. Call this before the loop fetches its first batch.
+
+        `skipped` is the number of batches that this epoch had already processed before the restart.
+        """
         self._loader, self._skipped = loader, skipped
         self._zero = {name for name, value in _loop_variables().items() if _is_zero(value)}
 

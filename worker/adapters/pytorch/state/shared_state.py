@@ -34,7 +34,7 @@ from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, Gone
 log = logging.getLogger("paramserver")
 
 DIVERGENCE = "divergence"
-"""The key of the record in which a rank describes its state, after the ranks were found to have different states."""
+"""If the ranks' states differ, each rank publishes a description of its state on the servers under this key."""
 EXPLAIN_S = 10.0
 """The time that a rank waits for another rank's `DIVERGENCE` record."""
 _POLL_S = 0.05
@@ -71,7 +71,10 @@ class SharedState:
         """The step and the snapshot that have been captured but not yet uploaded."""
         self._uploaded: tuple[int, Snapshot] | None = None
         self._moves = self._new = False
-        """`_moves` is True if the captured state needs a new store. `_new` is True until its first upload completes."""
+        """`_moves` is True if the captured state needs a new store.
+
+        `_new` is True from the creation of a store until the first upload to that store completes.
+        """
 
     def close(self) -> None:
         if self._shares is not None:

@@ -130,7 +130,10 @@ class Snapshot:
 
 
 class _Flattened:
-    """Flattens tensors by index. It caches the last result, because flattening may copy a tensor of many blocks."""
+    """Returns the tensor at an index in flattened form.
+
+    Flattening may copy the tensor, and one tensor may span many byte ranges, so the last result is cached.
+    """
 
     def __init__(self, tensors: list[torch.Tensor]) -> None:
         self._tensors, self._at, self._flat = tensors, -1, torch.empty(0)

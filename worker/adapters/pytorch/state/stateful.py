@@ -1,11 +1,11 @@
 """Reads and restores the state of the objects, data loaders and random number generators passed to `track()`.
 
-The worker processes of a data loader (`num_workers`) have their own global random number generators. Each such process
-attaches the state of its generators to every batch. After a restart, it begins with the state from the last of its
-batches that the script received. No seed is changed, so a run has the same data augmentation with and without
-`track()`.
+In this module, a *pass* is one iteration over all batches of a loader, and a *worker* is one of a loader's worker
+processes (`num_workers`).
 
-In this module, a *pass* is one iteration over all batches of a loader, and a *worker* is a loader's worker process.
+Each worker has its own global random number generators, and attaches their state to every batch. The loader remembers
+the state that came with the last batch from each worker. After a restart, each worker begins with that state. No seed
+is changed, so a run has the same data augmentation with and without `track()`.
 """
 
 from __future__ import annotations
@@ -131,11 +131,14 @@ class TrackedLoader(Tracked):
         self.carries = False
         """Whether any step has accumulated gradients across the end of a pass."""
         self.counts_from_0 = False
-        """Whether this pass was resumed in the middle without `optimizer.enumerate`, so the script may count from 0."""
+        """Whether this pass was resumed in the middle without `optimizer.enumerate`.
+
+        The script's own batch index may then have restarted at 0.
+        """
         self._restored: dict[str, Any] | None = None
         """The restored state from which the next pass continues, or None."""
         self._workers: dict[int, dict[str, bytes]] = {}
-        """The random state of each worker, as of the last of its batches that the script has received."""
+        """The random state of each worker, taken from the last batch that the script received from that worker."""
         self._exhausted = True
         self._abandoned = False
         """Whether persistent workers have used random numbers for batches that the script never received."""
