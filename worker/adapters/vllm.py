@@ -57,7 +57,8 @@ class UpdateInfo(WeightTransferUpdateInfo):
     Attributes:
         version: The published version.
         timeout: The time limit for the pull, in seconds.
-        load: If false, only pull and check the version. The next request of the same update can then load it.
+        load: If false, only pull and check the version. The next request can then load it without another pull,
+            provided that it comes before `finish_weight_update`.
     """
 
     version: int

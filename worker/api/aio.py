@@ -468,7 +468,7 @@ class Model:
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
     ) -> Tensors:
-        """Push this rank's gradient, an array of each tensor's shape, and return the updated weights.
+        """Push this rank's gradient and return the updated weights. `gradients` has one array per tensor.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.push_pull`][].
         """
@@ -547,7 +547,7 @@ class Model:
         return self._model.skipped
 
     def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:
-        """Add a gradient, an array of each tensor's shape, to a local sum for gradient accumulation.
+        """Add a gradient to a local sum, for gradient accumulation. Each array must have its tensor's shape.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.accumulate`][].
         """
@@ -569,7 +569,7 @@ class Model:
 
     @property
     def round(self) -> int:
-        """The round of the weights that were returned last."""
+        """The round that the most recently returned weights belong to."""
         return self._model.round
 
     def rounds(self, until: int) -> Iterator[int]:

@@ -143,7 +143,7 @@ class ModuleTables:
 
         Raises:
             InvalidArgument: A table has a gradient but no optimizer, or lacks a required gradient.
-            FailedPrecondition: A table's placeholder parameter was replaced.
+            FailedPrecondition: The placeholder parameter that represents a table in the optimizer was replaced.
         """
         found = {}
         gradients = to_host(

@@ -78,8 +78,8 @@ class Ungrouped(OptimizerSettings):
     def _tell(self, group: Mapping[str, Any]) -> None:
         """Send the learning rate to the servers if it has changed.
 
-        Only the lowest rank sends it, and does so before it pushes the step. No block can have applied the step at that
-        point, so all blocks use the new rate.
+        Only the lowest rank sends the rate, before it pushes its gradient. The servers cannot have applied any part of
+        the step yet, so the entire step uses the new rate.
         """
         self._check_fixed(group)
         model, rate = self._model, float(group["lr"])

@@ -1,12 +1,12 @@
 """Runs `DistributedOptimizer` when the script's own optimizer updates the weights on each worker.
 
-The servers do not run the optimizer in this mode. They store the mean gradients (`gradients/all_reduce.py`), and the
-weights and optimizer state at the beginning of the step (`state/shared_state.py`). Each rank uploads only its *share*
-of the weights and the state, because they are equal on all ranks.
+The servers do not run the optimizer in this mode. They store each step's mean gradient (`gradients/all_reduce.py`).
+They also store the weights and the optimizer state from the beginning of the step (`state/shared_state.py`). The
+weights and the state are equal on all ranks, so each rank uploads only a part of them, called its *share*.
 
-The ranks upload this state while they compute the step. They commit the step's mean gradient only after the upload is
-complete (S21 shared-state). A restarted rank therefore finds a complete state and every later mean, and repeats at most
-one step.
+The ranks upload their shares while they compute the step. They commit the step's mean gradient only after the upload is
+complete (S21 shared-state). A restarted rank therefore finds a complete state and every later mean gradient, and
+repeats at most one step.
 
 For example, a rank is killed after step 7 has updated its weights, but before it has uploaded the state for step 8. The
 restarted rank loads the state for step 7, reads the stored mean of step 7, and repeats the same update.
@@ -106,8 +106,8 @@ class WorkerUpdate(SingleProcess):
         calls = {"computing": self._computing, "committing": self._committing}
         how: dict[str, Any] = {"overlap": overlap, "zeros": self.settings.unused == "zeros", "skips": skips, **calls}
         if skips:
-            # `AllReduce` skips the step on all ranks itself. Without this option, gradients can be sent during the
-            # backward pass.
+            # `AllReduce` itself skips the step on all ranks, so the servers do not need `non_finite`. Removing the
+            # option lets gradients be sent during the backward pass.
             del mean["non_finite"]
         self.gradients = AllReduce(self.client, self.model, self._weights, mean, **how)
         self._closing.callback(self.gradients.disconnect)
@@ -120,9 +120,12 @@ class WorkerUpdate(SingleProcess):
         self._upload: tuple[list[int], dict[str, bytes], str, dict[str, Any]] | None = None
         """The pending upload, as (changed blocks, parameter digests, digest of the whole state, changed buffers)."""
         self._stored: dict[str, Any] | None = None
-        """The state from which this process resumed. It is kept until the process has begun that step."""
+        """The stored state from which this process resumed. It is kept until the process has begun the resumed step."""
         self._captured = self._position = 0
-        """`_captured` is the last captured step. `_position` is the number of gradient exchanges before that step."""
+        """`_captured` is the last step whose state `capture` has copied.
+
+        `_position` is the number of gradient exchanges before that step.
+        """
         self._marked = -1
         """The last step whose beginning the script has marked with `begin_step`."""
         self._marks = self._committed = self._warned_behind = False
@@ -190,7 +193,8 @@ class WorkerUpdate(SingleProcess):
     def rewind(self) -> None:
         """Repeat the previous step without updating the weights, to bring the tracked objects up to date.
 
-        This is needed if the last run stored its final weights, but no record of the tracked objects for that step.
+        This is needed if the previous process stored its final weights, but not the objects that were passed to
+        `track()`.
         """
         message = "%r repeats step %d to restore the tracked state; its loss differs because its weights are gone"
         log.warning(message, self.model.name, self.model.step - 1)
@@ -301,7 +305,7 @@ class WorkerUpdate(SingleProcess):
         return {name: bytes.fromhex(digest_of(one)) for name, one in self._weights.parameters.items()}
 
     def after_repeated_step(self, *, weights: bool) -> None:
-        """Undo the changes that the script made after a repeated step, because the stored state already has them."""
+        """Undo the changes that the script made after a repeated step. The stored state already includes them."""
         if self.started and self._stored is not None and self.tracker is not None:
             stored, self._stored = self._stored, None
             self.optimizers.restore_groups(stored)
@@ -352,8 +356,8 @@ class WorkerUpdate(SingleProcess):
             self._shares.start(self._values, blocks, digest, buffers)
             self._upload, self._digests = None, digests
             self.gradients.changed_buffers.clear()
-        # Wait for the weights before creating a new store for the shared state. Ranks that have diverged then fail
-        # before they create one.
+        # If the optimizer state needs a new model on the servers, wait for the upload of the weights first. Ranks that
+        # have diverged then fail before they create that model.
         self.shared.upload(before_moving=self._wait_for_weights)
 
     def _wait_for_weights(self) -> None:

@@ -40,8 +40,8 @@ class AllRanks:
             return [value]
         self._calls += 1
         found = self._optimizer.model.gather(value, step=self._step, key=f"accelerator {self._calls}")
-        # A rank is missing if it restarted at a point after this call. That happens only while this rank repeats a step
-        # whose result is discarded, so it is safe to substitute this rank's own value.
+        # Another rank's value is missing if that rank restarted and resumed at a point after this call. In that case
+        # this rank is repeating a step whose result is discarded, so it can safely substitute its own value.
         by_rank = dict(zip(found.ranks, found, strict=True))
         return [by_rank.get(rank, value) for rank in range(self.num_processes)]
 

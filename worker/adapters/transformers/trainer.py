@@ -192,8 +192,8 @@ class Trainer(transformers.Trainer):
             prefetch_factor=stock.prefetch_factor,
             persistent_workers=stock.persistent_workers,
             multiprocessing_context=stock.multiprocessing_context,
-            # A loader with persistent workers draws its seed only once, and again after a restart. A separate generator
-            # keeps that draw from changing the global random state.
+            # A loader with persistent workers draws its seed once per process, so a restart adds a draw. A separate
+            # generator keeps that draw from changing the global random state.
             generator=torch.Generator() if stock.persistent_workers else None,
         )
 

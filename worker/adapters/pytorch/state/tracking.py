@@ -77,11 +77,14 @@ class Tracker:
         self.begun = False
         """Whether the loop has begun. Optimizers that are created afterwards cannot become followers."""
         self.superseded_by: str | None = None
-        """The model name of a later optimizer that stores its own records, if there is one."""
+        """The model name of an optimizer that called `track()` later and stores its own records, or None."""
         self._early: set[SecondaryOptimizer] | None = None
         """The followers that stepped before this optimizer's first step. It is None until that step."""
         self._followed: dict[SecondaryOptimizer, bool] = {}
-        """The followers that have stepped since this step began, each with whether a batch was fetched afterwards."""
+        """The followers that have stepped since this step began.
+
+        A follower maps to True if a batch was fetched after that follower's step.
+        """
         self._epoch = 0
         self._counts_epochs = False
         self._record: bytes | None = None
@@ -89,7 +92,10 @@ class Tracker:
         self._storing: Future[None] | None = None
         self._stored = self._fetched = self._computing = self._explicit = False
         self._previous: bytes | None = None
-        """The sources and the random state at the end of the previous step, if that step had no mark and no fetch."""
+        """The sources and the random state at the end of the previous step.
+
+        It is None if the previous step was marked or fetched a batch from a tracked loader.
+        """
         self._resumed: dict[str, Any] | None = None
         """The restored record. It is kept until its step has been computed."""
         self._moves: dict[str, str] = {}
@@ -102,9 +108,14 @@ class Tracker:
         - `_counted`: The batches of the current step have been counted.
         """
         self._ahead: bytes | None = None
-        """If this step's batch was fetched before its mark, the state from just before that fetch."""
+        """The state from just before this step's batch was fetched. It is set only if the fetch preceded the step's
+        mark.
+        """
         self._restored: bytes | None = None
-        """The digest of the sources just after `track()` restored them. It is compared when the loop begins."""
+        """The digest of the sources just after `track()` restored them.
+
+        If the digest differs when the loop begins, the script has drawn a batch or random numbers in between.
+        """
 
     @property
     def _steps(self) -> ModelSteps:
@@ -181,7 +192,10 @@ class Tracker:
         return record.step, state
 
     def _decode(self, value: bytes) -> dict[str, Any]:
-        """Decode a record. A tensor whose device is gone and has no replacement goes to the module's device."""
+        """Decode a record.
+
+        If a tensor's device no longer exists and has no replacement, the tensor goes to the module's device.
+        """
 
         def place(device: str) -> str:
             return self._moves.get(device) or (device if exists(device) else self.state.devices()[0])
@@ -393,7 +407,7 @@ class Tracker:
         return FailedPrecondition(cause, _ONE_STEP)
 
     def before_step_of(self, follower: SecondaryOptimizer) -> None:
-        """Before a follower steps, wait until there is a durable record from which a restart would repeat that step."""
+        """Wait until the current record is durable, so that a restart would repeat the follower's next step."""
         if not self.begun:
             raise self._no_beginning(follower.model)
         self._resumed = None
@@ -463,7 +477,7 @@ class Tracker:
         self._storing, self._stored = self._steps.put_record(KEY, value, self._timeout), True
 
     def store_again(self) -> None:
-        """Mark this step's record as not stored, because the model was replaced with a new one that lacks it."""
+        """Mark this step's record as not stored. The model was replaced, and the new model lacks the record."""
         self._stored = False
 
     def wait(self) -> None:

@@ -90,7 +90,7 @@ class ChangeDetector:
     def begin_step(self, resting: Collection[str]) -> None:
         """Set the resting tensors for the next step, and choose which of them get a full check.
 
-        A tensor that was not resting before must have just been accepted or checked.
+        Before a tensor becomes resting, the caller must have just passed it to `accept` or `among`.
         """
         self._unsettled = {name: left - 1 for name, left in self._unsettled.items() if left > 1}
         glances = self._resting | self._glances([name for name in resting if name not in self._resting])

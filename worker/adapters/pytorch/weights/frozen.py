@@ -39,8 +39,9 @@ def mark(name: str, tensor: torch.Tensor) -> str:
 def tensors_for(own: Sequence[TensorSpec], marks: Mapping[str, str], found: ModelSpec | None) -> list[TensorSpec]:
     """Return the tensor specs with which to open the model, including the marks.
 
-    `found` is the spec of the existing model, if known. If it has the same tensors as `own`, its order is kept. The
-    order can differ because it depends on which parameters were frozen when the model was created.
+    `own` lists the specs of this rank's module, and `found` is the spec of the existing model, if known. If both have
+    the same tensors, the result uses the existing model's order. The two orders can differ, because the stored order
+    depends on which parameters were frozen when the model was created.
 
     Raises:
         FailedPrecondition: The existing model was created with different frozen parameters.

@@ -3,8 +3,8 @@
 There are three cases:
 
 - If the model has not made a step yet, the new values become its initial weights.
-- A restarted script loads those same weights again. Their digests identify them, and training resumes from the servers'
-  weights.
+- If a restarted script loads those initial weights again, it is recognized by their stored digests. Training then
+  resumes from the servers' weights.
 - Any other change is an error, because the next step would overwrite it.
 """
 
@@ -28,7 +28,7 @@ from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import FailedPrecondition
 
 LOADED = "loaded"
-"""The key of the record that holds the digests of the loaded weights."""
+"""The key under which the servers store the digests of the loaded weights, as a record of the model."""
 _POLL_S = 0.05
 
 
@@ -66,7 +66,7 @@ def make_initial(client: Client, model: Model, weights: ModuleWeights, timeout: 
         FailedPrecondition: The ranks have loaded different weights.
     """
     loader = replace_once(client, model, lambda: _load(model, weights, timeout), timeout)
-    # A separate handle receives float32, regardless of this rank's codec.
+    # Read through a separate handle, so that the weights arrive as float32 regardless of this rank's codec.
     with client.model(model.name, timeout=timeout) as reader:
         stored = reader.pull(version=0, timeout=timeout)
     for name, own in weights.values(weights.parameters).items():

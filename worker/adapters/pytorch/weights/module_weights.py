@@ -54,7 +54,8 @@ class ModuleWeights:
         """
         self._module = source if isinstance(source, torch.nn.Module) else None
         self._places: dict[str, tuple[torch.nn.Module, str]] = {}
-        """The submodule and attribute for every tensor name. A lookup through them finds a buffer that was replaced."""
+        """Maps each tensor name to its submodule and attribute, so that a buffer is found even after it was replaced.
+        """
         self._aliases: dict[str, list[str]] = {}
         found = checked(source) if self._module is None else self._collect(self._module)
         group_of = {id(one): index for index, group in enumerate(groups or ()) for one in group["params"]}
@@ -109,7 +110,8 @@ class ModuleWeights:
     def specs(self) -> list[TensorSpec]:
         """Return the tensor specs in the order in which the servers store them.
 
-        The last layer comes first, because its gradient is ready first and blocks are sent in this order.
+        The servers split the ordered tensors into fixed-size blocks, which are sent in the same order. The last layer
+        comes first, because its gradient is ready first.
 
         If the model has parameter groups, parameters with a less common dtype come later, and frozen parameters come
         after those. Few blocks then mix different kinds of parameter. A frozen parameter that shares a block with a

@@ -159,7 +159,10 @@ class Upload:
         self._filling: dict[tuple[torch.device, torch.dtype], _Filling] = {}
 
     def add(self, target: torch.Tensor, values: torch.Tensor) -> None:
-        """Copy `values` into `target`, at the latest in `finish`. The caller may overwrite `values` after this call."""
+        """Schedule a copy of `values` into `target`. The copy starts in `finish` at the latest.
+
+        The caller may overwrite `values` as soon as this method returns.
+        """
         if target.is_cpu:
             target.copy_(values)
             return

@@ -26,7 +26,7 @@ from paramserver.worker.push.control import NO_CHECKSUM, Selection
 
 CODECS = {torch.bfloat16: Codec.BF16, torch.float16: Codec.FP16}
 MIXED_BYTES_MIN = 8 << 20
-"""The minimum number of bytes that half precision must save in a model with mixed dtypes.
+"""A model with mixed dtypes receives its weights in half precision only if that saves at least this many bytes.
 
 A step receives its weights in a single codec, so blocks with other dtypes cost an extra round trip.
 """
@@ -58,7 +58,8 @@ class WeightTransfer:
         """The tensors that the last copy into the module skipped."""
         steps.select(self._step_codec)
         self.out = SelectedWeights(layout, model.pull(timeout=timeout).flat)
-        """The buffer into which steps and pulls write the weights. It is read only after they have finished."""
+        """The buffer into which steps and pulls write the weights. It is read only once the step or pull has finished.
+        """
         self._views = {name: torch.from_numpy(array) for name, array in self.out.items()}
         self.copy_all()
 
