@@ -468,7 +468,7 @@ class Model:
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
     ) -> Tensors:
-        """Push this rank's gradient and return the updated weights. `gradients` has one array per tensor.
+        """Push this rank's gradient and return the updated weights. Each array must have its tensor's shape.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.push_pull`][].
         """

@@ -468,7 +468,8 @@ class Client(ClientLocks, ModelAdmin):
                 described = await initializer.run(described, None)
             if rank != "any" or self._file is None:
                 return await opened(described)
-            # The lock lets only one handle regain the rank that the session file records.
+            # Handles may open concurrently. The lock ensures that only one of them regains the rank from the session
+            # file.
             async with self._opening.setdefault(described.model, asyncio.Lock()):
                 return await opened(described)
 
@@ -540,7 +541,7 @@ class Client(ClientLocks, ModelAdmin):
         if release:
             self._release_locks()
         for model in models:
-            # After one model times out, the others do not wait for the servers.
+            # If closing one model times out, close the remaining models without waiting for the servers.
             release = components(model).handle.close(release) and release
         try:
             outcome(self._calls.thread.submit(self._shut()), CLOSE_TIMEOUT_S)

@@ -49,7 +49,7 @@ class WorkerGroup:
         return _result(received, error, 0)
 
     def collect(self, function: Callable[[], T]) -> list[T]:
-        """Call the function in every process, and return all results. If it raises in one process, all raise."""
+        """Call the function in every process, and return all results. If it fails anywhere, every process raises."""
         if self.size == 1:
             return [function()]
         outcome, error = _with_keepalive(function, self._all_gather)
@@ -90,7 +90,10 @@ class WorkerGroup:
 
 
 def _with_keepalive(function: Callable[[], Any], send: Callable[[bytes], object]) -> tuple[bytes, Exception | None]:
-    """Call the function, which must make no collective call, while another thread sends the keepalive messages."""
+    """Call the function while another thread sends the keepalive messages.
+
+    The function must not make a collective call.
+    """
     done, failures = threading.Event(), []
 
     def keep_alive() -> None:

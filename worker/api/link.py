@@ -7,8 +7,8 @@
         link.push_pull().result()
         weights = link.load()
 
-The same code works with NumPy and CuPy. No gradient can be put while a step is in flight, because it would overwrite
-memory that is being sent. If the device fails before the gradients reach the host, nothing is sent.
+The same code works with NumPy and CuPy. `put` is not allowed while a step is in flight, because the new gradient would
+overwrite memory that is being sent. If the device fails before the gradients reach the host, nothing is sent.
 """
 
 from __future__ import annotations
@@ -93,7 +93,10 @@ class Link:
 
     @property
     def landed(self) -> Tensors:
-        """The last weights as received in host memory. Do not change them. `version` is -1 while new ones arrive."""
+        """The most recently received weights, in host memory. Do not change them.
+
+        Their `version` is -1 while new weights are arriving.
+        """
         return self._incoming.landing
 
     @property
@@ -171,8 +174,8 @@ class Link:
             if gradients is not None:
                 self._begin()
                 self._outgoing.put_all(gradients)
-            # This waits for all work on the device. That includes the last `load`, which reads the memory that this
-            # step's weights will overwrite.
+            # `take` waits for all work on the device, including the last `load`. That `load` reads the host memory that
+            # this step's weights will overwrite.
             staged = self._outgoing.take()
         except InvalidArgument:
             if gradients is not None:

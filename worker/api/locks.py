@@ -132,7 +132,8 @@ class _Lock:
             self._client._remember(claim)
             await claim.granted()
 
-        # Only the servers can report that the lock is taken, so add the client's timeout for their response.
+        # Only the servers can report that another client holds the lock. Add the client's timeout to the wait, so that
+        # their response has time to arrive.
         timeout = self._timeout if patience_s is None else patience_s + self._calls.timeout_s
         timeout = min(timeout, TIMEOUT_S_MAX) if timeout else None
         return self._calls.start(work(), timeout, f"acquiring lock {self.name!r}", claim.why)

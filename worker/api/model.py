@@ -277,8 +277,10 @@ class Model:
 
     @property
     def skipped(self) -> bool:
-        """Whether the last step was skipped on all ranks because a gradient was not finite. Only a model with parameter
-        groups reports this."""
+        """Whether the last step was skipped on all ranks because a gradient was not finite.
+
+        Only a model with parameter groups reports this.
+        """
         return self._steps.skipped
 
     def steps(self, until: int) -> Iterator[int]:
@@ -503,7 +505,8 @@ class Model:
 
     @property
     def round(self) -> int:
-        """The round that this member contributes to next, which is the version of the weights it received last."""
+        """The round that this handle contributes to next. It equals the version of the last weights that it received.
+        """
         return self.step
 
     def rounds(self, until: int) -> Iterator[int]:
@@ -587,14 +590,14 @@ class Model:
     def set_learning_rate(self, value: float, from_step: int | None = None, *, timeout: float | None = None) -> int:
         """Change the learning rate for all ranks, from a given step until the next change.
 
-        Any handle may call this. No block passes that step until the servers agree, so training pauses briefly if the
-        step is near. A second change for the same step replaces the first.
+        Any handle may call this. No block advances past the given step until the servers have agreed on the change, so
+        training pauses briefly if that step is near. A second change for the same step replaces the first.
 
-        In asynchronous training, omit `from_step`. The rate applies to every push after this call, which returns 0.
+        In asynchronous training, omit `from_step`. The rate then applies to every later push, and this call returns 0.
 
         Args:
             value: The learning rate, which is rounded to float32.
-            from_step: The first step that uses it, which may be far ahead. The default is the next possible step.
+            from_step: The first step that uses the rate. It may be far ahead. The default is the next possible step.
             timeout: Seconds. The default is the client's timeout.
 
         Returns:

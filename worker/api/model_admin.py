@@ -42,7 +42,7 @@ from paramserver.worker.types.spec import check_name
 
 
 class ModelAdmin:
-    """The base class that provides these methods to `Client`."""
+    """The base class that gives `Client` its methods for managing models."""
 
     _calls: Calls
     _network: Network
@@ -211,7 +211,10 @@ class ModelAdmin:
         timeout: float,
         progress: Progress | None,
     ) -> Future[Saved]:
-        """Save a version that the servers already retain under `pin`, with the learning rates of `model`."""
+        """Save a version that the servers already retain, and include the learning rates of `model`.
+
+        `pin` is the grant under which the servers keep that version.
+        """
         saver = self._saver()
         saver.directory = Path(os.path.expanduser(path)).parent
 

@@ -1,13 +1,13 @@
 """Opens a model by name and spec. If the model does not exist, creates it and uploads its initial values.
 
 A model stays empty if the client that was sending its values fails. An empty model must not block its name, so a client
-with a different spec may replace it. That client first takes the initialization lease (the exclusive right to send
-initial values). It then deletes the empty model and creates its own. The new model has a different ID, so delayed
+with a different spec may replace it. The replacing client first takes the initialization lease (the exclusive right to
+send initial values). It then deletes the empty model and creates its own. The new model has a different ID, so delayed
 values for the old model cannot reach it. A name for published weights can be reused in the same way if its publisher
 left without publishing a version.
 
-Every check that does not need to compute the initial values runs before a model is created. This module never deletes a
-model that has values or is receiving them.
+Arguments are checked before a model is created, except for checks that would have to compute the initial values. This
+module never deletes a model that has values or is receiving them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from paramserver.worker.push.initial_values import Initial, Initializer, Replace
 from paramserver.worker.types.spec import Spec
 
 LOOK_S = 0.5
-"""How often to check whether the client that is sending values still renews its lease."""
+"""How often to check whether another client, which is sending initial values, still renews its lease."""
 
 
 def start_over(name: str, servers: Iterable[str]) -> str:
@@ -86,7 +86,8 @@ class ModelCreator:
                     try:
                         return await initializer.run(described, initial)
                     except Replaced:
-                        continue  # The replacement may also be empty or deleted, so start again.
+                        # Another client replaced the model. The new model may also be empty or deleted, so start again.
+                        continue
             try:
                 return await initializer.run(described, None)
             except Replaced as replaced:
@@ -175,7 +176,9 @@ class ModelCreator:
             return False
         with contextlib.suppress(NotFound):
             await self._catalogue.describe(part_name(found.spec.name, 0))
-            return False  # The name's part models may have versions, and must be deleted together with it.
+            # Large published weights are split into part models. These may have versions, and must be deleted together
+            # with the name.
+            return False
         try:
             with contextlib.suppress(NotFound):  # Another client may have deleted it first.
                 await self._catalogue.delete(found, force=False, unpublished=True)

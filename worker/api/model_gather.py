@@ -31,7 +31,10 @@ class Gathers:
         self._handle = handle
         self._steps = steps
         self._gathers: Counter[tuple[int, int, str]] = Counter()
-        """The number of finished gathers since this handle last pushed, by position, step and key."""
+        """The number of finished gathers since this handle last pushed, by (position, step, key).
+
+        The position is the step that the handle will push next. The step and the key are the caller's arguments.
+        """
 
     def start(self, value: Any, step: int, key: str, timeout: float | None) -> Future[Gathered]:
         self._handle.check()

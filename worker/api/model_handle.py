@@ -1,6 +1,7 @@
-"""Holds the state that the components of a `Model` share, such as its engine and the client's thread.
+"""Holds the state that the components of a `Model` share, such as the client's thread and the engine.
 
-Every call raises Closed after `close`, and Forked in a forked child process.
+The engine exchanges the model's gradients and weights with the servers. Every call raises Closed after `close`, and
+Forked in a forked child process.
 """
 
 from __future__ import annotations
@@ -102,7 +103,7 @@ class Handle:
         return self.admin._start_save(self.name, path, step, timeout, progress, weights_only)
 
     def close(self, release: bool) -> bool:
-        """Close the handle. Return False if no server responded in time, in which case the lease expires later."""
+        """Close the handle. Return False if no server responded in time. The rank's lease then expires later."""
         self.closed = True
         try:
             closing = self.calls.start(self.engine.close(release), CLOSE_TIMEOUT_S, f"closing {self.name!r}")

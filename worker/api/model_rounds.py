@@ -1,6 +1,7 @@
 """The component of `Model` for training in rounds (E2 roster-first).
 
-A handle makes one contribution at a time, to the round of the weights that it received last.
+A handle that has joined the rounds is called a member. A member makes one contribution at a time. The version of the
+last weights that it received determines which round it contributes to.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class ModelRounds:
         )
 
     def pull_newest(self, timeout: float | None) -> Tensors:
-        """Return the newest weights, and make their round the one that this member contributes to next."""
+        """Return the newest weights. This member's next contribution goes to the round that starts from them."""
         member = self._member_engine()
         weights = Tensors(member.layout)
         # A read from a lagging replica would undo a round.

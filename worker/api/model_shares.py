@@ -25,7 +25,7 @@ class Shares:
         self._handle = components(model).handle
         self._timeout = timeout
         self.version = model.step
-        """The version that the model has when the upload in flight is complete."""
+        """The version that the model will have once the current upload is complete."""
         self.in_flight = False
 
     def own_blocks(self) -> list[int]:

@@ -73,7 +73,10 @@ def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str
 
 
 class SelectedWeights(StagedWeights):
-    """An `out` argument that keeps its weights between steps, so a step transfers only what `selection` requests."""
+    """An `out` argument that keeps its weights between steps.
+
+    A step therefore needs to transfer only the blocks that the `selection` attribute requests.
+    """
 
     __slots__ = ("selection",)
 
@@ -161,7 +164,7 @@ class ModelSteps:
 
     @property
     def can_hold(self) -> bool:
-        """Whether the next step may be begun with `hold=True`."""
+        """Whether the next `begin` call may pass `hold=True`."""
         return self._handle.preparer.piecewise and self._handle.engine.can_hold
 
     @property
@@ -183,7 +186,10 @@ class ModelSteps:
             raise FailedPrecondition(f"step {self.step} is still in flight", "wait() for it first")
 
     def settle(self, version: int | None = None) -> None:
-        """Wait for a worker-side optimizer's upload, before the script reads the model or its `version`."""
+        """If the optimizer runs on the workers, wait for its upload. Call this before the script reads the model.
+
+        `version` is the version that the script will read, or None for the newest version.
+        """
         if self.on_worker is not None:
             self.on_worker.settle(version)
 
@@ -320,7 +326,10 @@ class ModelSteps:
         *,
         hold: bool = False,
     ) -> Future[Handover]:
-        """Begin a step. With `hold`, the servers apply nothing before `finish`, so `withdraw` can still cancel it."""
+        """Begin a step.
+
+        With `hold`, the servers apply nothing before `finish`, so `withdraw` can still cancel the step.
+        """
         self._handle.check()
         with self.lock:
             current = self._ready(step)
@@ -426,7 +435,10 @@ class ModelSteps:
     # --- resuming after a restart
 
     def seek(self, step: int) -> None:
-        """Make `step` the next step. If the servers have just applied it, pushing it only fetches its result."""
+        """Make `step` the next step.
+
+        If the servers have just applied that step, pushing it again only fetches its result.
+        """
         self._handle.engine.step = step
 
     def announce(self, tracked: str) -> None:
@@ -436,7 +448,8 @@ class ModelSteps:
     def get_record(self, step: int, key: str, rank: int, timeout: float | None) -> tuple[Record | None, list[Record]]:
         """Return the newest record for this key and rank at or before `step`, and a list of records.
 
-        If `key` is empty, the list has the newest such record of every key and rank, without its value.
+        A record is a value that a rank has stored with `put_record`. If `key` is empty, the list covers every key and
+        rank. It has the newest record at or before `step` for each, without the value.
         """
         values = self._handle.engine.values
         return self.result(self._handle.calls.start(values.get(step, key, rank), timeout, f"{key} state", values.why))
@@ -484,7 +497,8 @@ class ModelSteps:
         control = StepControl(engine.layout, plan_of(engine.model.spec, plan, hyperparameters), hold=hold)
         if isinstance(out, SelectedWeights):
             control.selection = out.selection
-        # This caller expects the handle's usual precision, so pull every block.
+        # `select` has changed the codec in which steps receive weights, but this caller expects the handle's own codec.
+        # Pull every block separately instead.
         elif engine.step_codec is not engine.weights_codec:
             control.selection.kept = dict.fromkeys(range(engine.layout.blocks), NO_CHECKSUM)
         return control
@@ -669,7 +683,10 @@ class Handover:
             self._clear(self._places[name])
 
     def _clear(self, place: slice) -> None:
-        """Zero a missing tensor in the blocks that it shares with others. Its remaining blocks are not sent."""
+        """Write zeros for a missing tensor in the blocks that it shares with other tensors.
+
+        Blocks that hold only missing tensors are not sent.
+        """
         layout = self._engine.layout
         blocks = layout.blocks_of(place)
         for block in {blocks[0], blocks[-1]} - self._empty:

@@ -179,7 +179,10 @@ class Tables(Mapping[str, Table]):
 
 
 class _Lookup:
-    """One lookup. It checks and copies the keys on the caller's thread. If `want` is None, it uses the defaults."""
+    """One lookup, whose keys are checked and copied on the caller's thread.
+
+    `want` selects the version and the consistency. None selects the defaults.
+    """
 
     def __init__(self, model: Handle, keys: Mapping[str, Any], want: PullTarget | None) -> None:
         model.check()

@@ -105,7 +105,8 @@ class _Writer:
         if torch is not None and isinstance(value, torch.Tensor) and value.layout is torch.strided:
             check_plain(path, value)
             place = self.reserve(value.numel() * value.element_size())
-            # Unlike contiguous(), a copy also normalizes the stride of a single element, which view() requires.
+            # Copy instead of calling contiguous(). view() requires a stride of 1, and contiguous() does not correct the
+            # stride of a tensor with a single element.
             flat = torch.empty(value.numel(), dtype=value.dtype, device="cpu")
             flat.view(value.shape).copy_(value.detach())
             self.blobs.append(flat.view(torch.uint8).numpy().tobytes())

@@ -149,7 +149,7 @@ class RunIdentity:
 
     @property
     def reopened(self) -> bool:
-        """Whether this thread opened the run before, and has now replaced fresh weights with the trained ones."""
+        """Whether this thread opened the run before, and opening it again has overwritten the script's new weights."""
         return self._earlier is not None and not self._is_current()
 
     def _remember(self) -> None:
@@ -162,10 +162,13 @@ class RunIdentity:
         self._facts |= {label: _fact(value) for label, value in facts.items()}
 
     def expect(self, facts: Mapping[str, object]) -> None:
-        """Add facts, such as the training data, that a restart changes only if the script is not seeded.
+        """Add facts that should be the same after a restart, such as the training data.
+
+        An unseeded script may still change them, so a difference alone only logs a warning.
 
         Raises:
-            FailedPrecondition: The facts differ, and the command line differs too or this thread opened the run before.
+            FailedPrecondition: The facts differ, and there is a second sign of a new run. Either the command line
+                differs too, or this thread opened the run before.
         """
         self.note(facts)
         if self._active and self._fixed and (found := self._differences(*facts)) and not self._is_current():
@@ -211,7 +214,10 @@ class RunIdentity:
             reject(self._model.name, found)
 
     def _differences(self, *labels: str) -> str:
-        """Describe how these facts differ from the most similar stored worker's facts. Return "" if they match."""
+        """Describe how the facts named by `labels` differ from the stored facts. Return "" if they match.
+
+        If the facts of several workers are stored, compare with the most similar worker.
+        """
 
         def compare(stored: Facts) -> list[str]:
             pairs = ((one, stored[one], self._facts[one]) for one in labels if one in stored and one in self._facts)
