@@ -41,7 +41,10 @@ from paramserver.worker.tables.pages import PageReader
 from paramserver.worker.types.consistency import LINEARIZABLE
 
 Pages: TypeAlias = Callable[..., AsyncIterator[Page]]
-"""Reads the pages of one table at the pinned step. It takes `since=`, as `PageReader.pages` does."""
+"""A function that reads the pages (batches of rows) of one table at the pinned step.
+
+It takes `since=`, as `PageReader.pages` does.
+"""
 ReadTable: TypeAlias = Callable[[TableSpec, Pages, Callable[[int], None]], Awaitable[Any]]
 """A function that reads one table. It must call its last argument with the size of each page."""
 
@@ -64,7 +67,11 @@ class Blocks:
 
 
 class BlockReader:
-    """Reads one model. `puller(arrived)` returns a puller that reports the size of each block to `arrived`."""
+    """Reads the blocks and tables of one model.
+
+    The constructor's `puller` argument creates a `Puller` from a callback. The `Puller` calls that callback with the
+    size of each block that arrives.
+    """
 
     def __init__(
         self,
@@ -78,8 +85,11 @@ class BlockReader:
         directory: Path,
         read_table: ReadTable | None = None,
     ) -> None:
-        """An asynchronous model has no common version, so it is read by the pin's number, `pin` (Y4 one-moment).
-        `directory` holds the temporary files for table rows and for the arrays of a large model.
+        """Create a reader.
+
+        The blocks of an asynchronous model have no common version. Such a model is therefore read by `pin`, which is
+        the number of the pin (Y4 one-moment). `directory` holds the temporary files for table rows and for the arrays
+        of a large model.
         """
         self._pages = pages
         self._directory = directory

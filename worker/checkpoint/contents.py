@@ -74,8 +74,10 @@ class Checkpoint:
     """Everything that is needed to resume training.
 
     `weights` is a flat array of all elements. `slots` has one such array per kind of optimizer state. `scalars` has one
-    float64 row per block. `rates` lists changes of the learning rate as (step, rate) in ascending order: the last
-    change up to `step`, and all later ones. `origin` is a human-readable note on where the checkpoint was saved.
+    float64 row per block. `origin` is a human-readable note on where the checkpoint was saved.
+
+    `rates` lists changes of the learning rate as (step, rate) in ascending order. It starts with the last change at or
+    before `step`, and includes all later changes.
     """
 
     spec: ModelSpec
@@ -89,7 +91,7 @@ class Checkpoint:
     unfinished: PartialStep | None = None
     tables: tuple[SavedTable, ...] = ()
     part_clocks: tuple[Clocks, ...] = ()
-    """The clocks of each partition of the tables. Only an asynchronous model has them."""
+    """For each partition of the tables, the number of pushes from each rank. Only an asynchronous model has them."""
 
     @property
     def nbytes(self) -> int:
@@ -155,7 +157,7 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
 
 
 def _places(layout: Layout, blocks: Runs) -> dict[str, slice]:
-    """Map the name of each array of a partly applied step to the elements of the model that it holds."""
+    """For a partly applied step, map each array's name to the slice of the model's elements that the array holds."""
     return {
         f"{UNFINISHED}{first}": slice(layout.block_slice(first).start, layout.block_slice(first + count - 1).stop)
         for first, count in blocks
@@ -324,8 +326,9 @@ def _spec_to_json(spec: ModelSpec) -> dict[str, Any]:
 
 
 def _table_to_json(spec: ModelSpec, table: TableSpec) -> Any:
-    """Return the table's spec as JSON. `shift` matters only for the clocks of an asynchronous model, so other models
-    store 0.
+    """Return the table's spec as JSON.
+
+    The table's `shift` matters only for the clocks of an asynchronous model, so other models store 0.
     """
     return json.loads((table if spec.mode.asynchronous else replace(table, shift=0)).to_json())
 

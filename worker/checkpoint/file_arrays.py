@@ -36,7 +36,10 @@ _ZIP_HEAD = struct.Struct("<26xHH")  # the lengths of a member's name and extra 
 
 
 class PacedFile(io.BufferedWriter):
-    """A new file that is synced every few megabytes. One long sync would stall the log of a server on the same disk."""
+    """A new file that is synced every few megabytes.
+
+    A single long sync at the end would stall the log of a server that uses the same disk.
+    """
 
     def __init__(self, path: Path) -> None:
         super().__init__(io.FileIO(path, "w"))

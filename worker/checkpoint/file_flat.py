@@ -27,7 +27,10 @@ def is_large(size_bytes: int) -> bool:
 
 
 class FileFlat:
-    """A flat float32 array that is read in slices. Elements that no piece covers are zero."""
+    """A flat float32 array that is made of smaller arrays, called pieces, and is read in slices.
+
+    A piece may be in memory or in a file. Elements that no piece covers are zero.
+    """
 
     def __init__(self, elements: int, pieces: Iterable[tuple[int, AnyArray]]) -> None:
         """Each piece is a pair: the position of its first element in the flat array, and an array of any shape."""
@@ -50,8 +53,9 @@ class FileFlat:
         return self[0 : self.nbytes // FLOAT.itemsize].tobytes()
 
     def array(self, place: slice, shape: tuple[int, ...]) -> AnyArray:
-        """Return the elements at `place` with the given shape. They stay on disk if a single file-backed piece contains
-        them.
+        """Return the elements at `place` with the given shape.
+
+        The result stays on disk if all the elements are in one piece, and that piece is in a file.
         """
         start, piece = self._pieces[bisect_right(self._starts, place.start) - 1]
         if shape and isinstance(piece, FileArray) and start <= place.start and place.stop <= start + len(piece):

@@ -48,8 +48,9 @@ _NO_CHECKPOINT = "use a file that `model.save` wrote without --weights-only"
 
 
 def check_path(path: str | os.PathLike[str], *, reading: bool, library: bool = True) -> Path:
-    """Check a path before a save or load starts. With `library`, also check that the safetensors package is installed
-    if the path needs it. Raises InvalidArgument.
+    """Check a path before a save or load starts. Raises InvalidArgument.
+
+    If `library` is True and the path is a safetensors file, also check that the safetensors package is installed.
     """
     try:
         return _checked(Path(os.path.expanduser(path)), reading=reading, library=library)
@@ -132,7 +133,7 @@ def read_all(path: Path) -> list[Checkpoint]:
 
 
 def _stays_in_file(array: FileArray | None) -> bool:
-    """Return whether an array of a large checkpoint stays on disk. Weights and optimizer state do."""
+    """Return whether an array of a large checkpoint stays on disk. This is true for weights and optimizer state."""
     return array is not None and array.dtype == FLOAT and bool(array.shape)
 
 
@@ -211,8 +212,9 @@ def _read_safetensors(path: Path) -> tuple[Arrays, str]:
 
 
 def _write_npz(path: Path, arrays: Arrays, text: str | None) -> None:
-    """Write a file like `np.savez`. That function takes names as keyword arguments, so it fails for a tensor named
-    `file`.
+    """Write a file in the format of `np.savez`.
+
+    `np.savez` itself takes the names as keyword arguments, so it would fail for a tensor named `file`.
     """
     with PacedFile(path) as file, zipfile.ZipFile(file, "w", zipfile.ZIP_STORED, allowZip64=True) as archive:
         described = {} if text is None else {_TEXT_MEMBER: np.frombuffer(text.encode(), np.uint8)}

@@ -36,16 +36,18 @@ from paramserver.worker.tables.loading import RowLoader
 from paramserver.worker.transport.network import Network
 
 Open: TypeAlias = Callable[[Description, int], Awaitable[Description]]
-"""A function that opens a fully loaded model for training. It takes the epoch of the lease under which the values were
-sent.
+"""A function that opens a fully loaded model for training.
+
+Its arguments are the model and the epoch of the lease that the loader held while it sent the values.
 """
 
 LOAD_TIMEOUT_S = 600.0
 """The default timeout of a load."""
 RENEWALS_A_LEASE = 4
 GIVE_UP_TIMEOUT_S = 5.0
-"""The timeout for deleting a failed load. If the deletion times out, the servers delete the load when its lease
-expires.
+"""The timeout for deleting the new model after a failed load.
+
+If the deletion times out, the servers delete that model when the lease expires.
 """
 SMALLEST_LEASE_MS = 100
 
@@ -98,8 +100,9 @@ class Loader:
         return await self._under_lease(grant, filling)
 
     async def start_over(self, model: Description, values: SentByCaller, record: Record) -> Description:
-        """Replace the model with a new generation at step 0, like `run`. `values` sends the weights and optimizer
-        state.
+        """Replace the model with a new generation at step 0.
+
+        This works like `run`, but `values` sends the weights and the optimizer state instead of a checkpoint.
         """
         grant = await self._catalogue.load(model.spec, 0, tuple(sorted(dict(model.rates).items())))
 
@@ -150,7 +153,8 @@ class Loader:
             loop = asyncio.get_running_loop()
 
             def pages(table: SavedTable) -> Iterator[Page]:
-                # If max_rows has changed the size of the admission filter, the new filter starts empty.
+                # A table's admission filter counts keys that have no row yet. If max_rows has changed the filter's
+                # size, the saved counts are not sent and the new filter starts empty.
                 blocks = next(one.filter_blocks for one in grant.model.spec.tables if one.name == table.spec.name)
                 for page in table.pages(counts=blocks == table.spec.filter_blocks):
                     yield page

@@ -21,8 +21,9 @@ def name_of(fragments: Sequence[Checkpoint]) -> str:
 
 
 def packed_all(fragments: Sequence[Checkpoint]) -> tuple[Arrays, str]:
-    """Return the named arrays and the JSON text for all fragments. A single checkpoint is stored as `packed` returns
-    it.
+    """Return the named arrays and the JSON text for all fragments.
+
+    If there is only one checkpoint, the result is the same as that of `packed`.
     """
     if len(fragments) == 1:
         return packed(fragments[0])

@@ -17,7 +17,7 @@ from paramserver.worker.bundled.data.dataset import FloatArray, IntArray
 from paramserver.worker.bundled.data.philox import uniform, words
 
 _PLACES, _NOISE = 1, 2
-"""The Philox domains, which separate the random streams for the transformations and for the noise."""
+"""The `domain` arguments of `philox.words`. They give the transformations and the noise separate random streams."""
 _WORDS = 6
 """Each sample draws six random words: flip, angle, vertical shift, horizontal shift, brightness and contrast."""
 
@@ -53,7 +53,10 @@ class Augmentation:
         return ",".join(on) or "none"
 
     def apply(self, images: FloatArray, seed: int, epochs: IntArray, samples: IntArray) -> FloatArray:
-        """Return augmented `images` [n, height, width], given each epoch and index. The input is not modified."""
+        """Return an augmented version of `images` [n, height, width]. The input is not modified.
+
+        `epochs` and `samples` hold each image's epoch and its index in the data set.
+        """
         if self == Augmentation():
             return images
         drawn = words(seed, _PLACES, epochs, samples, _WORDS)

@@ -19,7 +19,7 @@ from paramserver.worker.bundled.data.dataset import Dataset, FloatArray, IntArra
 from paramserver.worker.bundled.data.philox import words
 
 _ORDER = 3
-"""The Philox domain that separates the permutations from other uses of the seed."""
+"""The `domain` argument of `philox.words`, which gives the permutations their own random stream."""
 _KEPT = 2
 """The number of cached permutations. A batch can span the boundary between two epochs."""
 

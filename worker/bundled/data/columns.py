@@ -97,7 +97,7 @@ class _Reader:
         separator = delimited.regular_separator(self._path, max(2, len(self._types))) or ","
         sample = [row for row in delimited.sample(self._path, separator) if not _is_comment(row[1])]
         if not sample:
-            # This raises the error that left the sample empty, if any.
+            # If a read error left the sample empty, reading the first row again raises that error.
             next(delimited.rows(self._path, separator), None)
             raise InvalidArgument(f"data {self._path}: the file has no rows", "check that this is the right file")
         sample = [(line, trimmed(cells)) for line, cells in sample]

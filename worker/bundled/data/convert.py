@@ -24,7 +24,10 @@ HELD_OUT_EVERY = 5
 _VALUES_AT_ONCE = 1 << 15
 _USUAL_RANGES = ((0.0, 1.0), (0.0, 255.0))
 _USUAL_SHARE = 0.9
-"""One of _USUAL_RANGES is chosen if this fraction of the images fits it. The other images are bad rows."""
+"""A range from _USUAL_RANGES is chosen if this fraction of the images fits into it.
+
+Images that do not fit are reported as bad rows.
+"""
 _LUMA = (0.299, 0.587, 0.114)
 """The RGB weights for grayscale from ITU-R BT.601, which Pillow's mode L also uses."""
 

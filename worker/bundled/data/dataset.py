@@ -36,7 +36,10 @@ class Images:
 
 @dataclass(frozen=True, slots=True)
 class BadRows:
-    """A report of invalid rows in `file`. `first` locates the first few, by index from 0, line or file name."""
+    """A report of invalid rows in `file`.
+
+    `first` identifies the first few of these rows, each by its index from 0, its line number or its file name.
+    """
 
     file: str
     count: int
@@ -66,7 +69,7 @@ class Dataset:
     deviation: np.float32
     bad_rows: tuple[BadRows, ...] = ()
     source_range: tuple[float, float] | None = None
-    """The values in the files that pixels 0 and `pixel_max` stand for, if they were rescaled."""
+    """If the pixels were rescaled, the original values that became 0 and `pixel_max`."""
 
     @property
     def image(self) -> tuple[int, int]:

@@ -21,7 +21,10 @@ from typing import TypeAlias
 from paramserver.worker.errors import InvalidArgument
 
 SEPARATORS = ("::", "\t", ";", "|", ",", " ")
-"""The separators in order of preference, since semicolons may occur with decimal commas. " " means any whitespace."""
+"""The separators in order of preference. " " means any whitespace.
+
+The semicolon comes before the comma, because a file with semicolons may also contain decimal commas.
+"""
 SAMPLE_ROWS = 100
 BLANK = " \t\xa0\x1a"
 _QUOTED = re.compile(r' *"((?:[^"]++|"")*+)("?)')
@@ -63,10 +66,14 @@ def sample(path: Path, separator: str) -> list[Row]:
 
 
 def regular_separator(path: Path, columns_min: int) -> str | None:
-    """Return the separator that gives the most rows the same number of cells, at least `columns_min`."""
+    """Return the separator that splits the rows most evenly, or None if no separator fits.
+
+    Each separator is scored by how many rows get the same number of cells. That number must be at least `columns_min`.
+    """
     widths = {one: Counter(len(cells) for _, cells in sample(path, one)) for one in SEPARATORS}
     equal = {one: max((n for width, n in widths[one].items() if width >= columns_min), default=0) for one in widths}
-    # A few broken rows must not decide between two separators that both fit, such as those of "1, 2, 3".
+    # Take the first separator that scores close to the best. Two separators may both fit, such as the comma and the
+    # space in "1, 2, 3", and a few broken rows must not decide between them.
     return next((one for one in SEPARATORS if equal[one] > 0.75 * max(equal.values())), None)
 
 

@@ -109,7 +109,10 @@ def _opened(path: Path) -> Iterator[tuple[BinaryIO, bool]]:
 
 
 def _header(file: BinaryIO, path: Path, *forms: tuple[int, int]) -> _Header:
-    """Read and check the header. `forms` lists the accepted (value type, dimensions), with the usual one first."""
+    """Read and check the header.
+
+    `forms` lists the accepted pairs of (value type, number of dimensions). The usual pair comes first.
+    """
     magic = file.read(4)
     form = next(((kind, dimensions) for kind, dimensions in forms if magic == bytes((0, 0, kind, dimensions))), None)
     if form is None:

@@ -21,7 +21,7 @@ ENDINGS = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".pgm", ".ppm", ".tif", ".ti
 RESIZED = (64, 64)
 """The size for images that have no common size, or exceed the limits."""
 _ORIENTATION = 0x0112
-"""The EXIF tag. Values from 5 on swap height and width."""
+"""The EXIF tag for an image's orientation. Values of 5 and above swap height and width."""
 
 
 def find(folder: Path, depth: int = DEPTH_MAX) -> tuple[Path, Path | None] | None:
@@ -88,7 +88,11 @@ def _images(folder: Path) -> list[Path]:
 
 
 def _common_size(paths: list[Path], count: int) -> tuple[int, int]:
-    """Return the (width, height) of most images if `count` such images fit the limits, and otherwise RESIZED."""
+    """Return the (width, height) to which all images are resized.
+
+    This is the size that most images have, provided that `count` images of that size fit the limits. Otherwise it is
+    RESIZED.
+    """
     from PIL import Image
 
     sizes: Counter[tuple[int, int]] = Counter()

@@ -35,7 +35,10 @@ _CHANNELS = (1, 3, 4)
 
 
 def read(path: Path, held_out: Path | None) -> list[Rows]:
-    """Return the training rows of `path`, and the held-out rows of either file. Raises InvalidArgument."""
+    """Return the training rows from `path`, followed by the held-out rows if there are any.
+
+    The held-out rows come from `path` if it has them, and otherwise from `held_out`. Raises InvalidArgument.
+    """
     pairs = _pairs(path)
     places = [(path, names) for names in pairs]
     if held_out is not None and len(pairs) == 1:
@@ -50,7 +53,10 @@ def read_separate(prefix: Path) -> list[Rows]:
 
 
 def separate(place: Path) -> Path | None:
-    """Return the common prefix of four single-array files, or None. `place` is their directory or that prefix."""
+    """Return the common prefix of a data set that has four files with one array each, or None.
+
+    `place` is either the directory of these files or the prefix itself.
+    """
     folder, name = (place, "*") if place.is_dir() else (place.parent, glob.escape(place.name))
     end = f"-{FILES[0][0]}{ENDING}"
     found = [one.with_name(one.name.removesuffix(end)) for one in sorted(folder.glob(name + end))]

@@ -51,7 +51,7 @@ def _search(path: Path, classes: int) -> tuple[list[Rows], int] | None:
         return npz.read_separate(prefix), classes
     if not path.is_dir():
         return None
-    # Images first: a train.csv next to class directories lists file names, not pixels.
+    # Look for image directories first. A train.csv next to them would list file names, not pixels.
     if (folders := image_folders.find(path)) is not None:
         return image_folders.read(*folders)
     files = _data_files(path, naming.DEPTH_MAX)

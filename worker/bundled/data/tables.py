@@ -62,7 +62,10 @@ def read(path: Path, held_out: Path | None, classes: int) -> list[Rows]:
 
 
 def _read(path: Path, classes: int, label_first: bool | None) -> tuple[Rows | None, bool | None]:
-    """Return the rows (None if they have no labels) and, for a file without a header, whether labels come first."""
+    """Return the file's rows, and whether the labels are in the first column.
+
+    The rows are None if the file has no labels. The second value is None unless the file has labels and no header.
+    """
     if (separator := delimited.regular_separator(path, _COLUMNS_MIN)) is None:
         raise InvalidArgument(
             f"data {path}: found no row of pixels", "expected one image per row, with a label and one column per pixel"

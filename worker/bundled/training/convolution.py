@@ -33,7 +33,7 @@ def windows(xp: Any, images: Array, side: int, margin: int) -> Array:
         shape=(count, down, across, side, side, channels),
         strides=(by_image, by_row, by_column, by_row, by_column, by_channel),
     )
-    # Windows overlap in the view; the copy that reshape makes is what the matrix product reads.
+    # The windows overlap in the view, so reshape makes a copy. The matrix product reads that copy.
     return view.reshape(count * down * across, side * side * channels)
 
 

@@ -137,8 +137,8 @@ class _Run:
                     try:
                         return self._train(client, model)
                     except RankTaken:
-                        # This worker stalled until its lease expired, and another worker took its rank. If any rank
-                        # will do, join again.
+                        # This worker stalled until its lease expired, and another worker took its rank. Unless the
+                        # configuration requires a specific rank, join again.
                         if config.rank is not None:
                             raise
 
@@ -223,7 +223,8 @@ class _Run:
         return loss, link.push_pull(step=step, timeout=min(self._config.patience_s, ATTEMPT_S))
 
     def _gradient(self, link: Link, batch: ImageBatch) -> float:
-        """Compute the gradient and return the loss. `link` copies finished tensors to the host meanwhile."""
+        """Compute the gradient and return the loss. `link` copies each tensor's gradient to the host once it is ready.
+        """
         device = self._device
         with device.guarded("computing a gradient"):
             images, labels = device.from_host(batch.images), device.from_host(batch.labels)
@@ -280,7 +281,8 @@ class _Patience:
         late = False
         while True:
             try:
-                # The first timeout asks the servers which ranks are missing, and the second reports their response.
+                # After the first timeout, ask the servers which ranks are missing. After the second, report their
+                # response.
                 result = future.result(timeout=REPORT_S / 2)
             except DeadlineExceeded as error:
                 if future.done():
