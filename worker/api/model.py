@@ -505,8 +505,7 @@ class Model:
 
     @property
     def round(self) -> int:
-        """The round that this handle contributes to next. It equals the version of the last weights that it received.
-        """
+        """The round that this handle contributes to next. It is the version of the weights it received last."""
         return self.step
 
     def rounds(self, until: int) -> Iterator[int]:

@@ -176,8 +176,8 @@ class ModelCreator:
             return False
         with contextlib.suppress(NotFound):
             await self._catalogue.describe(part_name(found.spec.name, 0))
-            # Large published weights are split into part models. These may have versions, and must be deleted together
-            # with the name.
+            # The weights are published in parts, each with its own model. Those models may have versions, and must be
+            # deleted together with the name.
             return False
         try:
             with contextlib.suppress(NotFound):  # Another client may have deleted it first.

@@ -223,8 +223,7 @@ class _Run:
         return loss, link.push_pull(step=step, timeout=min(self._config.patience_s, ATTEMPT_S))
 
     def _gradient(self, link: Link, batch: ImageBatch) -> float:
-        """Compute the gradient and return the loss. `link` copies each tensor's gradient to the host once it is ready.
-        """
+        """Compute the gradient and return the loss. `link` copies each tensor's gradient to the host when ready."""
         device = self._device
         with device.guarded("computing a gradient"):
             images, labels = device.from_host(batch.images), device.from_host(batch.labels)
