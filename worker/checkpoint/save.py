@@ -119,7 +119,8 @@ class Saver:
             raise FailedPrecondition(f"model {name!r} has no values yet", "wait until a worker has initialized it")
 
         async def rates() -> tuple[tuple[int, float], ...]:
-            # Ask again, because a rate change for an earlier step may have become final during the read.
+            # Fetch the learning rates again, because a change for an earlier step may have become final during the
+            # read.
             return (await self._catalogue.describe_again(model)).rates
 
         while True:
@@ -177,19 +178,22 @@ class Saver:
         return min(await self._reader(model).versions())
 
     async def read_unpinned(self, model: Description, version: int) -> Flat:
-        """Return the weights of `version` without a pin. Training must be stalled at that version or the next. Raises
-        Gone.
+        """Return the weights of `version` without a pin. Training must be stalled at that version or the next.
+
+        Raises Gone if the servers no longer keep that version.
         """
         return await self._reader(model).weights(version)
 
     async def records(self, model: Description, step: int) -> tuple[Record, ...]:
-        """Return the ranks' tracked state: the newest record up to `step` for every key and rank."""
+        """Return the state that the ranks stored with `track()`: the newest record up to `step` for every key and rank.
+        """
         values = RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, model)
         return await values.all((step,) * model.spec.ranks)
 
     async def _check_not_grown(self, model: Description, blocks: Blocks) -> None:
-        """Raise if max_rows grew during the save. The rows and admission counts would then not fit the checkpoint's
-        spec.
+        """Raise if a table's max_rows grew during the save.
+
+        The table's rows and admission counts would then not fit the checkpoint's spec.
         """
         counted = (one for one in blocks.tables if COUNTS in one.columns)
         grown = any(len(one.columns[COUNTS]) != one.spec.filter_blocks for one in counted)

@@ -35,7 +35,7 @@ _RETRY_S = 0.05
 
 
 class _Passed(Exception):
-    """Training has passed the step before both models were pinned or read."""
+    """Training moved past the step to save before the model and its store were both pinned or read."""
 
 
 async def has_shared_state(catalogue: Catalogue, model: Description) -> bool:
@@ -103,7 +103,8 @@ async def _read(
                     raise
                 await asyncio.sleep(_RETRY_S)
     if isinstance(model.spec.optimizer, Replace):
-        checkpoint = replace(checkpoint, unfinished=None)  # The ranks will upload that version again.
+        # The optimizer runs on the workers, so the ranks will upload the unfinished version again.
+        checkpoint = replace(checkpoint, unfinished=None)
     return checkpoint if state is None else replace(checkpoint, records=(*checkpoint.records, Record(KEY, 0, *state)))
 
 
@@ -128,7 +129,8 @@ async def _at_common_step(
 ) -> tuple[Checkpoint, tuple[int, bytes] | None]:
     """Return the checkpoint and the shared state from which a restart would resume.
 
-    This handles a store that is new, and training that stopped after it updated only one of the two models.
+    This handles two cases. The store may be new, or training may have stopped after it updated only one of the model
+    and the store.
     """
     on_workers = isinstance(model.spec.optimizer, Replace)
 
@@ -143,11 +145,12 @@ async def _at_common_step(
     step, store, version = await newest()
     state = None if store is None else (step, (await saver.read_unpinned(store, version)).tobytes())
     if step == checkpoint.step - 1:
-        # If the optimizer runs on the servers, the ranks repeat that step and find that it is already applied.
+        # The shared state is one step behind the model. If the optimizer runs on the servers, the ranks repeat the last
+        # step after a restart and find that it is already applied.
         changed = replace(checkpoint, records=await saver.records(model, step))
         if on_workers:
             changed = replace(changed, step=step, weights=await saver.read_unpinned(model, step))
-        if (await newest())[0] != step:  # training has resumed, so those records may be gone
+        if (await newest())[0] != step:  # Training has resumed, so the records of `step` may be gone.
             raise _Passed
         return changed, state
     if step < checkpoint.step and on_workers:

@@ -77,7 +77,8 @@ def imported(spec: TableSpec, path: str | os.PathLike[str]) -> ImportedRows:
 def _chosen(spec: TableSpec, arrays: Mapping[str, FileArray]) -> tuple[str | None, str]:
     """Return the names of the array of keys and the array of weights.
 
-    The first name is None, meaning that row i has key i, only if no array in the file could hold the keys.
+    The name of the keys can be None, which means that row i has key i. This happens only if no array in the file could
+    hold the keys.
     """
     for keys, weights in ((array_name(spec.name, KEYS), array_name(spec.name, WEIGHTS)), (KEYS, WEIGHTS)):
         if keys in arrays and weights in arrays:

@@ -98,7 +98,8 @@ def with_max_rows(spec: ModelSpec, max_rows: Mapping[str, int], *, rebucket: boo
         if asked.validate() or asked.max_rows < table.max_rows:
             expected = f"expected an integer from the table's current limit, {table.max_rows:,}, to {ROWS_MAX:,}"
             raise InvalidArgument(f"max_rows of table {table.name!r} is {asked.max_rows!r}", expected)
-        # Smaller buckets fill unevenly, so the limit must leave room beyond the existing rows.
+        # More buckets means smaller buckets, which fill unevenly. Add buckets only if the new limit leaves room beyond
+        # the existing rows.
         more = rebucket and asked.max_rows >= 2 * table.max_rows
         tables.append(replace(table, max_rows=asked.max_rows, buckets=max(table.buckets, asked.buckets * more)))
     return replace(spec, tables=tuple(tables))

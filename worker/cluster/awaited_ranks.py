@@ -20,8 +20,9 @@ FIRST_S, INTERVAL_S_MAX = 2.0, 16.0
 LOG_AFTER_S = 30.0
 CALL_S = 2.0
 RANKS_AT_ONCE, STAGGER_S = 16, 25.0
-"""A status lists every rank, so the servers' work would grow quadratically if all ranks asked about every slow step. In
-a model with more than 64 ranks, only the lowest RANKS_AT_ONCE ranks ask after FIRST_S. The others ask STAGGER_S later.
+"""A server's status response lists every rank. The servers' work would therefore grow quadratically if all ranks asked
+about every slow step. In a model with more than 64 ranks, only the lowest RANKS_AT_ONCE ranks ask after FIRST_S. The
+others ask STAGGER_S later.
 """
 
 

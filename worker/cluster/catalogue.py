@@ -96,11 +96,13 @@ class Description:
     open: bool
     ranks: tuple[RankHolder, ...]
     rates: tuple[tuple[int, float], ...] = ()
-    """The (first step, learning rate) of the latest confirmed rate changes, in the order in which they were made."""
+    """The latest confirmed learning rate changes, as (first step, learning rate) pairs in the order in which they were
+    made.
+    """
     published: tuple[PublishedVersion, ...] = ()
     """The retained versions of a published model, oldest first."""
     rollbacks: int = 0
-    """How often this model, or another part of the same published weights, has been rolled back."""
+    """The number of rollbacks. If the published weights are split into parts, a rollback of any part counts."""
     newest: tuple[Description, ...] = ()
     """The models that hold the newest version, if the request asked for them."""
 
@@ -309,7 +311,9 @@ class Catalogue:
         return self._description(await self._command(Method.ROLL_BACK, pb.RollBackRequest(roll_back=wish)))
 
     async def discard_parts(self, part: Description, lease_epoch: int) -> None:
-        """Discard the versions of all parts that are newer than the version that readers see.
+        """Discard unfinished versions of published weights that are split into parts.
+
+        Every part loses the versions that are newer than the version that readers see.
 
         Raises FailedPrecondition if the leader runs an older release. Such a leader ignores `discard`, and rejects the
         request as a rollback to an impossible version.
@@ -379,7 +383,10 @@ class Catalogue:
         size_bytes: int,
         wait_ms: int,
     ) -> RoundStatus:
-        """Report that a member has finished a round's local steps. The call is not logged, and is safe to repeat."""
+        """Report that a member has finished a round's local steps.
+
+        The call is not written to the Raft log, and is safe to repeat.
+        """
         request = pb.ReadyRequest(
             session=await self._open_session(),
             secret=self._session.secret,
@@ -473,7 +480,7 @@ class Catalogue:
     ) -> tuple[int, RankView]:
         """Renew a lease, and return its duration in milliseconds and the model's current view (its rank holders).
 
-        Renewals are not logged, so they need no sequence number and do not queue behind commands.
+        Renewals are not written to the Raft log, so they need no sequence number and do not queue behind commands.
         """
         request = pb.RenewLeaseRequest(
             session=await self._open_session(),

@@ -131,8 +131,8 @@ class Discovery:
     async def _ask_all(self) -> pb.ClusterDescription | None:
         """Query all servers concurrently, and return one description, or None if no server responded.
 
-        Once a response lists a server as a member, there is no need to wait for that server. Any other server must be
-        awaited, because it may belong to a different cluster.
+        If a response lists another server as a member of its cluster, this method does not wait for that server. It
+        waits for all remaining servers, because they may belong to a different cluster.
         """
         asking = {asyncio.create_task(self._ask(address)): address for address in self._servers}
         answers: dict[str, pb.ClusterDescription] = {}
@@ -174,7 +174,8 @@ def _cluster(description: pb.ClusterDescription, routes: Routes) -> Cluster:
     for group in description.groups:
         if group.leader_node in cluster.nodes:
             address = cluster.nodes[group.leader_node].address
-            # This may be second-hand information. Use it until the leader announces itself.
+            # The describing node may know the leader only second-hand. Use this route until the leader announces
+            # itself.
             routes.learn(group=group.group, term=group.term, address=address, node=group.leader_node)
     return cluster
 
@@ -261,8 +262,9 @@ class WatchStreams:
     async def _pause(self, backoff: Backoff, later_ms: int) -> None:
         """Wait before reconnecting to a node.
 
-        Losing the stream to another node ends the wait early, because this node may have restarted and may become the
-        next leader. A wait that the server requested is never shortened.
+        The wait ends early if the stream to a different node breaks. The node that we are waiting for may have
+        restarted by then, and may become the next leader. A wait that the server requested (`later_ms`) is never
+        shortened.
         """
         if later_ms:
             await asyncio.sleep(backoff.next_s(later_ms))

@@ -36,8 +36,9 @@ class LeaderCalls:
         """Why the latest attempt of the current call failed. It is empty after a successful attempt."""
 
     async def call(self, method: Method, request: Any, final: frozenset[Reason] = frozenset()) -> Any:
-        """Retry the call until it returns a response. Raises a `Refusal` that is permanent or whose reason is in
-        `final`.
+        """Retry the call until it returns a response.
+
+        A `Refusal` is raised instead of retried if it is permanent or if its reason is in `final`.
         """
         backoff = Backoff(BACKOFF, budget=self._routes.retries)
         timeout_s = CUT_ATTEMPT_TIMEOUT_S if method is Method.BACKUP else ATTEMPT_TIMEOUT_S
@@ -74,7 +75,7 @@ class LeaderCalls:
         return Route(self._group, 0 if known is None else known.term, addresses[turn % len(addresses)])
 
     async def _unless_moved(self, route: Route, call: Awaitable[T]) -> T:
-        """Return the call's result. Raises `_Moved` if the group gets a leader with a higher term first."""
+        """Return the call's result. Raises `_Moved` if a leader with a higher term appears before the call finishes."""
         calling: asyncio.Future[T] = asyncio.ensure_future(call)
         moving = asyncio.ensure_future(self._later_term(route))
         both: list[asyncio.Future[Any]] = [calling, moving]

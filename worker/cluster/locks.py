@@ -33,8 +33,8 @@ RENEWALS_PER_LEASE = 4
 TRUSTED = 0.95
 """The fraction of a lease that a holder relies on. The remainder allows for clocks that run at different rates."""
 SLOW_RENEWALS_MAX = 5
-"""A waiter gives up after this many consecutive renewals that are too slow to hold the lock, so that it does not block
-other waiters.
+"""A waiter gives up after this many consecutive renewals that were too slow for it to hold the lock. It would otherwise
+block the other waiters.
 """
 POLL_MS = 1000
 RELEASE_S = 30.0

@@ -22,7 +22,9 @@ from paramserver.worker.transport.network import Method, Network, PushMethod, Pu
 LOOK_AGAIN_MS = 3000
 """The delay before the client retries the announcement stream of a foreign server."""
 FOREIGN_S = 2 * LOOK_AGAIN_MS / 1000
-"""How long a foreign server gets no other calls. By then, its announcement stream has checked it again."""
+"""For this long, a foreign server gets no calls except the announcement stream. That stream is retried within this
+time, which shows whether the server is still foreign.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,8 +109,9 @@ class ClusterNetwork:
         return self._elsewhere(address, refusal)
 
     def _elsewhere(self, address: str, refusal: Refusal) -> Refusal:
-        """Return a retryable `Refusal` so that the caller tries another server. If all are foreign, return the
-        original.
+        """Return a retryable `Refusal`, so that the caller tries another server.
+
+        If all servers are foreign, return `refusal` unchanged.
         """
         own = [node.address for node in self._cluster.nodes.values() if self._foreign_at(node.address) is None]
         if not own:

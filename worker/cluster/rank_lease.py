@@ -42,8 +42,10 @@ T = TypeVar("T")
 async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[int], Awaitable[T]]) -> T:
     """Claim a free rank. Raises ResourceExhausted if there is none.
 
-    A rank that has never been held is preferred, because a stalled worker may return to its own rank. The servers let a
-    session take over its own rank, so concurrent calls of one client must choose different ranks.
+    A rank that has never been held is preferred, because a stalled worker may return to its own rank.
+
+    Concurrent calls of one client must choose different ranks. They share a session, and the servers do not reject a
+    claim for a rank that the same session already holds.
     """
     for attempt in range(1, CLAIMS_MAX + 1):
         async with catalogue.choosing_rank:
@@ -94,7 +96,8 @@ class RankLease:
         self.step = 0
         """The lowest version of any block at the time of the latest claim.
 
-        In elastic training, the model may have advanced without this rank. From this step on, it waits for the rank.
+        In elastic training, the model may have advanced without this rank. From this step on, the model waits for the
+        rank.
         """
         self._claiming = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
@@ -136,7 +139,10 @@ class RankLease:
             self._changed()
 
     async def claim_again(self) -> None:
-        """Claim the rank under a new lease epoch. This changes the view, so all leaders drop their sums (S8 views)."""
+        """Claim the rank under a new lease epoch.
+
+        This changes the view, so all leaders drop the gradient sums that they are collecting (S8 views).
+        """
         async with self._claiming:
             await self._claim()
             self._changed()

@@ -86,8 +86,8 @@ class RankValueCalls:
             try:
                 return await self._calls.call(method, request)
             except Refusal as refusal:
-                # In rounds mode, a lease is accepted only while its rank is a member of the round. Reclaiming would not
-                # change that.
+                # In rounds mode, the servers accept a lease only while its rank is a member of the round. Reclaiming
+                # the rank would not make it a member.
                 if refusal.reason is Reason.STALE_LEASE and lease and self._model.spec.mode is not Mode.ROUNDS:
                     await lease.reclaim(command.lease_epoch)
                     continue

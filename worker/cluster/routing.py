@@ -79,8 +79,8 @@ class Routes:
     def learn(self, *, group: int, term: int, address: str, node: int = 0) -> bool:
         """Record a leader's announcement, and return whether the route changed.
 
-        An announcement with an older term is ignored. One with the same term clears `suspect`, because it means that
-        the leader has announced itself again on a new stream.
+        An announcement with an older term is ignored. An announcement with the same term clears `suspect`, because the
+        leader has announced itself again on a new stream.
         """
         known = self._routes.get(group)
         if not address or (known is None and len(self._routes) >= GROUPS_MAX):

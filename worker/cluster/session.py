@@ -45,7 +45,7 @@ SECRET_BYTES = 32
 FOLDERS_MAX = 64
 """The most data directory ids that a file stores."""
 RANKS_MAX = 32
-"""A file stores the rank for this many of the most recently opened models."""
+"""The most models for which a file stores the rank. The most recently opened models are kept."""
 _CHOOSE = "choose another path: --session FILE"
 _REMOVE = "remove it; the rank becomes free when its lease expires"
 STARTS_MAX = 1 << 31
@@ -157,8 +157,9 @@ class SessionFile:
         return dict(self.session.ranks).get(_digest(model))
 
     def note(self, model: str, rank: int) -> None:
-        """Store the session's rank in a model. This does nothing after `close()`, when another process may own the
-        file.
+        """Store the session's rank for `model` in the file.
+
+        This does nothing after `close()`, because another process may own the file by then.
         """
         with self._writing:
             session = replace(self.session, model=model, rank=rank, ranks=_with_rank(self.session.ranks, model, rank))

@@ -63,7 +63,7 @@ class Callbacks:
 
 
 async def reporting(progress: Progress | None, work: Callable[[Progress], Coroutine[Any, Any, T]]) -> T:
-    """Run `work(tell)` and return its result, forwarding the progress that it passes to `tell` to `progress`.
+    """Run `work(tell)` and return its result. `work` reports its progress to `tell`, which forwards it to `progress`.
 
     `progress` runs on another thread and always receives the first and the last update. If several updates arrive while
     it is busy, it receives only the newest. If it raises an exception, the work is cancelled and the exception

@@ -55,7 +55,7 @@ class LoopTask(concurrent.futures.Future[T]):
         self._coroutine = coroutine
         self._awaits = awaits
         self._task: asyncio.Task[T] | None = None
-        # Otherwise `cancel()` could mark the future as done while the coroutine is still running.
+        # Mark the future as running. Otherwise `cancel()` could mark it as done while the coroutine is still running.
         self.set_running_or_notify_cancel()
 
     @property

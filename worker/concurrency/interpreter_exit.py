@@ -1,7 +1,7 @@
 """Closes the clients that are still open when the interpreter exits.
 
 Closing releases their ranks, so that the next process can claim them. A script that crashed keeps its ranks instead,
-because it may be restarted and elastic training would otherwise continue without it.
+because it may be restarted. If it released them, elastic training would continue without it.
 
 Daemon threads may still be calling a client during exit. Their calls block forever instead of raising, because the
 threads are about to be stopped and an exception would only print a traceback.

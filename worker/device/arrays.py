@@ -80,7 +80,8 @@ def _is_fsdp_shard(name: str, tensor: Any) -> bool:
 
 
 def _lacks_storage(tensor: Any) -> bool:
-    # Sparse tensors get a more specific error when they are read. PyTorch copies from other devices, such as XLA.
+    # Skip sparse tensors, which get a more specific error when they are read. Also skip tensors on other devices, such
+    # as XLA, because PyTorch copies those itself.
     if str(tensor.layout) != "torch.strided" or not (tensor.is_cpu or tensor.is_cuda) or not tensor.numel():
         return False
     try:

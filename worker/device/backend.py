@@ -71,8 +71,9 @@ class Backend(Protocol):
         """Queue a kernel that decodes `shorts[start:stop]` into `flat[start:stop]`."""
 
     def download(self, array: Array, host: HostArray, start: int, stop: int) -> None:
-        """Queue a copy to `host` that runs after all queued kernels. `host` must come from `pinned`, and is valid after
-        `wait`.
+        """Queue a copy to `host` that runs after all queued kernels.
+
+        `host` must come from `pinned`. Its contents are valid after `wait`.
         """
 
     def upload(self, host: HostArray, array: Array, start: int, stop: int) -> None:

@@ -53,7 +53,8 @@ class Incoming:
             self._loading = False
 
     def expect(self) -> None:
-        """Call this before receiving weights into `landing`. It marks them as incomplete until all weights arrive."""
+        """Mark `landing` as incomplete until all new weights have arrived. Call this before receiving weights into it.
+        """
         self.idle()
         self.landing.version, self.landing.versions = NO_VERSION, ()
 
