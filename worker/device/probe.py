@@ -58,8 +58,9 @@ def found() -> Gpu | NoGpu:
 
 
 def _number(cupy: Any, count: int) -> int:
-    """Return the index of the device to use. If the current device is 0, select one by the local rank, as is usual with
-    torchrun.
+    """Return the index of the device to use.
+
+    If the current device is 0, select the device by the local rank instead, as is usual with torchrun.
     """
     number = int(cupy.cuda.Device().id)
     local = local_rank_from_environment()

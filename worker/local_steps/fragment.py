@@ -73,11 +73,12 @@ class Fragment:
         self.round, self._received = weights.version, weights
 
     def apply(self, keep: Keep = 0.0) -> None:
-        """Set the replica to the weights that were received. Local steps start from them afterwards."""
+        """Set the replica to the received weights. Later local steps start from these weights."""
         received, self._received = self._received, {}
         for stored, name in self.parameters.items():
             values = received[stored]
-            # The next contribution is relative to the rounded values, or it would contain the rounding error.
+            # Round the new weights to the replica's dtype. The next pseudo-gradient is computed from them, and would
+            # otherwise contain the rounding error.
             self._replica.round_to_dtype(name, values)
             if keep:
                 values = values - self._kept(stored, values, self._replica.read(name), keep)
@@ -104,7 +105,9 @@ class Fragment:
                 moved[stored] = np.subtract(self._base[stored], local, out=self._room_for(stored, local))
         buffers = {stored: self._replica.read(name) for stored, name in self.buffers.items()}
         for stored, values in buffers.items():
-            if values.dtype.kind == "f":  # Infinities in a mask are valid, but a buffer that overflowed is marked NaN.
+            # A mask may validly hold infinities. A value that was finite before the local steps has overflowed, so mark
+            # it as NaN.
+            if values.dtype.kind == "f":
                 values[np.isinf(values) & np.isfinite(self._base[stored])] = np.nan
             elif stored.endswith("num_batches_tracked"):
                 np.minimum(values, 1 << 24, out=values)
@@ -152,7 +155,8 @@ class Fragment:
         except (errors.InvalidArgument, errors.FailedPrecondition):
             if self._rejected is None:
                 raise
-            # An older server rejects a request to sit out the round, so fetch the newest weights instead.
+            # This worker asked to sit out the round, and an older server rejects that request. Fetch the newest weights
+            # instead.
             self._received = weights = components(self.model).rounds.pull_newest(None)
             return {"round": weights.version, "counted": False, "excluded": True}
         self._received = done.weights

@@ -82,9 +82,9 @@ def new_fragments(entries: Mapping[str, TensorEntry], count: int) -> list[list[T
 
 
 def frozen_mark(replica: LocalModel, frozen: Sequence[str]) -> str:
-    """Return the digest of the frozen parameters, or an empty string if there are none.
+    """Return the digest of the frozen parameters (the mark), or an empty string if there are none.
 
-    The run stores this mark as an alias of its first tensor. All processes of a group must call this function.
+    The run stores the mark as an alias of its first tensor. All processes of a process group must call this function.
     """
     parts = [part for name in sorted(frozen) for part in (_plain(name).encode(), replica.fingerprint(name))]
     return f"{FROZEN_PREFIX}{digest(parts).hex()}" if frozen else ""
@@ -108,8 +108,9 @@ def check_frozen(run: str, first: ModelSpec, mark: str, frozen: Sequence[str]) -
 
 @contextlib.contextmanager
 def explaining_frozen(run: str, mark: str, frozen: Sequence[str]) -> Iterator[None]:
-    """Turn a SpecMismatch into the error of `check_frozen` if the frozen parameters differ. This happens when another
-    worker has just created the run.
+    """Turn a SpecMismatch into the error of `check_frozen` if the frozen parameters differ.
+
+    Such a mismatch occurs when another worker has just created the run.
     """
     try:
         yield

@@ -43,11 +43,14 @@ class LocalModel(TensorAccess, Protocol):
     def entries(self) -> Mapping[str, TensorEntry]: ...
 
     def fingerprint(self, name: str) -> bytes:
-        """Return a digest of a tensor that does not depend on its sharding. It is valid only in the first process."""
+        """Return a digest of a tensor. The digest does not depend on how the tensor is sharded.
+
+        In a process group, the result is valid only in the first process.
+        """
 
 
 class Divisible(LocalModel, Protocol):
-    """A replica that a process group holds together. All processes must make the same calls in the same order."""
+    """A replica that is shared by a process group. All processes must make the same calls in the same order."""
 
     def parts(self, share: Share, names: Mapping[str, str]) -> TensorAccess:
         """Return access to this process's flat part of each tensor. `names` maps server names to replica names."""

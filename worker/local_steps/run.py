@@ -52,7 +52,8 @@ _joined: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
 
 
 class CountsProcesses(Exception):
-    """An older release created the run from DDP modules, and its `min_workers` counts their processes."""
+    """An older release created the run from DDP modules, so the run's `min_workers` counts processes, not DDP groups.
+    """
 
 
 class DiLoCoRun:
@@ -90,8 +91,8 @@ class DiLoCoRun:
         self.exchanges = 0
         """The number of exchanges that this worker has started."""
         self.position_is_known = _joined.get(network) == settings.name
-        """Whether the script is aware of the run's progress. It is aware once it has read the current round, has set a
-        final round, or has rejoined with the same network.
+        """Whether the training script knows how far the run has progressed. This is true once the script has read the
+        current round, has set a final round, or has rejoined with the same network.
         """
         self._identity: RunIdentity | None = None
         self._checked = False
@@ -267,7 +268,8 @@ class DiLoCoRun:
             fragment.age += 1
         for fragment in self._fragments:
             if fragment.sent_steps:
-                if fragment.age >= settings.sync_every:  # The next exchange is due, so this one must finish first.
+                # The fragment's next exchange is due, so the exchange in flight must finish first.
+                if fragment.age >= settings.sync_every:
                     self._wait(fragment, realign=False)
                 elif fragment.overdue:
                     self._finish(fragment, 0.0)

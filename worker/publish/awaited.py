@@ -76,7 +76,7 @@ class Publisher:
     async def publish(self, weights: Mapping[str, Any], *, version: int, timeout: float = LOAD_TIMEOUT_S) -> Published:
         """Make `weights`, a mapping of names to arrays of any shape, the newest version.
 
-        Do not modify the arrays until the call returns. It takes, returns and raises the same as
+        Do not modify the arrays until the call returns. The arguments, result and errors are those of
         `paramserver.Publisher.publish`.
         """
         return await settled(self._publisher._start_publish(weights, version, timeout))
@@ -84,7 +84,7 @@ class Publisher:
     async def rollback(self, to: int, *, timeout: float | None = None) -> Published:
         """Make an earlier version the newest one.
 
-        It takes, returns and raises the same as `paramserver.Publisher.rollback`.
+        The arguments, result and errors are those of `paramserver.Publisher.rollback`.
         """
         return await settled(self._publisher._start_rollback(to, timeout))
 
@@ -134,7 +134,7 @@ class Subscriber:
     ) -> Weights:
         """Return one version, with arrays in the shapes that were published.
 
-        It takes, returns and raises the same as `paramserver.Subscriber.pull`.
+        The arguments, result and errors are those of `paramserver.Subscriber.pull`.
         """
         reader = self._subscriber
         end = reader._end(timeout)
@@ -147,9 +147,9 @@ class Subscriber:
             timeout = reader._left(end)
 
     async def follow(self, *, timeout: float | None = None) -> AsyncIterator[Weights]:
-        """Yield each newest version to `async for`, with arrays in the shapes that were published.
+        """Yield the newest version whenever there is a new one, with arrays in the shapes that were published.
 
-        It takes, yields and raises the same as `paramserver.Subscriber.follow`.
+        Use it with `async for`. The arguments, results and errors are those of `paramserver.Subscriber.follow`.
         """
         reader = self._subscriber
         while True:
@@ -170,7 +170,7 @@ class Subscriber:
             yield reader._core.deliver(found)
 
     async def lag(self) -> int:
-        """Return how many versions this subscriber is behind. It raises the same as `paramserver.Subscriber.lag`."""
+        """Return how many versions this subscriber is behind. It raises the errors of `paramserver.Subscriber.lag`."""
         return await _in_thread(lambda: self._subscriber.lag)
 
 

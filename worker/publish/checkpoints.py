@@ -56,9 +56,10 @@ def read(path: Path, key: str | None = None, report: Report = lambda _: None) ->
 
 
 def rounded_integers(tensors: Mapping[str, Any], dtype: str | None) -> list[str]:
-    """Return the names of float32 tensors that hold only integers, some too large for `dtype` to represent exactly.
+    """Return the names of integer-valued float32 tensors that `dtype` may not represent exactly.
 
-    Checkpoints and exports of a trained model store its integer buffers as float32.
+    Such a tensor holds only integers, and at least one of them is too large for `dtype`. These tensors occur because
+    checkpoints and exports of a trained model store its integer buffers as float32.
     """
     limit = _EXACT_INTEGERS.get(dtype or "")
     if limit is None or not isinstance(tensors, NamedTensors):

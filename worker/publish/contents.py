@@ -85,9 +85,10 @@ BESIDE_FROM = 8 << 20
 def packed(
     tensors: Mapping[str, Any], dtype: str | None, non_finite: NonFinite, before: Packed | None = None
 ) -> Packed:
-    """Validate and serialize tensors. Raises InvalidArgument or NonFinite, and leaves `before` unchanged in that case.
+    """Validate and serialize tensors.
 
-    `before` is the previous version. If it has the same layout, its memory is overwritten with the new version.
+    `before` is the previous version. If it has the same layout, its memory is overwritten with the new version. If
+    validation raises InvalidArgument or NonFinite, `before` is unchanged.
     """
     return written(checked(tensors, dtype, non_finite), before)
 

@@ -121,7 +121,8 @@ class ExportDirectory:
     def put(self, weights: Weights) -> Path:
         """Write a version, point `latest` to it, and return its directory. Raises CheckpointError."""
         place = self._folder / f"{weights.epoch}-{weights.version}"
-        if place.exists() and not self._holds(place, weights):  # It is from a deleted name or from another cluster.
+        # The existing directory holds other weights, from a name that was since deleted or from another cluster.
+        if place.exists() and not self._holds(place, weights):
             place = self._folder / f"{place.name}-{weights.digest[:8]}"
         try:
             pieces = safetensors_file(weights._contents, unwrap=any(one.name == CONFIG for one in self._beside))

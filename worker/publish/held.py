@@ -21,7 +21,8 @@ from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.deltas import Delta
 
 _OURS = 2
-"""The reference count of an array that no caller holds: one for our attribute, one for the argument of `getrefcount`.
+"""The reference count of an array that no caller holds. Our attribute and the argument of `getrefcount` count once
+each.
 """
 
 

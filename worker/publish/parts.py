@@ -50,7 +50,7 @@ class PartPublishing:
         self._to = to
         self._part = part
         self._parts = parts
-        # Keep one extra version, for a version that the other parts have not published yet.
+        # Keep one extra version, because this part may be one version ahead of the other parts.
         self._own = Publishing(to, part_name(name, part), replace(keep, versions=keep.versions + 1))
         self._whole = Publishing(to, name, replace(keep, deltas=0)) if part == 0 else None
         self._layouts: list[bytes] = []
@@ -70,8 +70,8 @@ class PartPublishing:
     async def _discard_leftovers(self) -> None:
         """Discard the parts that are not visible yet.
 
-        If a server is too old to support that, raise FailedPrecondition for any leftover part whose publisher has
-        exited.
+        A server may be too old to support discarding. In that case, raise FailedPrecondition if a part is left over and
+        its publisher has exited.
         """
         try:
             await self._own.discard_parts()
@@ -126,8 +126,10 @@ class PartPublishing:
         return [one.lease_epoch for one in (self._own, self._whole) if one is not None]
 
     async def _outwait_leftover(self, version: int, rollbacks: int) -> None:
-        """An earlier process may have left a version of this part that blocks `version`. Wait until part 0 has either
-        discarded it or made it visible."""
+        """Wait until no leftover version of this part blocks `version`.
+
+        An earlier process may have left such a version. The publisher of part 0 either discards it or makes it visible.
+        """
         look_s = LOOK_S
         while (own := await self._own.go_on(rollbacks)) and own[-1].version >= version:
             if own[-1].version <= (await self._newest(self.name))[0]:
@@ -150,7 +152,8 @@ class PartPublishing:
                 raise _Discarded
             self.state = ""
             return replace(mine, epoch=whole.epoch, digest=whole.digest.hex())
-        # A process must take this lease to discard parts, so the list stays valid while we hold the lease.
+        # A process must become the publisher of part 0 to discard parts, and so must take the lease on the main name.
+        # The list of digests therefore stays valid while we hold that lease.
         lease_epoch = self._whole.lease_epoch
         found = [await self._there(part_name(self.name, part), mine, rollbacks) for part in range(self._parts)]
         if _replaced(mine, found[:1]):
@@ -196,7 +199,9 @@ class PartPublishing:
                     )
 
     async def roll_back(self, to: int) -> Published:
-        """Roll back to version `to`. The first process to call this rolls back all parts. The others must call it to
+        """Roll back to version `to`.
+
+        The first process to call this method rolls back all parts. The other processes must also call it, to
         acknowledge the rollback.
         """
         rolled = None if self._whole is None else await self._whole.roll_back(to)

@@ -100,8 +100,9 @@ class Publishing:
         self._last: Packed | None = None
         """The bytes from the last call to `publish`, even if it failed. The next version overwrites them."""
         self._published: tuple[int, tuple[PublishedVersion, ...]] | None = None
-        """The lease epoch and the kept versions after this publisher's last command. No other client can change the
-        versions under that lease. None means that the servers must be asked.
+        """The lease epoch and the kept versions after this publisher's last command.
+
+        While that lease is held, no other client can change the versions. None means that the servers must be asked.
         """
         self._ahead: PreparedBuffer | None = None
         self._later: tuple[int, PreparedBuffer] | None = None
@@ -181,8 +182,8 @@ class Publishing:
                 "publish a higher version, or call rollback(to=) first",
             )
         self._published = lease_epoch, await self._send(contents, version, parts, published, lease_epoch)
-        # Compute the epoch as the metadata group does. The command checked our lease, so nothing else was published
-        # after `head`.
+        # Compute the version's epoch as the metadata group does. The publish command checked our lease, so no other
+        # version was published between `head` and this one.
         new_layout = head is not None and head.layout != contents.layout
         epoch = head.epoch + new_layout if head is not None else 1
         return Published(version, epoch, contents.named.hex(), contents.size, new_layout)
@@ -320,8 +321,8 @@ class Publishing:
     def _leads_on(self, size: int, published: tuple[PublishedVersion, ...]) -> bool:
         """Return whether the next version can be published as only a delta of `size` bytes.
 
-        The servers must keep a full version, and the chain of deltas from it must stay within the limits on count and
-        size.
+        This requires that the servers keep a full version. The chain of deltas from that full version must also stay
+        within the limits on count and size.
         """
         base = rests_on(published, len(published) - 1)
         if base is None:
@@ -370,7 +371,7 @@ class Publishing:
         await self._drop_later()
         await self._lease.close()
         if self._lost is None:
-            # The lease may have ended, as after a rollback by another part.
+            # The lease may already have ended, for example because the publisher of another part rolled back.
             with contextlib.suppress(NotFound, LeaseGone):
                 await self._lease.release()
 

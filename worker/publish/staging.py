@@ -95,8 +95,8 @@ class Staging:
 class PreparedBuffer:
     """A staging model that is created in the background.
 
-    Without `filled`, it stays empty for the next version. Otherwise it receives `filled`, the full copy of a version
-    that was published as a delta.
+    If `filled` is None, the model stays empty until the next version is sent. Otherwise, `filled` is uploaded into it.
+    `filled` is the full copy of a version that was published as a delta.
     """
 
     def __init__(

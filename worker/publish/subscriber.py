@@ -122,8 +122,10 @@ class VersionReader:
         return "; ".join([self.state, *(f"group {group}: {said}" for group, said in sorted(self._problems.items()))])
 
     def deliver(self, weights: Weights) -> Weights:
-        """Record that the caller receives `weights`, and fill in `changed`. Call this on the caller's side, when a
-        timeout or cancellation can no longer intervene."""
+        """Record that the caller receives `weights`, and fill in `weights.changed`.
+
+        Call this on the caller's thread or event loop, once a timeout or cancellation can no longer discard the result.
+        """
         tensors = weights._contents.fingerprints()
         with self._delivering:
             before, self._delivered = self._delivered, tensors
@@ -152,7 +154,8 @@ class VersionReader:
                     continue
                 described, models = fragments[0], [one.spec.name for one in fragments]
             self.models = models
-            # Loading a checkpoint also changes the id, but it raises the generation, so versions stay ordered.
+            # A new model id usually means that the name was recreated. Loading a checkpoint also changes the id, but it
+            # raises the generation, so versions stay ordered.
             loaded = described.spec.mode is not Mode.PUBLISHED and described.generation > self.seen[0]
             if self._model not in (0, described.model) and not loaded:
                 newer_than = self.seen = NOTHING  # The name was deleted and recreated, so versions restart.
@@ -274,8 +277,9 @@ class VersionReader:
         return [found[one.delta] for one in steps]
 
     async def _aside(self, function: Callable[[], T]) -> T:
-        """Run a method of `_held` in a thread. On cancellation the thread keeps running, so replace the cache with a
-        new one.
+        """Run a method of the cache `_held` in a thread.
+
+        If this call is cancelled, the thread keeps using the cache, so `_held` is replaced with a new cache.
         """
         try:
             return await self._to.aside(function)
@@ -296,7 +300,8 @@ class VersionReader:
         try:
             await all_of(read(at) for at in range(len(digests)))
         except Gone:
-            await asyncio.sleep(LOOK_S)  # The parts were rolled back, and the main name will be shortly.
+            # The parts were rolled back. Their list under the main name will be rolled back shortly.
+            await asyncio.sleep(LOOK_S)
             raise
         contents = NamedTensors.joined([found[at]._contents for at in range(len(digests))])
         return Weights(contents, listed.version, listed.epoch, listed.digest)
@@ -474,8 +479,9 @@ class Subscriber:
             yield self._core.deliver(found)
 
     def _left(self, end: float | None) -> float:
-        """Return the timeout for one attempt. Without a deadline use the maximum, because an aborted download starts
-        over.
+        """Return the timeout for one attempt.
+
+        If there is no deadline, return the maximum timeout, because a download that times out must start over.
         """
         return TIMEOUT_S_MAX if end is None else max(0.001, end - time.monotonic())
 
@@ -578,7 +584,7 @@ class Subscriber:
                     raise
                 if (yield from self._newest_step(end)) != (generation, newest):
                     return []  # the run has moved on
-                # This fragment is several rounds ahead, which happens while another one waits for a worker.
+                # This fragment is several rounds ahead, which happens while another fragment waits for a worker.
                 found.append((yield from self._of_model(name, partial(pull, None), end)))
         return found
 

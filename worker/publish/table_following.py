@@ -60,8 +60,8 @@ class TableFollowing:
     def start(self, model: Model, dense: Tensors | None, timeout: float) -> Future[Step]:
         """Start reading the tables. The future returns the dense weights and the tables.
 
-        Caches are returned with `dense`, which is None if the model was replaced after it was read. Copies are returned
-        with the dense weights of their own step.
+        In cache mode, the dense weights are `dense`. That argument is None if the model was replaced after its dense
+        weights were read. In copy mode, the dense weights are read again, at the same step as the tables.
         """
         if model is not self._model:
             self._model, self._step = model, None

@@ -136,7 +136,8 @@ class TableCopy(TableReader):
     def __init__(self, spec: TableSpec, layers: Sequence[_Layer] = ()) -> None:
         self.spec = spec
         self._layers = tuple(layers)
-        """The layers, oldest first. Each is more than twice as large as the next. Later copies share the older layers.
+        """The layers, oldest first. Each is more than twice as large as the next. A `TableCopy` of a later step shares
+        the older layers with this copy.
         """
 
     def rows(self) -> tuple[npt.NDArray[np.int64], Flat]:

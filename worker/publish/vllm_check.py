@@ -46,7 +46,10 @@ def check(model: Any, weights: Iterable[tuple[str, torch.Tensor]], *, strict: bo
 
 
 def _on_meta(layer: Any, copies: dict[int, Any]) -> Any:
-    """Copy the module tree to the meta device. Tensors have their form before repacking, as in a vLLM reload."""
+    """Copy the module tree to the meta device.
+
+    As in a vLLM reload, each tensor gets the form that it had before vLLM repacked it.
+    """
     if layer is None or id(layer) in copies:
         return copies.get(id(layer))
     made = copies[id(layer)] = object.__new__(type(layer))
@@ -55,7 +58,7 @@ def _on_meta(layer: Any, copies: dict[int, Any]) -> Any:
 
     def fresh(tensors: dict[str, Any]) -> dict[str, Any]:
         empty = {name: restore_layer_refs(to_meta_tensor(one), layer) for name, one in tensors.items()}
-        for one in empty.values():  # an earlier reload leaves its wrappers behind
+        for one in empty.values():  # An earlier reload leaves wrappers around the weight loaders.
             one.weight_loader = _get_original_loader(one)
         return empty
 
@@ -128,7 +131,8 @@ def _incomplete(model: Any, empty: Any, run: _DryRun) -> list[str]:
         if is_deferred_attention_layer(layer):  # its scales are optional
             continue
         tensors = dict(layer.named_parameters(prefix, recurse=False))
-        if any(map(run.written, tensors.values())):  # vLLM then allocates the layer's buffers again, too
+        # If a reload writes any parameter of a layer, vLLM also reallocates the layer's buffers.
+        if any(map(run.written, tensors.values())):
             optional = layer._non_persistent_buffers_set | SKIP_LOAD_TENSORS
             buffers = layer.named_buffers(prefix, recurse=False)
             tensors |= {name: one for name, one in buffers if name.rpartition(".")[2] not in optional}

@@ -33,10 +33,12 @@ class NewestPuller:
     ) -> dict[int, PulledBlock] | None:
         """Fill `target` with one version, at least `least`. Return None if there is none above `newer_than`."""
         if self._unfinished and newer_than is not None:
-            # A reader that polls must not fetch the updated blocks of an abandoned step each time.
+            # The last step stalled. Check the versions first, so that a polling reader does not download that step's
+            # updated blocks on every poll.
             if min((await self._puller.versions(blocks)).values()) <= newer_than:
                 return None
-        consistency = NEWEST if newer_than is None else ANY  # Polling must not cost a round of heartbeats.
+        # A poll accepts any replica's version, so that it does not cost a round of Raft heartbeats.
+        consistency = NEWEST if newer_than is None else ANY
         while True:
             got = await self._puller.pull(PullTarget(None, least, consistency, newer_than), target, blocks)
             if not any(one.fresh for one in got.values()):
@@ -61,7 +63,7 @@ class NewestPuller:
                 continue  # Training has advanced, and the servers no longer keep that version.
 
     async def _until_stalled(self, behind: dict[int, int], newest: int) -> None:
-        """Return when some of these blocks stay below `newest` and none of them advances."""
+        """Return when the step has stalled: no block in `behind` advances, and at least one is still below `newest`."""
         known = newest == self._unfinished
         while True:
             await asyncio.sleep(0 if known else STALL_S)
