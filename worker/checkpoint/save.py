@@ -185,8 +185,7 @@ class Saver:
         return await self._reader(model).weights(version)
 
     async def records(self, model: Description, step: int) -> tuple[Record, ...]:
-        """Return the state that the ranks stored with `track()`: the newest record up to `step` for every key and rank.
-        """
+        """Return the ranks' state from `track()`: the newest record up to `step` for every key and rank."""
         values = RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, model)
         return await values.all((step,) * model.spec.ranks)
 

@@ -53,8 +53,7 @@ class Incoming:
             self._loading = False
 
     def expect(self) -> None:
-        """Mark `landing` as incomplete until all new weights have arrived. Call this before receiving weights into it.
-        """
+        """Mark `landing` as incomplete until all weights have arrived. Call this before receiving into it."""
         self.idle()
         self.landing.version, self.landing.versions = NO_VERSION, ()
 

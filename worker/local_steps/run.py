@@ -52,8 +52,7 @@ _joined: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
 
 
 class CountsProcesses(Exception):
-    """An older release created the run from DDP modules, so the run's `min_workers` counts processes, not DDP groups.
-    """
+    """An older release created the run from DDP modules, so its `min_workers` counts processes, not groups."""
 
 
 class DiLoCoRun:

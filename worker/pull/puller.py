@@ -81,7 +81,9 @@ class PullTarget:
     part: int = 0
     """Which array of a pinned version to read: 0 for the weights, or n for the optimizer's n-th array."""
     pinned: bool = False
-    """Whether the version is pinned. If so, a replica that lacks it will have it soon."""
+    """Whether the version is pinned. If so, a replica that lacks the version will have it soon, so the pull keeps
+    retrying.
+    """
     numbers: int = 0
     """How many optimizer scalars must accompany each block of a pinned version."""
     patient: bool = False
@@ -217,7 +219,8 @@ class Puller:
         first_round = True
         while missing:
             waiting = self._candidates(shard.group, asked)
-            # Replicas that were only slow or busy get a second round before an old state is accepted.
+            # Some replicas could not confirm that their state is current. Before accepting a possibly old state, give
+            # the replicas that were only slow or busy a second round.
             if not waiting and unconfirmed and (asked <= unconfirmed or not first_round):
                 await self._piece(shard, missing, replace(order, want=replace(order.want, consistency=ANY)))
                 return
@@ -270,7 +273,10 @@ class Puller:
                 await asyncio.sleep(wait_s)
 
     def _candidates(self, group: int, asked: set[str]) -> list[str]:
-        """Return the replicas not yet tried in this round. Unreachable replicas count only if none is reachable."""
+        """Return the replicas not yet tried in this round.
+
+        Unreachable replicas are included only if the group has no reachable replica.
+        """
         members = self._cluster.addresses(group)
         reachable = [one for one in members if self._network.reachable(one)]
         return [one for one in reachable or members if one not in asked]
@@ -338,7 +344,7 @@ class Puller:
         if frame.block not in missing:
             raise ProtocolError(f"a server sent block {frame.block}, which was not asked for")
         if len(frame.scalars) < want.numbers:
-            # The replica has the version, but not the pin yet, which reaches it a moment after the leader.
+            # The replica has the version but not the pin. A pin reaches followers a moment later than the leader.
             raise Refusal(Reason.GONE, f"block {frame.block} arrived without the optimizer state of the pinned version")
         if not want.fits(frame.version):
             raise ProtocolError(f"a server sent block {frame.block} at version {frame.version}", f"expected {want}")

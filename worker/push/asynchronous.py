@@ -73,7 +73,11 @@ class AsyncEngine(Engine):
     """The clock of each rank, as this handle last saw it."""
 
     async def _first_step(self, lease: RankLease) -> int:
-        """Return this rank's clock. It is stable, because the claim made all groups reject the rank's old process."""
+        """Return this rank's clock.
+
+        The clock cannot change during the read, because claiming the rank made all groups reject the rank's old
+        process.
+        """
         found = await self._puller.states(consistency=LINEARIZABLE)
         if self.layout.blocks:
             found |= await self._puller.part_states(PullTarget(consistency=LINEARIZABLE))
@@ -164,7 +168,8 @@ class AsyncEngine(Engine):
         self._reject_version(version)
         least = max(min_version or 0, self._seen)
         if if_newer_than is not None:
-            # A replica that is behind may report less than this handle has already seen.
+            # Skip the check if this handle has already seen a newer version, because a lagging replica may report an
+            # older version.
             known = self._seen > if_newer_than
             if not known and min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
                 return None

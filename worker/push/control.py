@@ -4,10 +4,11 @@ A leader can hold a block's gradient sum, without applying it, until the ranks r
 withdraw a gradient that it sent early. It also allows clipping by the global norm.
 
 The streams to all Raft groups share one `StepControl`. For clipping, it collects the norm of each block's sum and
-combines them. For example, two blocks with norms 3 and 4 release the step with norm 5.
+combines them. For example, if two blocks have norms 3 and 4, the step is released with norm 5.
 
-Every rank computes the same norm, for two reasons (S16 one-norm). It combines only sums from a single view, which is
-one assignment of ranks to workers. If any block has already been applied, it adopts the norm that was used there.
+Every rank computes the same norm, for two reasons (S16 one-norm). First, a rank combines only sums from a single view,
+which is one assignment of ranks to workers. Second, if the step has already been applied to any block, the rank adopts
+the norm that was used for that block.
 """
 
 from __future__ import annotations
@@ -119,7 +120,8 @@ class StepControl:
             if self._hold:
                 self._release(ANY_VIEW, NO_NORM)
         elif self._applied:
-            # The block may have been released in an earlier view, whose sums were different.
+            # Reuse the norm of the applied block. That block may have been released in an earlier view, whose sums were
+            # different.
             self._release(ANY_VIEW, self.norm)
         elif self._sums and len(self._sums) == self.blocks:
             norm = math.sqrt(math.fsum(square for squares in self._squares.values() for square in squares))

@@ -344,9 +344,12 @@ class Engine:
     def can_hold(self) -> bool:
         """Whether the next step may be sent early with a hold, which keeps the leaders from applying it yet.
 
-        All leaders must be known to support holds. The first step after a restart may not be sent early, because its
-        first block tells the servers that the rank has passed the preceding gathers (S18 gathers-are-final). With local
-        updates every step is sent early, because the other ranks wait for its sums at the end of their backward pass.
+        All leaders must be known to support holds. The first step after a restart must not be sent early. Its first
+        block would tell the servers that the rank has finished the `gather()` calls that precede the step (S18
+        gathers-are-final).
+
+        With local updates, every step is sent early, because the other ranks wait for the step's sums at the end of
+        their backward pass.
         """
         if self._copy is not None:
             return True
@@ -361,7 +364,8 @@ class Engine:
                 for pusher in self._pushers.values():
                     pusher.drop()
                 await self._held().claim_again()
-                # With local updates, all servers support holds, and a resumed step may already be partly applied.
+                # Skip the check with local updates. All servers then support holds, and a resumed step may already be
+                # partly applied.
                 if flight.local is None:
                     self._check_held(flight)
             # If the other ranks finished the step without this rank, the next `begin` detects that again.
@@ -372,7 +376,10 @@ class Engine:
         self.check()
 
     def _check_held(self, flight: StepInFlight) -> None:
-        """Fail if a leader ignored the hold. In elastic training, blocks may also be updated without this rank."""
+        """Fail if a leader ignored the hold and applied a block.
+
+        In elastic training, blocks that the other ranks updated without this rank do not count.
+        """
         applied = self.blocks - len(flight.unacknowledged)
         if self._elastic:
             applied -= flight.duplicates
@@ -617,7 +624,10 @@ class Engine:
         await self.pull(tensors, version=flight.version)
 
     async def read_rows(self, hashes: Sequence[Hashes], want: PullTarget | None) -> LookupResult:
-        """Read table rows. If `want` is None, read them at this rank's next step, or the newest if there is no rank."""
+        """Read table rows.
+
+        If `want` is None, read the rows for this rank's next step. A handle without a rank reads the newest rows.
+        """
         self.check()
         if want is None and self.rank is not None:
             return await self.at_own_step(lambda version: self.rows.read(hashes, PullTarget(version)))

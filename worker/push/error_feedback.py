@@ -28,7 +28,8 @@ class ErrorFeedback:
         """The residual that each block will have if the bytes that were last sent are applied."""
         self._step = -1
         self._acknowledged: set[int] = set()
-        """The acknowledged blocks of this step. If they are sent again, the servers ignore them and the residual stays.
+        """The acknowledged blocks of this step. If such a block is sent again, the servers ignore it and its residual
+        does not change.
         """
 
     def encode(self, block: int, gradient: Flat) -> memoryview:

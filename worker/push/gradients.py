@@ -103,7 +103,9 @@ class GradientPreparer:
             self._freeze([*frozen, *self._buffers] if self._buffers else frozen)
         self._rows_norm = 0.0
         self._factor = np.float32(1)
-        """The factor by which the current gradient was clipped. `_rows_norm` is the norm of its table rows."""
+        """`_factor` is the factor by which the current gradient was clipped. `_rows_norm` is the norm of that
+        gradient's table rows.
+        """
         self.counts = Counts()
         self.accumulated = 0
         """The number of gradients in the accumulated sum."""

@@ -118,7 +118,10 @@ class GroupStep:
         return self._control.release not in (None, self._released)
 
     def next_release(self) -> PushFrame | None:
-        """Return the frame that lets the leader apply its held sums, if it is due and this stream has not sent it."""
+        """Return the frame that lets the leader apply its held sums.
+
+        Return None if no release is due, or if this stream has already sent the frame.
+        """
         release = self._control.release
         if release is None or not self.release_due:
             return None

@@ -68,7 +68,7 @@ class SentByCaller:
     send: Callable[[Description, int], Awaitable[None]]
 
     def __call__(self) -> Mapping[str, Any]:
-        """Make this object callable, so that the client does not try to check its values in advance."""
+        """Always raise. Being callable keeps the client from checking this object's values in advance."""
         raise TypeError("these initial values cannot be read")
 
 

@@ -5,8 +5,8 @@ available earlier, so the leaders return the sums during the backward pass. Thei
 (a hash of the block's new state) instead of weights.
 
 The worker runs the same update as the servers, and uses the result only if the digests match (S20 checked-copies).
-Otherwise it pulls the block and its optimizer state. This check also handles a restart, a lost sum and a recomputed
-sum.
+Otherwise it pulls the block and its optimizer state. The same fallback applies if the worker has restarted, if a sum
+was lost, or if the servers recomputed a sum.
 
 `LocalCopy` and `LocalStep` are used on the client's event loop.
 """
@@ -139,7 +139,7 @@ class LocalStep:
         """The servers' digests of the acknowledged blocks that must be pulled."""
         self._pulled = False
         self.returned = asyncio.Event()
-        """Set when every trained block has its sum, or was applied without returning one."""
+        """Set when every trained block has either received its sum or been applied without one."""
 
     def summed(self, frame: BlockFrame) -> None:
         """Store a returned sum, replacing any earlier sum of that block. Raises ChecksumMismatch."""

@@ -1,11 +1,10 @@
 """The engine for a model that is trained in rounds, as in DiLoCo (E2 roster-first, E6 late-members).
 
-A member is a worker that has joined the model. To contribute, it reports that it is ready until the metadata group
-(group 0) has chosen the round's roster, which is the list of members that take part. A member on the roster pushes its
-contribution. Any other member waits for the weights that the round produces.
+A member is a worker that has joined the model. The roster is the list of members that take part in a round. To
+contribute, a member repeatedly reports that it is ready, until the metadata group (group 0) has chosen the roster. A
+member on the roster pushes its contribution. Any other member waits for the weights that the round produces.
 
 The invariants are:
-
 - A member pushes only after the roster is chosen, and only if it is on that roster.
 - If the roster changes, the member sends the same contribution again.
 - A contribution is applied only to the version of the weights that the member started from.
@@ -46,7 +45,7 @@ from paramserver.worker.types.tensors import Tensors
 SAY_S_MAX = 0.5
 """The longest interval between a contributing member's reports to the metadata group."""
 CUT_OFF_S = 3.0
-"""How long a leader must be unreachable before the member stops reporting ready. It exceeds any election."""
+"""How long a leader must be unreachable before the member stops reporting ready. This is longer than any election."""
 ASK_MS = 1000
 """How long the metadata group may delay its response while a round has no roster."""
 UNEVEN_S = 1.0
@@ -70,8 +69,8 @@ class MemberEngine(Engine):
     """Set when the roster that this member is pushing under may have been replaced."""
     _standing: RoundStatus | None = None
     _pushed: tuple[int, int] = -1, 0
-    """The round and rank of the last push. If that call ended early, the next call uses them to find out whether the
-    push counted.
+    """The round and rank of the last push. If a `contribute` call ends early, the next call uses them to find out
+    whether the push counted.
     """
 
     # --- joining and leaving
@@ -115,7 +114,7 @@ class MemberEngine(Engine):
     async def pull_newest(self, tensors: Tensors, least: int = 0, consistency: Consistency = ANY) -> int:
         """Pull the newest version of all blocks, which is at least `least`, and return that version.
 
-        If some blocks stay one round behind, pull their version instead. The other blocks still keep that version.
+        If some blocks stay one round behind, pull the older version instead. The blocks that are ahead still keep it.
         """
         patience_s = UNEVEN_S + self.model.spec.grace_ms / 1000
         while True:
@@ -168,7 +167,8 @@ class MemberEngine(Engine):
                     return RoundOutcome(self.step, self._counted(step, members), members)
                 view = standing.view
                 if before < 0:
-                    # An earlier roster may be of the same round, and this call may come several rounds later.
+                    # Start the search for this round's rosters several views back. The round may have had earlier
+                    # rosters, and this call may come several rounds after it.
                     before = max(0, view.number - 3 * (1 + max(0, view.first_step - step)))
                 if view.weights and view.first_step == step and self._on(view):
                     if after is not None:
@@ -338,8 +338,8 @@ class MemberEngine(Engine):
 class _Displaced(Exception):
     """This member stalled until its lease expired, and another member now holds its rank.
 
-    Its local steps are discarded. The list of rounds identifies contributors by rank, so it would otherwise credit the
-    wrong member (E7 listed-rounds).
+    The stalled member's local steps are discarded. The list of rounds identifies contributors by rank, so a
+    contribution would be credited to the wrong member (E7 listed-rounds).
     """
 
 

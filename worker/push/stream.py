@@ -89,7 +89,7 @@ class GroupPusher:
         self._reopen = asyncio.Event()
         self._paused = False
         self._resend = False
-        """The leader of the open stream has asked for the unacknowledged blocks again."""
+        """Whether the leader of the open stream has asked for the unacknowledged blocks again."""
         self._answering: Route | None = None
         self._problem = ""
         self._full = False

@@ -1,9 +1,9 @@
 """Uploads a new model's initial values from the processes of a group, each of which sends its share of the blocks.
 
 The first process creates the model and holds the initialization lease, which permits uploading the initial values (M3
-initial-values-once). It finds out whether values are needed only in the middle of the call that opens the model. That
-call therefore runs on a separate thread. Meanwhile, the calling threads of all processes wait together, and upload
-their shares if the call requests them.
+initial-values-once). That process learns whether values are needed only partway through the call that opens the model.
+The opening call therefore runs on a separate thread. Meanwhile, the calling threads of all processes wait together, and
+upload their shares if the opening call requests them.
 """
 
 from __future__ import annotations

@@ -6,8 +6,9 @@ part in the round (E2 roster-first).
 Each process has a share of the model's blocks. It independently reports the member as ready, waits for the roster, and
 pushes its blocks. An exchange can therefore continue during local steps without any collective call.
 
-A process stops reporting once it has finished its share. If another process of the group has died, the reports
-therefore stop altogether. The servers then remove the member from the roster, as they would remove any failed worker.
+A process stops reporting once it has finished its share. So if one process dies, the member's reports stop as soon as
+the surviving processes have finished. The servers then remove the member from the roster, as they would remove any
+failed worker.
 
 The shares may finish an exchange at different rounds. The shares that are behind then pull the newer weights.
 """

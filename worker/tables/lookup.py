@@ -64,8 +64,9 @@ class RowReader(Puller):
     """The highest version that a read of the newest rows has returned. Later reads never return a lower version."""
 
     async def read(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
-        """Read rows. `hashes` has one ascending array per table. There is no timeout, so the caller must cancel the
-        call.
+        """Read rows. `hashes` has one ascending array of key hashes per table.
+
+        There is no timeout, so the caller must cancel the call.
         """
         tables = self._model().spec.tables
         rows = [np.empty((len(keys), table.dim), FLOAT) for table, keys in zip(tables, hashes, strict=True)]
@@ -78,8 +79,8 @@ class RowReader(Puller):
             return LookupResult(rows, min(one.version for one in requests), max(one.age_ms for one in requests))
         least = max(self._seen, want.min_version)
         while True:
-            # Read the newest rows, and then read again at the lowest version from the parts that were ahead. Parts
-            # differ by at most one step, so they usually still have that version.
+            # Read the newest rows of every part. Then reread the parts that were ahead, at the lowest version that any
+            # part returned. Parts differ by at most one step, so they usually still have that version.
             with contextlib.suppress(Gone):
                 await self._ask(requests, replace(want, min_version=least))
                 lowest, age_ms = min(one.version for one in requests), max(one.age_ms for one in requests)

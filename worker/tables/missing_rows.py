@@ -28,8 +28,10 @@ log = logging.getLogger("paramserver")
 
 
 async def check_rows_loaded(spec: ModelSpec, rows: InitialRows, reader: RowReader) -> None:
-    """Check that the initial rows were loaded. If they are missing, raise FailedPrecondition before the model's first
-    step, and only log a warning once training has started.
+    """Check that the initial rows were loaded.
+
+    If they are missing and the model has not had its first step, raise FailedPrecondition. Once training has started,
+    only log a warning.
     """
     model, tables, read = spec.name, spec.tables, partial(reader.read, want=PullTarget(consistency=LINEARIZABLE))
     nothing = [np.empty(0, HASH)] * len(tables)
@@ -37,11 +39,12 @@ async def check_rows_loaded(spec: ModelSpec, rows: InitialRows, reader: RowReade
     for position, table in enumerate(tables):
         given = rows.get(table.name)
         if given is None or (trained and callable(given) and not getattr(given, "from_file", False)):
-            continue  # a restart must not run a function that may read all rows
+            continue  # After a restart, do not call the user's function, because it may read all rows.
         hashes = await run_in_thread(partial(_sample, table, given))
         found = await read([*nothing[:position], hashes, *nothing[position + 1 :]])
         missing = hashes[(found.rows[position] == initial_rows(table, hashes)).all(axis=1)]
-        # Training can evict rows, and can bring some back to an initial value of zero.
+        # A row can look missing although it was loaded. Training can evict it, or can bring it back to an initial value
+        # of zero.
         expired = 0 < table.expire_after_steps <= found.version
         if expired or len(missing) <= (len(hashes) // 2 if found.version and not table.init_scale else 0):
             continue

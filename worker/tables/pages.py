@@ -51,9 +51,9 @@ class PageReader(Puller):
     ) -> AsyncIterator[Page]:
         """Yield the rows of the table with index `table` in ascending hash order, in at least one page.
 
-        `version` must be pinned. An asynchronous model is read by the number of its `pin` instead. With `since`, yield
-        only the changes and evictions from that step on. If `state` is false, omit the optimizer state. Raises Gone if
-        the pin has expired or `since` is too old.
+        `version` must be pinned. For an asynchronous model, pass the pin's number as `pin` instead. With `since`, yield
+        only the changes and evictions from step `since` on. If `state` is false, omit the optimizer state. Raises Gone
+        if the pin has expired or `since` is too old.
         """
         model = self._model()
         spec = model.spec.tables[table]
@@ -110,7 +110,8 @@ class PageReader(Puller):
         return exchange.response
 
     def _candidates(self, group: int, asked: set[str]) -> list[str]:
-        # Each replica sorts the rows that it serves, so one replica serves all pages for as long as it responds.
+        # A replica must sort the rows before it serves them. Keep using the same replica for as long as it responds, so
+        # that the rows are sorted only once.
         candidates = super()._candidates(group, asked)
         return [self._last[group]] if self._last.get(group) in candidates else candidates
 

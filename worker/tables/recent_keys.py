@@ -1,4 +1,4 @@
-"""Lets a push reuse the deduplication of the lookup before it, which usually has the same keys."""
+"""Caches the deduplicated keys of a lookup for the following push, which usually has the same keys."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ("grpc.keepalive_permit_without_calls", 1),
-    # This is shorter than a restarted server needs to become leader, so the client is connected by then.
+    # A restarted server needs longer than this to become leader, so the client has reconnected by then.
     ("grpc.max_reconnect_backoff_ms", 100),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.max_frame_size", (16 << 20) - 1),
@@ -89,7 +89,8 @@ class GrpcNetwork:
     """
 
     def __init__(self, transport: str | None = None, certificates: Certificates | None = None) -> None:
-        # gRPC reads this when the first channel opens. The client's own errors already explain failed handshakes.
+        # Keep gRPC quiet, because the client's own errors already explain failed handshakes. gRPC reads this variable
+        # when the first channel opens.
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
         self._certificates = certificates
         self._channels: dict[str, grpc.aio.Channel] = {}

@@ -196,7 +196,10 @@ class LanePushStream:
     # --- Negotiation
 
     async def _agree(self) -> bytes | None:
-        """Read the server's first reply. If it is an offer, try to open the lane and return None, else return it."""
+        """Read the server's first reply.
+
+        If the reply offers a lane, try to open the lane and return None. Otherwise, return the reply.
+        """
         data = await self._call.read()
         offer = lanes.decode_offer(data) if data is not None else None
         if offer is not None:

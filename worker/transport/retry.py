@@ -80,7 +80,10 @@ def check_timeout(timeout_s: float, what: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class BackoffOptions:
-    """The backoff interval doubles from `first_ms` to `most_ms`. Each delay is a random 50% to 100% of it."""
+    """The limits of a backoff.
+
+    The interval doubles from `first_ms` to `most_ms`. Each delay is a random 50% to 100% of the interval.
+    """
 
     first_ms: float = 10.0
     most_ms: float = 250.0

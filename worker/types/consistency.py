@@ -36,7 +36,10 @@ LINEARIZABLE = Consistency(linearizable=True)
 It costs one round of heartbeats and needs a quorum.
 """
 NEWEST = Consistency(linearizable=True, optional=True)
-"""The default for a handle without a rank (R7 newest-reads)."""
+"""The default for a handle without a rank (R7 newest-reads).
+
+The read is linearizable if a replica can confirm that it is up to date. Otherwise it returns any committed state.
+"""
 
 
 def bounded(age_ms: int) -> Consistency:

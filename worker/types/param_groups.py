@@ -14,8 +14,10 @@ from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.errors import InvalidArgument
 
 ParamGroups: TypeAlias = Sequence[Mapping[str, Any] | OptimizerSpec]
-"""One entry per group. Either all are `{"params": [names], hyperparameter: value, ...}`, or all are optimizers that
-`TensorSpec.group` refers to by index.
+"""One entry per parameter group. All entries must have the same form.
+
+The first form is `{"params": [names], hyperparameter: value, ...}`. The second is an optimizer, to which
+`TensorSpec.group` refers by index.
 """
 Hyperparameters: TypeAlias = Mapping[str, Any] | Sequence[Mapping[str, Any] | OptimizerSpec]
 """`{hyperparameter: value}` for all groups, or one such mapping per group."""

@@ -143,7 +143,7 @@ def ssp(staleness: int = 3) -> Asynchronous:
     """Return the stale synchronous parallel (SSP) training mode: `asp()` with a limit on how far ranks drift apart.
 
     The weights for a rank's step `c` contain the first `c - staleness` steps of every rank. A rank that gets further
-    ahead waits, also for a rank that has not started or has stopped.
+    ahead waits for the slowest rank, even if the slowest rank has not started or has stopped.
 
     Args:
         staleness: How many steps a rank may be ahead of the slowest rank.

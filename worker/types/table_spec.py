@@ -31,13 +31,14 @@ def table(
             log a warning. You can raise the limit later. It is exact below 32,768 rows. A larger table may admit up to
             5% more, because each bucket has headroom.
         admit_after: The number of occurrences, up to 255, at which a key gets a row. Earlier gradients are dropped.
-            The servers count about the last `2 * max_rows` waiting keys, and admit fewer than one in a million early.
+            The servers keep counts for about the last `2 * max_rows` keys that are waiting for a row. Fewer than one
+            key in a million is admitted too early.
         expire_after_steps: Evict a row that this many consecutive steps have not updated. Steps without a gradient
             for the table do not count. By default rows never expire.
         init_scale: Initial values are uniform between `-init_scale` and `init_scale`.
         seed: Determines the initial values, together with the key. The default is derived from the table's name.
         buckets: The number of hash ranges that are spread over the data groups, a power of two up to 256. The default
-            gives each at least 16,384 rows. More buckets need more headroom.
+            gives each bucket at least 16,384 rows. More buckets need more headroom.
 
     Returns:
         The description to pass in `tables=` when you create a model.

@@ -39,7 +39,8 @@ class Tensors(dict[str, Array]):
         self.versions: tuple[int, ...] = ()
         """The version of each requested block. They can differ after a pull with `min_version` or `consistency`."""
         self.clocks: tuple[int, ...] = ()
-        """In asynchronous training, for each rank the number of its steps that all requested blocks contain."""
+        """In asynchronous training, one number per rank: how many of the rank's steps every requested block contains.
+        """
         self.age_ms = 0
         """After a pull with `consistency`, the maximum age of the blocks when they were read, in milliseconds."""
 
