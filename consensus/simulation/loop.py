@@ -19,7 +19,10 @@ from typing import Any
 from paramserver.consensus.simulation.errors import Violated
 
 CLOSING_ROUNDS = 3
-"""How often `close` cancels the remaining tasks. A cancelled task may wait for another task, so once is not enough."""
+"""How many times `close` cancels the remaining tasks.
+
+A cancelled task may wait for another task, so once is not enough.
+"""
 
 
 class _Numbered:

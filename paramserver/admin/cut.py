@@ -96,8 +96,8 @@ class Cut:
 
     def save(self, model: Description, path: Path, timeout_s: float, progress: Progress) -> Saved:
         """Save the model's pinned version, like `Client.save`."""
-        # `_keep` renews all pins through any one pin in `_pins`. Remove this pin first, because the save releases it
-        # before writing the file.
+        # `_keep` renews one pin from `_pins`, which also renews all other pins of the session. The save releases this
+        # model's pin before writing the file, so remove it from `_pins` first. Otherwise, `_keep` could pick it.
         _, pin = self._pins.pop(model.model)
         if model.model in self._owners or isinstance(model.spec.optimizer, Replace):
             # Let `save` take a new pin, because the cut may have pinned the model and its shared state at different

@@ -37,7 +37,10 @@ HEADER_BYTES_MAX = 32_768
 MESSAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + HEADER_BYTES_MAX + 16
 """The maximum size of an encoded frame, for gRPC's receive limit."""
 NEXT_WEIGHTS_PART = 255
-"""The `part` of a checkpoint that holds a block's weights after an unfinished step. It is sent last."""
+"""A special value of `PushFrame.part`, for loading a checkpoint that contains a step that only some blocks had applied.
+
+For each of those blocks, this part holds the weights after that step. It is sent after the block's other parts.
+"""
 SCALARS_MAX = 1 + BLOCK_TENSORS_MAX + RANKS_MAX
 """The most scalars that a block stores alongside its arrays. With parameter groups, it stores a norm and a count per
 tensor. In asynchronous training, it also stores a clock per rank.
@@ -174,8 +177,8 @@ class BlockFrame:
     acknowledged at least `age_ms` before the server read them.
     """
     scalars: tuple[float, ...] = ()
-    """In a pull of a pinned (checkpoint) version, the block's optimizer scalars. In a SUMMED frame for table rows,
-    numbers whose exact sum is the squared norm.
+    """In a pull of a pinned (checkpoint) version, the block's optimizer scalars. In a SUMMED frame for the rows of an
+    embedding table, these are instead partial sums that add up exactly to the squared norm of the mean gradient.
     """
     payload: memoryview | bytes = b""
     norm: float = NO_NORM
@@ -191,7 +194,10 @@ class BlockFrame:
     warnings: tuple[str, ...] = ()
     """Warnings about this group's tables, for the worker to log."""
     returns_sums: bool = False
-    """In STREAM_OPEN, whether the leader supports `Hello.want_sums`. The fields below are for streams that set it."""
+    """In STREAM_OPEN, whether the leader supports `Hello.want_sums`.
+
+    The fields below apply only to streams whose hello frame sets `want_sums`.
+    """
     divisor: int = 0
     """In SUMMED, the number by which the sum is divided to get the mean gradient."""
     absent: int = 0

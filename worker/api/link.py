@@ -32,8 +32,8 @@ from paramserver.worker.types.tensors import Tensors
 class Link:
     """Moves a model's weights to a GPU and its gradients back. It also works with NumPy.
 
-    A link keeps one gradient and one copy of the weights on the device and in page-locked host memory. It is not
-    thread-safe and has no asyncio version.
+    A link keeps buffers for the model's full gradient and for its weights. Each buffer exists both on the device and in
+    page-locked host memory. A link is not thread-safe and has no asyncio version.
 
     Examples:
         ```python

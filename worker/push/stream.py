@@ -94,7 +94,10 @@ class GroupPusher:
         self._problem = ""
         self._full = False
         self.holds = False
-        """Whether the current leader can hold a sum until the ranks release it. Older servers cannot."""
+        """Whether the current leader can delay applying the summed gradient until the ranks send RELEASE.
+
+        Gradient clipping, for example, needs this delay. Older servers do not support it.
+        """
 
     # --- for the owner
 

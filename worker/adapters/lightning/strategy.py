@@ -302,7 +302,9 @@ class ParamServerStrategy(ParallelStrategy):
     # --- collective operations
 
     def barrier(self, name: str | None = None) -> None:
-        """Wait until every rank has reached this call at least once, possibly before a restart.
+        """Wait until every rank has reached this call.
+
+        The servers record each rank's arrival, so a restarted rank does not wait again at a barrier that it has passed.
 
         Args:
             name: Lightning's name for the barrier.
