@@ -59,7 +59,7 @@ class Assembly:
     Other arguments are described in `Hosting`, `CatalogueLeader`, `DataService` and `AdminService`.
 
     Args:
-        members: Returns the nodes whose data directories this node knows.
+        members: Returns a record of each node whose address and data directory UUID are known to this node.
         save: Durably stores the list of nodes and groups that the metadata group sent.
         on_alarm: Called with the text of each alarm.
         on_leading: Called with (group, term) when this node starts to lead a group.

@@ -33,7 +33,7 @@ class ImportedRows:
     keys: Keys
     weights: FileArray
     from_file: ClassVar[bool] = True
-    """Tells the loader that reading the first rows again is cheap."""
+    """Lets the check for missing rows call this object after a restart, because rereading the first rows is cheap."""
 
     def __call__(self) -> Iterator[tuple[Keys, Flat]]:
         size = max(1, PAGE_BYTES // (16 + 4 * self.weights.shape[1]))

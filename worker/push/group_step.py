@@ -193,7 +193,7 @@ class GroupStep:
         """Handle a response, and return whether it acknowledged a block. Responses to other steps are ignored.
 
         Raises:
-            StepPassed: The block has already had a later step.
+            StepPassed: The servers have already applied a later step to the block.
             ProtocolError: A correct server would not send this response.
         """
         if frame.step != self.step or frame.status in (BlockStatus.STREAM_OPEN, BlockStatus.RELEASED):

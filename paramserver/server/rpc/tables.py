@@ -169,7 +169,8 @@ async def load_rows(
     if len(command.page) > PAGE_BYTES_MAX:
         raise invalid("page", f"at most {PAGE_BYTES_MAX} bytes", len(command.page), reason=Reason.TOO_LARGE)
     leader = leader_for(request.cluster, request.group, command.model)
-    # Older releases cannot apply this command. A model with tables proves that every replica supports it.
+    # Older releases cannot apply this command. A model with tables can exist only if every replica supports the
+    # command, so check that the model has tables.
     if not isinstance(leader.serving(command.model, command.generation).shard, TableShard):
         raise invalid("model", "a model with tables", "one without")
     await commit(leader, command)

@@ -17,7 +17,10 @@ Wake: TypeAlias = Callable[[], None]
 
 
 class PushPositions:
-    """Each rank's place in the training loop, inferred from its pushes. A rank never joins an earlier gather."""
+    """Each rank's place in the training loop, inferred from its pushes.
+
+    A rank never joins a gather that comes before its current place.
+    """
 
     def __init__(self) -> None:
         self._orders: dict[int, Order] = {}

@@ -103,9 +103,10 @@ class ShardInfo:
         return Codec.FP32 if self.layout.holds_buffers(block) else codec
 
     def stages(self, block: int) -> bool:
-        """Return whether the block's sum is logged while the ranks still hold it back (see `staging.py`).
+        """Return whether the leader logs the block's sum before the ranks release the step (see `staging.py`).
 
-        This is limited to striped models, because every server that can store such a model also supports staging.
+        Older servers do not support staging. It is therefore used only for striped models, which those servers cannot
+        store.
         """
         return bool(self.create.stride) and block < self.layout.trained_blocks
 
@@ -226,7 +227,10 @@ class PinnedBlock:
 
 @dataclass(frozen=True, slots=True)
 class Staged:
-    """A logged sum that waits for `ApplyStaged`. `command` refers to the bytes of its log entry, `payload`."""
+    """A logged sum that waits for `ApplyStaged`.
+
+    `payload` holds the bytes of the log entry. `command` is decoded from those bytes and shares their memory.
+    """
 
     command: UpdateBlock
     payload: memoryview
@@ -254,7 +258,9 @@ class Shard:
         the CPU cache. The event loop replaces this set, which does not affect the replicated state.
         """
         self.values: RankValues = NO_VALUES
-        """Gathers and tracked state, which any thread may read. Only the shard with the model's first block has any."""
+        """Small values that the ranks replicate in addition to gradients (see `rank_values.py`). Any thread may read
+        them. Only the shard with the model's first block stores such values.
+        """
         self._optimizer = info.create.spec.optimizer
 
     @property

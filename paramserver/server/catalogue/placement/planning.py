@@ -431,7 +431,7 @@ def one_at_a_time(placement: Placement, group: GroupId) -> None:
 
 
 def nothing_arrives(placement: Placement, number: NodeId) -> None:
-    """Raise `Refusal` if a replica is moving to this node. The node would then not be empty after a drain."""
+    """Raise `Refusal` if a replica is moving to this node, because that replica would remain after a drain."""
     for move in placement.moves.values():
         if move.to_node == number and not move.cancelled:
             one_at_a_time(placement, move.group)
