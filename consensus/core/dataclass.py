@@ -16,7 +16,9 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 ENFORCE_FROZEN = False
-"""Tests set this before their other imports. It applies to classes that are defined afterwards."""
+"""Makes frozen instances reject assignments. It affects only classes that are defined after it is set, so tests set it
+before their other imports.
+"""
 
 if TYPE_CHECKING:
     from dataclasses import dataclass as dataclass

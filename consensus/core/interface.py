@@ -61,10 +61,10 @@ class Entry:
     stored_bytes: int = 0
 
     def left_out(self) -> Entry:
-        """Return this entry with a command's payload removed.
+        """Return a copy of this entry without its payload if the entry is a command. Other kinds keep their payloads.
 
-        The result does not refer to the receive buffer, which may hold other payloads. Even an empty `memoryview` would
-        keep that buffer in memory.
+        A payload may be a view into a receive buffer that also holds other payloads. Even an empty `memoryview` would
+        keep that buffer in memory, so the result never refers to the buffer.
         """
         if self.kind is not EntryKind.NORMAL or not len(self.payload):
             if isinstance(self.payload, bytes):
@@ -179,7 +179,10 @@ class VoteResponse(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppendRequest(Message):
-    """The entries that follow (`previous_index`, `previous_term`). An empty request probes or announces a commit."""
+    """Carries the entries that follow (`previous_index`, `previous_term`).
+
+    A request without entries either probes where the two logs match or announces a new commit index.
+    """
 
     previous_index: int
     previous_term: int
@@ -225,7 +228,7 @@ class Fetch(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Suffix(AppendRequest):
-    """The response to a `Fetch`. Hosts send it like any append request, but its sender does not lead."""
+    """An acceptor's response to a `Fetch`. Hosts send it like any append request, but its sender is not the leader."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -164,7 +164,8 @@ class SafetyChecker:
         for index in range(status.last_index + 1, seen.last_index + 1):
             terms.pop(index, None)
         seen.last_index = status.last_index
-        # Scan backwards to the first entry seen before. If an earlier entry had changed, that entry would differ too.
+        # Scan backwards, and stop at an entry that is unchanged since the last check. By log matching, all entries
+        # before an unchanged entry are unchanged too.
         for index in range(status.last_index, status.first_index - 1, -1):
             entry = replica.entry(index)
             if entry is None:

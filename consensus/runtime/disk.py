@@ -28,7 +28,8 @@ def problem_of_disk(recovered: RecoveredGroup | None, *, damage: str) -> str:
     `damage` is `Recovery.damage`, which describes corruption that cannot be attributed to specific groups.
     """
     if recovered is None:
-        return damage  # The log has no record of this replica, but the lost part may have held its vote.
+        # The log has no record of this replica. If part of the log is corrupt, that part may have held its vote.
+        return damage
     return recovered.damage if recovered.hard_state_lost else ""
 
 

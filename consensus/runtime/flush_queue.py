@@ -104,7 +104,7 @@ class DeferredSync:
         self.bytes = 0
         """The payload bytes that have been reported but not yet synced."""
         self._promised: dict[GroupId, tuple[int, int]] = {}
-        """The last term and vote that each group has synced since the server started."""
+        """The (term, vote) that each group synced most recently. It covers only syncs since the server started."""
 
     def may_follow(self, appends: Iterable[GroupAppend]) -> bool:
         """Return whether this flush may be reported as soon as it is written, with the sync following later.
@@ -132,7 +132,7 @@ class DeferredSync:
         This also records the term and vote, in order to detect the next change to them.
         """
         if append.tombstone or append.create:
-            # The recorded term and vote belonged to the group's previous replica on this node.
+            # The replica is being deleted or created, so any recorded term and vote belong to the group's old replica.
             self._promised.pop(append.group, None)
         state, known = append.hard_state, self._promised.get(append.group)
         if state is not None:

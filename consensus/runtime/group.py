@@ -207,7 +207,7 @@ class GroupHandle:
                 self._snapshots.want()
 
     def _refused_distrusted(self, core: Core) -> Refused:
-        """Build the rejection for a replica that cannot serve or propose because its state is incorrect."""
+        """Build the rejection for a request that arrives while this replica's state is known to be incorrect."""
         status = core.status()
         leader = 0 if status.leader == self.replica else status.leader
         return Refused(leader, status.term, reason=self._not_to_be_trusted())
@@ -428,7 +428,8 @@ class GroupHandle:
         elif isinstance(message, SnapshotAnswer):
             snapshots.handle_answer(message)
         elif isinstance(message, SnapshotOffer | NodeHeartbeat | NodeHeartbeatAnswer):
-            # Offers are local messages to a node's own core, and node heartbeats are not addressed to a group.
+            # A peer must not send these messages to a group. A snapshot offer passes only from a node to its own core,
+            # and node heartbeats are addressed to the node as a whole.
             self._services.dropped["not_for_a_group"] += 1
         elif isinstance(message, SnapshotRequest):
             snapshots.handle_request(message)
@@ -523,7 +524,8 @@ class GroupHandle:
         leader = (self.replica if leads else status.leader, status.term)
         if leader != self._leader:
             if status.term != self._leader[1] and self._snapshots is not None:
-                # Under Paxos, an acceptor may send a snapshot only during the ballot that it has promised.
+                # The term changed, so stop any snapshot transfer. Under Paxos, an acceptor that is not the leader can
+                # also send a snapshot, but only during the ballot (term) that it has promised.
                 self._snapshots.sender.stop()
             self._leader = leader
             self._listener.leader_changed(*leader)
@@ -591,7 +593,11 @@ class GroupHandle:
             self._mark()
 
     def _apply(self, entries: tuple[Entry, ...] = ()) -> None:
-        """Apply the entries in one job on the apply thread. A call without entries resumes postponed entries."""
+        """Apply the entries in one job on the apply thread.
+
+        Applying can be postponed, for example while a snapshot is being written. Call this without entries to resume
+        it.
+        """
         self._backlog.add(entries)
         self._services.run(APPLY_THREAD, lambda: self._machine.apply(entries), self._applied)
 

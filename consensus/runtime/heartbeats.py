@@ -115,9 +115,11 @@ class _Pair:
         self.followed = QuiescentGroups()
         """The sleeping groups that the other node leads and that have a replica on this node."""
         self.replicas = _Watch()
-        """The time without heartbeat responses, for the groups in `led`."""
+        """Measures how long the other node has not responded to heartbeats. If it is too long, the groups in `led`
+        wake.
+        """
         self.leader = _Watch()
-        """The time without heartbeats, for the groups in `followed`."""
+        """Measures how long the other node has sent no heartbeat. If it is too long, the groups in `followed` wake."""
         self.since_ms = 0
         """The time since the last heartbeat was sent to the other node."""
         self.list_next = False
@@ -325,9 +327,9 @@ class Heartbeats:
 
 
 def _split(envelopes: Sequence[Envelope], kind: type) -> tuple[list[Envelope], list[Envelope]]:
-    """Split the envelopes into those to combine into rows and the rest.
+    """Return the envelopes that can be combined into one node-level message (its *rows*), and the remaining envelopes.
 
-    The rows are the messages of type `kind`, limited to one per group and `ROWS_MAX` in total.
+    Only messages of type `kind` become rows, with at most one row per group and `ROWS_MAX` rows in total.
     """
     rows: dict[GroupId, Envelope] = {}
     rest: list[Envelope] = []

@@ -53,7 +53,7 @@ class AppliedBatch:
     """The index and log size in bytes of each applied entry."""
     state_bytes: int
     waits: bool = False
-    """Whether further entries are waiting for the snapshot in progress to release memory."""
+    """Whether applying has paused because the next entry would exceed the memory budget of the snapshot in progress."""
 
 
 @dataclass(frozen=True, slots=True)

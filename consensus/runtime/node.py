@@ -157,9 +157,9 @@ class NodeRuntime:
 
     @property
     def creations(self) -> Mapping[GroupId, Creation]:
-        """The replicas that `create_replica` created before the last restart and that have not been added yet.
+        """The creation records that recovery found in the log, for the replicas that have not been added yet.
 
-        The caller must pass each of these replicas to `add_group`.
+        `create_replica` wrote these records before the last restart. The caller must pass each replica to `add_group`.
         """
         return {group: found.create for group, found in self._recovered.items() if found.create is not None}
 
@@ -270,7 +270,8 @@ class NodeRuntime:
                 done(Refused(0, 0, reason=problem or "this node is not running"))
                 return
             if any(deleted == group for deleted, _ in self._deleting):
-                # The deletion removes all files of the group, which would include those of the new replica.
+                # An old replica of this group is still being deleted. That deletion removes all files of the group, so
+                # it would also remove the new replica's files.
                 done(Refused(0, 0, busy=True, reason="a replica of the group is being deleted"))
                 return
             self._creating[group] = (replica, done)
@@ -341,8 +342,9 @@ class NodeRuntime:
             self._woke(group)
         found = self._recovered.pop(group, None)
         if found is not None and owner_unknown(found) and replica != self.node:
-            # The log may have belonged to this node's initial replica, so write a tombstone for that replica too. If it
-            # restarted without its log, it could vote twice in one term (I1 replica-identity).
+            # Corruption hides which replica owned the log, so the owner may have been this node's initial replica of
+            # the group. Write a tombstone for that replica too. Otherwise it could restart without its log and vote
+            # twice in one term (I1 replica-identity).
             self._tombstones.add((group, self.node))
             self._writer.submit(GroupAppend(group=group, tombstone=self.node), lambda: None)
         self._entomb(group, replica, done, thread)

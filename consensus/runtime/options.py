@@ -34,8 +34,9 @@ class RuntimeOptions:
     asleep_heartbeat_ms: int = 100
     """The heartbeat interval between two nodes when all groups that they share are quiescent (idle).
 
-    These heartbeats are the main cost of idle groups. A longer interval is cheaper but less tolerant. At 150 ms, a
-    pause of 180 ms on one node would wake all the groups that it shares.
+    These heartbeats are the main cost of idle groups. A longer interval is cheaper, but a short pause is then more
+    easily mistaken for a failure. With an interval of 150 ms, a node that paused for 180 ms would wake all the groups
+    that it shares with other nodes.
     """
     tick_ms: int = 10
     """The interval between calls to `NodeRuntime.tick`."""
@@ -124,7 +125,8 @@ class RuntimeOptions:
     transfer_keep_bytes_max: int = 256 * MIB
     """The amount of log to keep for a follower that is receiving a snapshot.
 
-    A follower that needs more gets another snapshot.
+    The follower needs the entries after that snapshot to catch up. If they exceed this limit, they are released, and
+    the follower gets another snapshot.
     """
     keep_transfer_multiple: int = 2
     """For a large snapshot, `transfer_keep_bytes_max` is raised to this multiple of the snapshot's size.

@@ -24,10 +24,10 @@ BACK_OFF_MAX = 5
 
 @dataclass(slots=True)
 class _Watched:
-    """A group that this node leads but whose preferred leader is elsewhere.
+    """A group that this node leads but whose preferred leader is on another node.
 
-    `well_since_ms` is the time since which the preferred voter has been fit to lead. `committed` is the commit index at
-    the last check.
+    The preferred voter has been connected and caught up since `well_since_ms`. `committed` is the commit index at the
+    last check.
     """
 
     well_since_ms: int

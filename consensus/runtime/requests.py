@@ -128,7 +128,9 @@ class _Change:
     """The term in which the change was requested."""
     term: int
     index: int
-    """The index of the entry that starts the change, or of the current configuration if that already matches."""
+    """The index of the entry that starts the change. If the group already had the requested members, this is the index
+    of the current configuration.
+    """
     done: MembershipDone
 
 

@@ -76,8 +76,8 @@ class ReplicaStartup:
         self._started = True
         snapshot = self._recovered.snapshot if self._recovered is not None else None
         if snapshot is None:
-            # Without a snapshot, the state is recomputed from the log. Remove any mark that an earlier state was
-            # incorrect.
+            # An earlier run may have marked this replica's state on disk as incorrect. Without a snapshot, the state is
+            # recomputed from the log, so that mark no longer applies. Remove it.
             snapshots = self._run(None)
             if snapshots is not None:
                 snapshots.rebuild.recorded()

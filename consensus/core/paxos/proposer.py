@@ -114,7 +114,8 @@ class Proposer(Election):
     def campaign(self) -> None:
         self._proposer_alive = False
         if self._state.role is Role.CANDIDATE:
-            # Otherwise a replica that may no longer campaign would remain a candidate.
+            # This candidate timed out. Step down first, because `super().campaign()` leaves the role unchanged if this
+            # replica may no longer campaign.
             self.become_follower(self._state.term, 0)
         super().campaign()
 
@@ -171,7 +172,7 @@ class Proposer(Election):
         recovery = self._recovery
         if recovery is not None and promise.sender == recovery.promise.sender:
             if promise.granted and recovery.is_source(promise):
-                self._restart_timer()  # The timer expires only if the donor falls silent.
+                self._restart_timer()  # The donor is still responding, so postpone the election timeout.
                 if promise.sending_snapshot:
                     recovery.stalled_ms = 0
             else:

@@ -63,7 +63,8 @@ class LogRecovery:
             return
         self._wait_ms = self._retry_ms
         self._retry_ms = min(2 * self._retry_ms, 4 * state.config.election_timeout_ms)
-        # The donor's log also has every committed entry, and this replica compacts only committed entries.
+        # Never ask for entries at or below the commit index, because the two logs agree on committed entries. This also
+        # avoids compacted positions, because this replica compacts only committed entries.
         self._index = max(self._index, self._commit.index)
         self._durability.send(
             Fetch(

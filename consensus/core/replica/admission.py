@@ -39,7 +39,8 @@ _OF_A_LEADER_OR_CANDIDATE = (
     Fetch,
     Heartbeat,
     Prepare,
-    # While a proposer fetches entries, it can briefly use a configuration that does not contain the sender yet.
+    # A promise may also come from an apparent non-member. While a proposer fetches entries, it can briefly use a
+    # configuration that does not contain the promising acceptor yet.
     Promise,
     ReadResponse,
     RejoinResponse,
@@ -135,7 +136,10 @@ def _append_refusal(request: AppendRequest) -> str:
 
 
 def _is_configuration(entry: Entry) -> bool:
-    """Return whether the payload decodes. A configuration takes effect when appended, so this is checked first."""
+    """Return whether the payload is a valid configuration.
+
+    A configuration takes effect as soon as it is appended, so it must be checked before it enters the log.
+    """
     try:
         decode_configuration(entry.payload)
     except ValueError:

@@ -38,10 +38,11 @@ class RaftConfig:
     An ordinary failover therefore fetches no entries. With 0, an older log is never a reason to reject.
     """
     announce_ms: int = 0
-    """A peer that receives no new entries is told of a commit at the first tick after this delay.
+    """The delay before the leader announces a commit to a peer when it has no new entries to send to that peer.
 
-    0 announces immediately, which costs two extra messages per commit and peer while few commands are in flight.
-    Heartbeats also carry the commit index. The delay is longer after a stream of entries (`replication.STREAK`).
+    The announcement is sent at the first tick after the delay. 0 announces immediately, which costs two extra messages
+    per commit and peer while few commands are in flight. Heartbeats also carry the commit index. The delay is longer
+    after a stream of entries (`replication.STREAK`).
     """
     nudge_ms: int = 150
     """When a peer has not answered for this long, the leader sends an empty request after the last entry it sent, to

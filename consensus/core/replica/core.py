@@ -435,8 +435,10 @@ class ReplicaCore(ABC, Generic[E]):
         self._unload()
 
     def _unload(self) -> None:
-        """Drop the payload of applied entries from memory, except those that a leader is about to send. The log on disk
-        keeps them."""
+        """Drop the payloads of applied entries from memory. The log on disk keeps them.
+
+        A leader keeps the newest payloads in memory if it still has to send them to a peer.
+        """
         log, up_to = self._log, self._commit.applied
         if up_to <= log.unloaded:
             return

@@ -70,7 +70,7 @@ class Election(ABC):
         self._leadership_confirmed = leadership_confirmed
         self._may_lead = may_lead
         self._transferred = False
-        """The leader told this candidate to campaign (dissertation section 3.10)."""
+        """True if this replica is campaigning because the leader told it to take over (dissertation section 3.10)."""
         self._votes_received: set[ReplicaId] = set()
         self._refused: set[ReplicaId] = set()
         self._closed: set[ReplicaId] = set()
@@ -141,7 +141,8 @@ class Election(ABC):
         if lately or self._lost != leader or leader not in self._closed:
             self._lost = 0
         else:
-            # The connection is still closed: campaign soon, unless more messages come.
+            # This message may have been sent before the leader's connection closed, and the connection is still closed.
+            # Campaign soon, unless more messages arrive.
             self._deadline_ms = min(self._deadline_ms, max(self._state.config.hint_retry_ms_min, self._hint_ms(leader)))
 
     def connection(self, replica: ReplicaId, *, closed: bool) -> None:
@@ -168,7 +169,10 @@ class Election(ABC):
         return self._state.membership.place(without=lost) * self._state.config.hint_delay_ms
 
     def _hurried(self) -> bool:
-        """Return whether campaigns use the short delays that follow a closed connection, and may therefore overlap."""
+        """Return whether the leader was lost recently and its connection is still closed.
+
+        Replicas then campaign after short delays, so their campaigns may overlap.
+        """
         return self._lost in self._closed and self._silence_ms < self._state.config.election_timeout_ms
 
     def _hurry(self, delay_ms: int) -> None:
@@ -353,9 +357,10 @@ class Election(ABC):
         self._answer(request, granted=granted)
 
     def _protects_candidate(self, request: VoteRequest) -> bool:
-        """Return whether the candidate that this replica just voted for may still win.
+        """Return whether this replica recently voted for another candidate than the sender, and that candidate may win.
 
-        A rival that campaigns early would depose the winner, and then lose because it lacks the winner's first entry.
+        The sender's pre-vote is then rejected. Otherwise the sender could depose the winner with a higher term, and
+        then lose the election because it lacks the winner's first entry.
         """
         state = self._state
         if not self._hurried() or state.term == self._lost_term:

@@ -60,7 +60,8 @@ class Follower:
         entries = request.entries
         end = request.previous_index + len(entries)
         if request.previous_index < log.base_index:
-            # Entries that were compacted away here are committed, so the leader's log has the same ones.
+            # The request starts in the compacted part of this log. Compacted entries are committed and therefore match
+            # the leader's entries, so skip them.
             skipped = log.base_index - request.previous_index
             entries = entries[skipped:]
             end = max(end, log.base_index)
@@ -71,7 +72,8 @@ class Follower:
             self._state.drop("follower_full")
             return
         log.merge(entries, commit_index=self._commit.index)
-        # The leader has every committed entry (leader completeness), so even a short request verifies all of these.
+        # The leader has every committed entry (leader completeness). This log is therefore verified up to its own
+        # commit index, even if the request ends before that index.
         self.verified = max(self.verified, end, min(self._commit.index, log.last_index))
         self._commit.advance_to(min(request.commit, self.verified))
         self._owed = True
@@ -140,7 +142,8 @@ class Follower:
             return False
         if meta.index > self._commit.index:
             if state.log.term(meta.index) == meta.term:
-                # The log holds these entries already: now they are known to be committed.
+                # The log already holds the entries that the snapshot covers. The snapshot proves that they are
+                # committed.
                 self._commit.advance_to(meta.index)
             else:
                 state.log.restore(meta, commit_index=self._commit.index)

@@ -88,14 +88,17 @@ class Log:
         if kept and kept[-1].index < self.base_index:
             kept = []  # The snapshot covers all entries.
         if kept and kept[0].index <= self.base_index:
-            # Entries below the snapshot were kept for slow followers. The first one becomes the base.
+            # The log still has entries that the snapshot covers, which were kept for slow followers. The first of these
+            # entries becomes the base.
             self.base_index, self.base_term = kept[0].index, kept[0].term
             del kept[0]
         if not follow_on(kept, previous_index=self.base_index, previous_term=self.base_term):
             raise InvariantViolated(f"recovered entries do not follow ({self.base_index}, {self.base_term}) in order")
         self._entries: list[Entry] = []
         self._ends = [0]
-        """Payload bytes before each entry, and after the last one, counted from an arbitrary origin."""
+        """Running totals of payload bytes, from an arbitrary origin. `_ends[i]` is the total before `_entries[i]`, and
+        the last item is the total after the last entry.
+        """
         self._extend(kept)
         if snapshot is not None and self.term(snapshot.index) != snapshot.term:
             raise InvariantViolated(f"recovered log disagrees with its snapshot at index {snapshot.index}")

@@ -163,7 +163,8 @@ class Progress:
             while self.window and self.window[0][0] <= index:
                 self.window_bytes -= self.window.popleft()[1]
         if self.state is ProgressState.REPLICATE:
-            # A delayed response to a request sent before the probe can move `match_index` to `next_index` or beyond.
+            # The peer may respond late to a request that was sent before the last probe. That response can raise
+            # `match_index` to `next_index` or beyond, so `next_index` must move up too.
             self.next_index = max(self.next_index, self.match_index + 1)
         elif self.state is ProgressState.PROBE and self.match_index >= self.next_index - 1 and (probed or news):
             self._replicate()

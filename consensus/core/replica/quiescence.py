@@ -71,9 +71,12 @@ class Quiescence:
         self.asleep = False
         self._idle_ms = 0
         self._round = 0
-        """The first (at a leader) or last (at a follower) heartbeat round that announced the sleep, or 0."""
+        """A heartbeat round that announced the sleep, or 0. A leader stores the first such round, and a follower stores
+        the latest.
+        """
         self._wake_round = 0
-        """The heartbeat round that a quorum must respond to after this leader woke, or 0 once leadership is confirmed.
+        """After this leader wakes, a quorum must respond to this heartbeat round to confirm that it still leads. The
+        value is 0 when no confirmation is pending.
         """
         self._replication.quiesce = False
 

@@ -176,7 +176,8 @@ class Reconfiguration:
         for replica in self._replication.drop_removed():
             self.tell(replica)
         if not membership.votes():
-            # Tell the next leader that this configuration is committed.
+            # This leader is no longer a voter and is about to retire. Send a heartbeat first, so that the next leader
+            # knows that this configuration is committed.
             self._replication.heartbeat()
             self._on_retired()
 

@@ -71,7 +71,7 @@ class Rejoin:
         state = self._state
         if state.forgetful and self._clearing and self._clearing <= number:
             state.forgetful = False
-            # Tell the leader at once.
+            # Respond immediately, so that the leader starts counting this replica towards quorums again.
             self._follower.owe_answer()
 
     # --- at the leader ----------------------------------------------------------------------------------------------

@@ -37,10 +37,14 @@ from paramserver.consensus.core.replica.state import ReplicaState
 
 STREAK = 16
 STREAK_ANNOUNCE_MS = 25
-"""An announcement is an empty request that only tells a peer the commit index. It costs almost as much as a small
-entry. After `STREAK` announcements, the leader therefore waits this much longer, so that a new entry can carry the
-commit index instead. If the longer wait expires, the count restarts. A client that reads from a follower between writes
-thus sees the longer wait only once per streak.
+"""Limits on how often the leader announces commits to a peer.
+
+An announcement is an empty request that only tells the peer the commit index. It costs almost as much as a small entry.
+After `STREAK` announcements, the leader therefore delays the next announcement by an extra `STREAK_ANNOUNCE_MS`, so
+that a new entry can carry the commit index instead.
+
+If no entry arrives during that delay, the leader sends the announcement and restarts the count. A client that reads
+from a follower between writes thus sees the extra delay only once per `STREAK` announcements.
 """
 
 
@@ -205,7 +209,8 @@ class Replication:
         if due:
             self._heartbeat_elapsed_ms %= config.heartbeat_ms
         if due if beat is None else beat:
-            # Skipping a heartbeat can leave a peer without messages for two intervals, so skip only if they are short.
+            # If a heartbeat is skipped, the peer may receive nothing for two heartbeat intervals. The leader therefore
+            # skips heartbeats only if the interval is short compared with the election timeout.
             rare = 4 * config.heartbeat_ms > config.election_timeout_ms
             self.heartbeat(to_all=awaited or self.quiesce or rare)
 
@@ -251,7 +256,8 @@ class Replication:
         """Send a silent peer an empty request that follows all entries in flight. The response reveals any loss."""
         progress.quiet_ms = 0
         if self._state.log.term(progress.next_index - 1) is None:
-            # The entry that the request would follow was compacted away.
+            # The empty request must name the last entry that was sent, but that entry has been compacted. Go back to
+            # probing instead.
             progress.probe(progress.match_index + 1)
             self._due = True
             return
@@ -297,12 +303,14 @@ class Replication:
             return None
         progress = self.progress.get(answer.sender)
         if progress is None:
-            # The sender is leaving the group, and an earlier leader stopped replicating to it.
+            # The sender is being removed from the group. Replication to it ended under an earlier leader, so this
+            # leader does not track its progress.
             self._state.drop("not_served")
             return None
         if progress.record_answer(forgetful=answer.forgetful):
             self.count()
-            # Counting may have committed a configuration without this leader, which then stepped down.
+            # `count` may have committed a configuration that removes this leader. If the leader then stepped down, it
+            # no longer tracks any peer, so look up the progress again.
             return self.progress.get(answer.sender)
         return progress
 
@@ -350,7 +358,10 @@ class Replication:
             self._due = True
 
     def doubted(self, replica: ReplicaId) -> None:
-        """Record that the peer may suspect this leader has failed until it gets a heartbeat (C2 closed-connection)."""
+        """Record that the peer may suspect that this leader has failed (C2 closed-connection).
+
+        Only a heartbeat clears the suspicion, so the peer's next heartbeat must not be skipped.
+        """
         progress = self.progress.get(replica)
         if progress is not None:
             progress.doubted_round = self.round

@@ -1,6 +1,7 @@
 """Handle outdated messages, which come from an earlier term or an earlier incarnation (process run) of the sender.
 
-A member's latest incarnation is never forgotten, however many non-members send messages (C4 incarnations).
+To recognize an earlier incarnation, a replica remembers each sender's latest incarnation. When this table is full, only
+non-members are dropped from it, so a member's incarnation is never forgotten (C4 incarnations).
 """
 
 from __future__ import annotations

@@ -71,9 +71,13 @@ class Transfer:
     def stop(self) -> None:
         """Reset the state when leadership begins or ends."""
         self._tried = False
-        """A transfer was tried because the disk stalled."""
+        """True if this leader has already tried to transfer leadership during the current disk stall."""
         self._attempts: Counter[ReplicaId] = Counter()
-        """How often `to_best` chose each voter. A voter that cannot lead silently ignores `CampaignNow`."""
+        """The number of times that `to_best` chose each voter.
+
+        A voter that cannot lead ignores `CampaignNow` without responding, so `to_best` uses these counts to try a
+        different voter next.
+        """
         self._end()
 
     def _end(self) -> None:

@@ -171,15 +171,15 @@ class SnapshotManager:
     def handle_chunk(self, message: SnapshotChunk) -> None:
         status, configuration = self._core.status(), self._configuration()
         known = members_of(configuration)
-        # Accept an unknown sender whose ID is newer than this replica's configuration, because it may be a leader that
-        # joined recently. An unknown sender with an older ID is not a member.
+        # The sender may be missing from this replica's configuration. If its ID is too new for that configuration, it
+        # may be a leader that joined recently, so accept it. If its ID is older, it is not a member.
         stranger = message.sender not in known and message.sender < next_replica_of(configuration)
         if message.to != self._replica or message.sender == self._replica or stranger:
             self._services.dropped["snapshot_chunk_from_stranger"] += 1
             return
         if message.term != status.term or status.leader not in (0, message.sender):
-            # The sender is either an old leader, or a new leader that this replica does not know yet. A new leader's
-            # heartbeat will arrive before the chunk is resent.
+            # The sender is either an old leader, or a new leader that this replica does not know yet. Dropping the
+            # chunk is safe. A new leader resends it, and by then its heartbeat will have arrived.
             self._services.dropped["snapshot_chunk_of_another_term"] += 1
             return
         if self.rebuild.has_arrived:
@@ -198,7 +198,8 @@ class SnapshotManager:
         if not self.rebuild.wants(meta):
             self._core.step(offer)  # The core responds to the leader once the snapshot's record is durable.
         elif self.rebuild.arrived(offer):
-            # This replica's log is complete, so the sender does not need to wait until the state is loaded.
+            # The snapshot only replaces an incorrect state, and this replica's log is complete. The sender therefore
+            # does not need to keep anything for this replica while the snapshot loads.
             self._say_held(chunk, installed=True)
 
     def _say_held(self, chunk: SnapshotChunk, *, installed: bool) -> None:

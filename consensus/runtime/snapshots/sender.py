@@ -53,9 +53,10 @@ class _Transfer:
     chunks: Iterator[memoryview]
     """An iterator over the content from `read_bytes` onwards. Only the files thread advances it."""
     asked: bool = False
-    """Whether the peer requested the snapshot although the peer's log is complete.
+    """Whether the peer requested the snapshot to replace an incorrect state.
 
-    The peer's match index then shows nothing about the transfer, so only the peer's response can confirm success.
+    Such a peer has a complete log, so its match index shows nothing about the transfer. Only the peer's response can
+    confirm success.
     """
     started: bool = False
     ended: bool = False
@@ -143,9 +144,10 @@ class SnapshotSender:
             return
         meta = self._newest()
         if meta is None or self._held_back or replica in self._away:
-            # The transfer cannot start now. No snapshot is available while this replica is still installing a snapshot
-            # itself. A disconnected peer gets no transfer, because the transfer would keep log entries from being
-            # released. The core retries when the peer responds to a heartbeat.
+            # The transfer cannot start now, for one of three reasons. No snapshot may be available, for example while
+            # this replica is installing one itself. Transfers may be paused by `hold`. Or the peer may be disconnected,
+            # and a transfer to it would only keep log entries from being released. The core retries when the peer
+            # responds to a heartbeat.
             self._fail_later(replica)
             return
         self._begin_soon(replica, meta, asked=False)
@@ -295,8 +297,9 @@ class SnapshotSender:
             transfer.acked = held
             transfer.progress_ms = self._services.clock.now_ms()
         elif held < transfer.acked:
-            # Either this response is stale, or the peer needs an earlier chunk again. In the second case, progress
-            # stops and `_send_again` rewinds to `said`.
+            # The peer reports less data than it acknowledged before. Either this response is stale, or the peer needs
+            # an earlier chunk again. In the second case, the transfer stalls, and `_send_again` then rewinds to the
+            # reported offset, `said`.
             return
         while transfer.window and transfer.window[0].end <= held:
             transfer.window.popleft()

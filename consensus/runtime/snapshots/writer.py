@@ -304,7 +304,8 @@ class SnapshotWriter:
     def _recorded(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
         """Release the log after the snapshot's record has become durable.
 
-        A snapshot replaces an earlier one with the same index, because the earlier file may be corrupt.
+        If an earlier snapshot has the same index, the new snapshot replaces it, because the earlier file may be
+        corrupt.
         """
         if self._core.status().snapshot_index > meta.index:
             done()
