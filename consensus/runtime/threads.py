@@ -110,7 +110,8 @@ class ThreadLogWriter:
         self._inbox: queue.SimpleQueue[Waiting | _Release | None] = queue.SimpleQueue()
         """The requests that the writer thread has not taken yet. A None item only wakes the thread."""
         self._queue = FlushQueue(flush_bytes_max)
-        """The appends that the writer thread has taken. Only that thread modifies this queue and the retry state below.
+        """The appends that the writer thread has moved out of `_inbox`. Only that thread modifies this queue and the
+        retry state below.
         """
         self._turned_away = False
         """Whether a queued append has failed because the disk is full. It is retried at time `_retry_s`."""
@@ -228,8 +229,8 @@ class ThreadLogWriter:
             if self._sync_at_s is not None:
                 self._take_in(max(0.0, self._sync_at_s - time.monotonic()), wait=True)
                 continue
-            # The log also makes writes of its own, and such a write may have run out of space. If no append arrives,
-            # only `LogStore.idle` retries that write.
+            # Besides the appends, the log makes internal writes, and one of those may have failed on a full disk. If no
+            # append arrives, only `LogStore.idle` retries that write, so keep calling it while the disk is full.
             full = self._wal.full
             timeout_s = self._full_retry_s if self._turned_away or (quiet and full) else None if quiet else self._idle_s
             if not self._take_in(timeout_s, wait=True) and (full or not quiet):

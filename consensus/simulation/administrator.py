@@ -84,7 +84,9 @@ class Administrator:
         return True
 
     def elected(self, group: GroupId) -> None:
-        """If hasty, poll the group right after an election, before the new leader has caught up on commits."""
+        """Handle the election of a new leader. A hasty administrator polls the group almost immediately, so that its
+        request can reach the leader before the leader's commit index has caught up.
+        """
         if self._hasty and group in self._goals:
             self._cluster.scheduler.after(self._random.randrange(5 * MS), lambda: self._look_at(group))
 
@@ -223,7 +225,8 @@ class Administrator:
         if not settled(status, current):
             early = self._hasty and self._hurts and not current.outgoing and members.issuperset(goal.voters)
             if early and current.voters != goal.voters and self._random.random() < 0.5:
-                # The previous change is not committed yet, so the leader must reject this one.
+                # Deliberately send a request too early. The previous change is not committed yet, so the leader must
+                # reject this request.
                 self._propose(group, leader, current, goal, goal.voters, current.learners)
             return
         if any(one in members and self._is_lost(group, one) for one in (*goal.voters, *goal.learners)):
@@ -232,12 +235,14 @@ class Administrator:
             return
         spent = [one for one in (*goal.voters, *goal.learners) if one not in members and one < current.next_replica]
         if spent:
-            # An abandoned change committed after all, and it skipped or removed these ids.
+            # The administrator abandoned an earlier change, but that change committed anyway and skipped or removed
+            # these ids. Ids are never reused, so this goal can no longer be reached.
             self._cluster.trace.add("admin", f"group {group}: {spent} can't join any more; this change is given up")
             del self._goals[group]
             return
         if any(learner in current.voters for learner in goal.learners):
-            # An abandoned change committed after all and promoted this learner. Voters are never demoted.
+            # The administrator abandoned an earlier change, but that change committed anyway and promoted one of this
+            # goal's learners. Voters are never demoted, so this goal can no longer be reached.
             self._cluster.trace.add(
                 "admin", f"group {group}: of {goal.learners} some vote by now; this change is given up"
             )
@@ -332,7 +337,8 @@ class Administrator:
         def propose() -> None:
             handle = leader.handles.get(group)
             if not self._can_decide(group, voters):
-                # A paused process handles the request late, and other replicas were corrupted meanwhile.
+                # Check again, because a paused process handles the request late. Replicas may have been corrupted in
+                # the meantime.
                 self._cluster.trace.add("admin", f"group {group}: {voters} could not decide any more")
             elif handle is not None:
                 handle.propose_membership(change, self._cluster.requests.begin(leader.node, "membership change", done))

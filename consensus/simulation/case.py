@@ -92,10 +92,10 @@ def draw_size(source: random.Random, nodes: int | None = None) -> tuple[int, int
 
 
 def draw_options(source: random.Random, seed: int) -> SimulationOptions:
-    """Return random options with small sizes.
+    """Return random options with small limits for log segments, snapshots and memory.
 
-    The sizes make every run rotate and recycle log segments, and make most runs take snapshots. The limits on log
-    entries kept in memory come from a separate random stream.
+    With these limits, every run rotates and recycles log segments, and most runs take snapshots. The limits on log
+    entries kept in memory are drawn from a separate random stream, not from `source`.
     """
     memory, usual = stream(seed, "memory"), small_runtime_options()
     raft = replace(
@@ -127,7 +127,7 @@ def draw_options(source: random.Random, seed: int) -> SimulationOptions:
 
 
 def draw_replicated(seed: int) -> bool:
-    """Return whether the seed runs with durability `replicated`, as one seed in six does.
+    """Return whether this seed runs with durability `replicated`. About one seed in six does.
 
     The choice uses a separate random stream, so it does not affect the seed's other settings.
     """

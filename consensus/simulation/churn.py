@@ -44,7 +44,8 @@ def draw_churn_case(seed: int, *, nodes: int | None = None) -> Case:
     count = nodes or source.choice(NODES)
     options = replace(draw_options(source, seed), load_ms=source.choice(LOAD_MS))
     storm = source.choice((*STORMS, *STORMS, None))
-    # A group needs at least three replicas to continue without its leader or with a corrupt replica.
+    # Some storms remove the leader or corrupt a replica. A group needs at least three replicas to continue after that,
+    # so those storms get larger groups.
     sizes = (1, 2, 3, 3, 3, 3) if storm in (None, _aim) else (3, 3, 3, 5)
     case = Case(
         seed=seed,

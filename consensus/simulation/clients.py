@@ -60,9 +60,10 @@ class Client:
         self._attempt = 0
         self._asked_us = 0
         self._gave_up = 0
-        """How often the current read has timed out. Each retry restarts a read, so the timeout must grow until it
-        covers a round trip. Updates keep their timeout, because the group applies an update even after its client stops
-        waiting.
+        """The number of times that the current read has timed out.
+
+        A retry starts the read from the beginning, so the timeout must grow until it covers a round trip. The timeout
+        of an update does not grow, because the group applies an update even after its client stops waiting.
         """
         self._command = b""
         """The command in flight, or empty between commands."""
@@ -184,7 +185,7 @@ class Client:
     def _handle_read_result(self, attempt: int, client: int, asked_us: int, value: tuple[int, int]) -> None:
         cluster = self._owner.cluster
         cluster.trace.add(self.name, f"reads {value} of group {self.group}")
-        # A late response must be linearizable too, so record it.
+        # The client may have stopped waiting for this response. Record it anyway, because it must be linearizable too.
         self._history.read(*value, asked_us, cluster.scheduler.now_us, f"client {client}")
         if attempt == self._attempt and client == self.number:
             self._finished()
@@ -193,7 +194,8 @@ class Client:
         if client != self.number:
             return  # The client that sent the request has crashed.
         if isinstance(outcome, Committed) and isinstance(outcome.result, Place):
-            # A late response is still an acknowledgement, so record it.
+            # The client may have stopped waiting for this attempt. Record the response anyway, because it still
+            # acknowledges the command.
             self._handle_place(sequence, outcome.result)
             return
         if isinstance(outcome, Refused):

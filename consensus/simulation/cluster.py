@@ -85,8 +85,9 @@ class SimulationOptions:
     load_ms: int = 5000
     """The maximum duration of the first phase, with load and faults. Nodes are healed afterwards."""
     heal_ms_max: int = 20_000
-    """The time within which all started work must finish. It applies after healing some nodes, and again after healing
-    all.
+    """The time within which all started work must finish after nodes are healed.
+
+    If only some nodes are healed first, the limit applies once after that, and once more after all nodes are healed.
     """
     heal_some: bool = True
     """Whether some nodes may be healed before the others."""
@@ -119,7 +120,10 @@ class Application(Protocol):
         """Crash some clients, which then forget their requests."""
 
     def heal(self) -> None:
-        """Stop causing faults, finish the started work, and do a little more. May be called twice."""
+        """Stop causing faults, finish the started work, and send a few more requests to show that the cluster works.
+
+        This may be called twice, because nodes may be healed in two stages.
+        """
 
     def done(self) -> bool:
         """Return whether all started work has finished."""
@@ -366,7 +370,8 @@ class Cluster:
         self.network.heal_among(nodes)
         self._whole = frozenset(nodes)
         for node in self.nodes.values():
-            # Free space on every node. A leader with a full disk stays leader and would block its clients.
+            # Free disk space on every node, including the nodes that are not healed yet. A leader with a full disk
+            # remains the leader, and would block its clients.
             node.filesystem.faults.capacity_bytes = UNLIMITED_BYTES
         for number in sorted(nodes):
             self.nodes[number].heal()

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 Undo = Callable[[], None]
 AWAY_MS = 1000
-"""How long a node stays down when it should miss an election."""
+"""How long a node stays down when the fault is meant to make it miss an election."""
 AT_ONCE_MS = 20
 """How long a process stays down when it restarts immediately."""
 NO_DESCRIPTOR_MAX = 6

@@ -39,12 +39,12 @@ class History:
     def __init__(self, group: GroupId) -> None:
         self.group = group
         self.undecided = 0
-        """The number of histories on which the checker reached its work limit."""
+        """The number of linearizability checks that reached their work limit without a verdict."""
         self._lines: dict[tuple[int, int], Line] = {}
         self._register: list[Operation] = []
         self._counter: list[Operation] = []
         self._unknown: list[tuple[int, int, Operation]] = []
-        """(client, sequence, operation) of clients that crashed before they got an outcome."""
+        """The (client, sequence, operation) of each operation whose client crashed before it learned the outcome."""
 
     @property
     def acknowledged(self) -> int:

@@ -148,7 +148,8 @@ class _Search:
         reads = frozenset(each for each in self._pending if self._operations[each].action == "read")
         seen = _Seen(frozenset(each for each in self._pending if self._operations[each].answered_us is None), reads)
         changes = [each for each in self._pending if each not in reads]
-        # Search breadth-first, so that configurations with fewer changes come first and let `seen` prune later ones.
+        # Search breadth-first, so that configurations with fewer applied updates are visited first. `seen` can then use
+        # them to prune the redundant configurations that follow.
         level = {each for each in map(self._with_reads(reads), configurations) if seen.add(each)}
         while level:
             following: set[Configuration] = set()

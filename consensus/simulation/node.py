@@ -107,7 +107,8 @@ class SimulatedNode:
         self.durable: dict[GroupId, DurableLog] = {}
         self.disk_lag_us = 0
         self.read_back = 0
-        """Entries that were read back from the log on disk and not counted yet."""
+        """The number of entries read back from the log on disk since the cluster last added this value to its counters.
+        """
         self.wipes = 0
         """The number of times that the node's disk was wiped."""
         self.damaged = ""

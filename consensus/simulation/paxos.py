@@ -16,8 +16,10 @@ from paramserver.consensus.simulation.schedule import stream
 
 
 def on_paxos(case: Case) -> Case:
-    """Return the Paxos variant of a case. In two cases out of three, acceptors immediately support a proposer with an
-    older log.
+    """Return the Paxos variant of a case.
+
+    An acceptor normally delays its support for a proposer whose log is older than its own. About two thirds of the
+    variants disable that delay, so that such a proposer can win and must recover the log.
     """
     source, runtime = stream(case.seed, "paxos"), case.options.runtime
     raft = replace(runtime.raft, recover_after_ms=source.choice((0, 0, runtime.raft.recover_after_ms)))

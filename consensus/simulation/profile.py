@@ -42,9 +42,9 @@ class Profile:
     post_us: tuple[int, int] = (1, 50)
     """The delay until a worker thread's result reaches the main thread."""
     drift_ppm_max: int = 0
-    """Clocks run up to this much too fast or too slow."""
+    """The maximum drift of a node's clock in either direction, in parts per million."""
     codec: bool = False
-    """Every message is encoded and parsed again."""
+    """If True, every message passes through the real wire encoder and decoder."""
 
     def calm(self) -> Profile:
         """Return this profile without loss, duplication, late messages or slow syncs."""

@@ -60,8 +60,8 @@ class DurableLog:
             self._terms.clear()
             self._snapshot = 0
         if meta is not None:
-            # The same snapshot may be recorded twice. The log is then kept, because the first record already covers the
-            # snapshot's last entry.
+            # Recording a snapshot discards the log unless the log holds the snapshot's last entry. The same snapshot
+            # may be recorded twice, however. The first record then already covers that entry, so the log is kept.
             again = (self._snapshot, self._snapshot_term) == (meta.index, meta.term)
             if not again and self._terms.get(meta.index) != meta.term:
                 self._terms.clear()
@@ -201,8 +201,8 @@ class SafetyMonitor:
     def _holds(self, group: GroupId, voter: ReplicaId, entry: Entry, status: Status) -> bool:
         durable = self._durable(group, voter)
         if durable is None:
-            # The voter was corrupted and may have lost entries. An earlier acknowledgement still counts, because the
-            # voter cannot vote until it has the entry again.
+            # The voter's disk was corrupted, so it may have lost this entry. If it acknowledged the entry earlier, it
+            # still counts as a holder, because it cannot vote until it has the entry again.
             return status.match.get(voter, 0) >= entry.index
         return durable.holds(entry.index, entry.term)
 

@@ -174,7 +174,7 @@ class SimulatedLogWriter:
 
     def _catch_up(self) -> None:
         self._sync_planned = False
-        if not self._busy:  # If a flush is in progress, try again shortly while unsynced data remains.
+        if not self._busy:  # Sync now if the writer is idle. Otherwise, retry shortly while unsynced data remains.
             self._busy = True
             self._process.on_thread(self._flush_us(), lambda: self._sync([], []))
         elif self._deferred_sync is not None and self._deferred_sync.bytes:
@@ -199,7 +199,8 @@ class SimulatedLogWriter:
                 for _, done in batch:
                     done()
 
-        # This delay is at least 1 us and at most 11 us. The next flush takes longer, so the reports stay in order.
+        # Reports must reach the main thread in order. This delay is therefore limited to between 1 us and 11 us, which
+        # is shorter than the next flush.
         self._process.later(1 + min(between(self._random, self._profile().post_us), 10), "", report)
 
     def _go_on(self, releases: list[tuple[GroupId, int]]) -> None:

@@ -33,7 +33,11 @@ def through_codec(source: NodeId, envelopes: Sequence[Envelope]) -> Sequence[Env
 
 
 def _written_out(envelope: Envelope) -> Envelope:
-    """Return the expected decoded envelope. The encoder fills in a configuration's next replica id."""
+    """Return the envelope that decoding should produce.
+
+    It can differ from the original only for a snapshot chunk. If the snapshot's configuration leaves `next_replica`
+    unset, the encoder fills it in.
+    """
     message = envelope.message
     if not isinstance(message, SnapshotChunk):
         return envelope

@@ -24,7 +24,9 @@ class Witness:
         self._applied: dict[int, tuple[int, int]] = {}
         """Maps each index to its entry's (term, CRC)."""
         self._next: dict[int, int] = {}
-        """Maps each applied index to the next applied index. Key 0 maps to the first."""
+        """Maps the index of each applied entry to the index of the entry applied after it. Key 0 maps to the index of
+        the first entry.
+        """
 
     def applied(self, node: NodeId, previous: int, entry: Entry) -> None:
         """Check an applied entry. `previous` is the index of the last NORMAL entry that the replica applied or
