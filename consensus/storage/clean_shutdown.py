@@ -78,10 +78,11 @@ def record(filesystem: FileSystem, folder: str) -> None:
 
 
 def record_failure(filesystem: FileSystem, folder: str) -> None:
-    """Record that a write or sync failed. Errors are ignored, because the disk is already failing.
+    """Record that a write or sync failed, by creating the file `life.doubt`.
 
-    The record does not need to be durable. Until the machine reboots, the page cache keeps it. After a reboot, the boot
-    ID in `life` reveals the crash.
+    Errors are ignored, because the disk is already failing. The new file does not need to be durable, because the page
+    cache keeps it until the machine reboots. After a reboot, the next start assumes a loss anyway, because `life` holds
+    the ID of an earlier boot.
     """
     with contextlib.suppress(OSError):
         if filesystem.exists(f"{folder}/{_FILE}"):

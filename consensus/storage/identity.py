@@ -59,8 +59,9 @@ class ClusterListing:
 def _alone(change: Callable[Concatenate[NodeIdentity, Of], None]) -> Callable[Concatenate[NodeIdentity, Of], None]:
     """Decorate a method so that it holds the identity's lock.
 
-    The lock is needed because all changes write the same file. Also, a method returns early if its change is already in
-    memory. Without the lock, that change could come from another thread and not be durable yet.
+    The lock is needed because all changes write the same file. Also, a method returns early if it finds its change
+    already in memory. Without the lock, it could return while another thread was still writing that same change to
+    disk.
     """
 
     @wraps(change)
@@ -106,7 +107,9 @@ class NodeIdentity:
 
     @property
     def listed(self) -> ClusterListing:
-        """The newest listing for which the cluster has recorded the addresses."""
+        """The node's stored `ClusterListing`. A new listing replaces it once the cluster has recorded the new
+        addresses.
+        """
         return self._listed
 
     @_alone
@@ -208,7 +211,7 @@ class NodeIdentity:
 
     @_alone
     def remember_features(self, node: NodeId, uuid: bytes, features: Collection[str]) -> None:
-        """Store the features of a peer, unless its data directory has been replaced."""
+        """Store the features of a peer. Do nothing if `uuid` is not the UUID that is stored for that peer."""
         if self._peers.get(node) == uuid and self._features.get(node) != frozenset(features):
             self._features[node] = frozenset(features)
             self._save()

@@ -115,8 +115,8 @@ class Recovery:
     damage: str = ""
     """A description of lost records whose groups are unknown, or an empty string.
 
-    The loss may have been found by an earlier start. A loss is not reported if a later log segment begins with an
-    intact table of all groups' state.
+    The loss may have been found by an earlier start. Each log segment begins with a table of all groups' state. If such
+    a table is intact and was written after the lost records, the loss is not reported here.
 
     `groups` shows the effect on each known group. If this field is set, a replica that is missing from `groups` must
     not run, because the lost records may have held its vote. This applies even to a replica that was created with the
@@ -193,8 +193,9 @@ class LogStore(Protocol):
     def idle(self) -> None:
         """Write an empty batch, which records that the preceding batch is durable.
 
-        Call this after 100 ms without appends. Without this record, recovery would mistake corruption in the last batch
-        for an incomplete write, and would discard the batch.
+        Call this after 100 ms without appends. Recovery knows that a batch was durable only if a later batch records
+        that fact. Without the empty batch, recovery would mistake corruption in the last batch for an incomplete write,
+        and would discard that batch.
         """
 
     def close(self) -> None: ...

@@ -16,7 +16,8 @@ LOG_MULTIPLE, LOG_BYTES = 8, 512 << 20
 """The parameters for estimating how much log a group writes between two snapshots.
 
 The estimate is `LOG_MULTIPLE` times the size of the group's state, capped at the larger of `LOG_BYTES` and the state's
-size. The values match the runtime's defaults. Here, they only determine how many retired files are kept.
+size. The values match the defaults that the runtime uses to schedule snapshots. In this module, they only determine how
+many retired files are kept.
 """
 
 
@@ -41,7 +42,7 @@ class WalOptions:
     `retired_limit`. The remaining files are deleted.
     """
     retired_bytes_min: int = 64 << 20
-    """The total size of retired files that may be kept even if the groups' states are very small."""
+    """The lower limit for `retired_limit`, in bytes. It applies when the groups' snapshots are very small."""
     held_segments_max: int = 8
     """The number of excess segments that the log tolerates.
 

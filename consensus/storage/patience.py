@@ -3,9 +3,9 @@
 A shortage of descriptors is temporary and is not a disk failure. A call that fails for this reason has had no effect,
 so it is safe to retry until it succeeds.
 
-Storage uses this wrapper wherever a thread may block. The exception is the creation of a new log segment, where the log
-treats a shortage like a full disk instead of waiting. Votes can then still be written to the log's reserve file, which
-is already open.
+Storage uses this wrapper wherever a thread may block, except when the write-ahead log creates a new segment file.
+There, the log does not wait, but treats the shortage like a full disk. The log keeps a reserve file open for use on a
+full disk, so it can still write votes.
 """
 
 from __future__ import annotations

@@ -62,8 +62,8 @@ def check_snapshot_id(snapshot_id: str) -> None:
 def snapshot_path(directory: str, group: GroupId, snapshot_id: str) -> str:
     """Return the path of a snapshot file.
 
-    Every snapshot has a unique name, so the log record of an older snapshot can never refer to a newer state (bug:
-    applied_index_apart).
+    The log refers to a snapshot by its ID. Every snapshot has its own file name, so a newer snapshot never overwrites
+    the file that an older log record refers to (bug: applied_index_apart).
     """
     check_snapshot_id(snapshot_id)
     return f"{directory}/group-{group}/{snapshot_id}{SUFFIX}"
@@ -99,8 +99,9 @@ class SnapshotFile:
     After an error, the temporary file is deleted, either immediately or at the next start.
 
     With `receiving`, this is a `SnapshotFileReceiver`, and its temporary file survives a restart. After the restart,
-    the chunks with valid checksums count as received, but they are written to the file again. If a sync failed in the
-    previous process, they may exist only in the page cache (W3 recovered-is-rewritten, bug: sync_retried).
+    the chunks with valid checksums count as received. However, if a sync failed in the previous process, those chunks
+    may exist only in the page cache. They are therefore written to the file again (W3 recovered-is-rewritten, bug:
+    sync_retried).
     """
 
     def __init__(

@@ -261,7 +261,8 @@ class Evidence:
 def gather_evidence(data: bytes, start: int, segment: int) -> Evidence:
     """Scan for intact records from `start` onwards, in order to classify an invalid batch (W2 tail-or-damage).
 
-    If a later record reports the batch as durable, the batch is corrupt. Otherwise, it is a torn write.
+    If a later record reports the invalid batch as durable, that batch was corrupted after its sync. Otherwise, it
+    counts as a torn write.
     """
     durable = batch = end = 0
     for header in find_headers(data, start, segment):

@@ -60,7 +60,8 @@ def live_log(group: GroupReplay, copied: set[tuple[GroupId, int]], copy_segment:
     live = LiveLog(group.group, group.hard_state, group.snapshot, marks=group.marks, create=group.create)
     live.durable_snapshot_index = group.snapshot.index if group.snapshot is not None else 0
     for index, place in group.prefix():
-        # The offset of a copied entry is corrected when the copy is written.
+        # An entry that will be copied gets its new segment number now. Its offset is corrected when the copy is
+        # written.
         segment = copy_segment if (group.group, index) in copied else place.segment
         live.extend(index, index, place.term, segment, HEADER_BYTES + place.length, (place.offset,))
     return live

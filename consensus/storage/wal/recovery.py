@@ -127,7 +127,9 @@ class Reader:
         """The scan results of files that have no head, cached so that each file is read only once."""
         self._node = 0
         self._lost_at = ""
-        """The location of the last unreadable batch. It is cleared when a later head is read."""
+        """The location of the last batch whose contents are unknown. Reading a later head clears it, because a head
+        restates the state of every group.
+        """
 
     def read(self) -> Recovered:
         out = self._out
@@ -136,8 +138,8 @@ class Reader:
         heads = [head for head in map(self._head, numbers) if head is not None]
         newest = self._newest(heads)
         listed = newest.head.segments if newest is not None else ()
-        # Do not scan the segments that were started before the newest segment. They were written too early to report
-        # any of its batches as durable.
+        # Files outside the log may hold records that prove a batch of the newest segment was durable. Skip the files
+        # that were started before the newest segment, because their records are too old to prove that.
         older = {head.number for head in heads if newest is not None and head.batch <= newest.batch}
         self._gather(set(numbers) - {row.number for row in listed} - older)
         if newest is None:
@@ -220,7 +222,8 @@ class Reader:
     def _judge_headless(self) -> None:
         """Handle a directory in which no segment has an intact head.
 
-        If any record reports a durable batch, this raises `LogLost`. Otherwise, the log is new.
+        If any record reports a durable batch, the log once held data, so this raises `LogLost`. Otherwise, the log is
+        new.
         """
         if self._stray.durable:
             raise LogLost(

@@ -63,7 +63,9 @@ class GroupReplay:
     lost_snapshot: str = ""
     lost_create: str = ""
     lost_replica: int = 0
-    """The replica ID from a lost CREATE record, as recovered from the INDEX record of its batch."""
+    """The replica ID from a lost CREATE record. The ID is still known because each batch ends with a list of its
+    records.
+    """
     uncertain: str = ""
     """The location of a lost batch with unknown contents, or an empty string. Entries after that batch become holes."""
     damage: str = ""
@@ -100,7 +102,8 @@ class GroupReplay:
             header.batch,
         )
         if self.uncertain:
-            # A lost record may have replaced the preceding entries, so this entry cannot safely be appended to them.
+            # An earlier batch is unreadable, and it may have replaced the entries before this one. This entry may not
+            # belong after the entries that were read, so treat it as lost.
             place = Hole(self.uncertain)
         if header.kind is Kind.ENTRY:
             self._drop_from(header.index)

@@ -58,7 +58,10 @@ class LiveRecords:
 
 
 class SegmentRewriter:
-    """The state of the rewrite, which handles one segment at a time."""
+    """The state of the rewrite, which frees one segment at a time.
+
+    `choose` selects a segment, `gather` reads its live entries, and `take` returns them to be copied.
+    """
 
     def __init__(self, filesystem: FileSystem, directory: str, *, held_max: int, segment_bytes: int) -> None:
         self._filesystem = patient(filesystem)

@@ -90,8 +90,8 @@ class SegmentPool:
         self.retired_useful = 0
         """The number of retired files that the log will need if it grows to its previous length. The log sets this.
 
-        A long log releases all its segments at once. If those files were deleted, zero-filling their replacements would
-        cost as much as writing the log itself.
+        A long log releases all its segments at once, and then grows again. If the released files were deleted, the pool
+        would have to zero-fill new ones, which costs as much as writing the log itself.
         """
         self.retired_limit = retired_max
         """The maximum number of retired files, based on the current size of the groups' states. The log sets this."""
@@ -163,8 +163,9 @@ class SegmentPool:
     def rest(self) -> None:
         """Note that the log is idle, so that `prepare` creates one extra spare.
 
-        Normally, taking a spare makes the pool zero-fill a replacement, which uses half of the disk's bandwidth. The
-        extra spare needs no replacement, so the next burst of writes gets the full bandwidth.
+        Normally, when the log takes a spare, the pool zero-fills a replacement, which uses half of the disk's
+        bandwidth. The pool does not replace the extra spare. The first burst of writes after an idle period therefore
+        gets the full bandwidth.
         """
         if not self._quiet:
             self._quiet = self.unprepared = True
@@ -196,7 +197,7 @@ class SegmentPool:
             try:
                 self._keep(self._make(self._segment_bytes))
             except StorageFull:
-                self.full = False  # The extra spare is optional.
+                self.full = False  # Only the optional extra spare did not fit, so do not report a full disk.
 
     def _keep(self, prepared: Prepared) -> None:
         with self._lock:
@@ -232,7 +233,8 @@ class SegmentPool:
                     file.close()
                     self.retire(number, capacity)
                     raise StorageFull(f"no file can be opened in {self._directory}: {error}") from error
-                # The file is renamed again before its next use, so nothing relies on a retry of the failed sync.
+                # A failed sync must never be retried. Retiring the file is still safe, because it will be renamed
+                # before its next use, and that rename gets its own sync.
                 if error.errno in NO_SPACE:
                     file.close()
                     self.retire(number, capacity)

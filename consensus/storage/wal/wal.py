@@ -98,9 +98,10 @@ class Wal:
         self._flags = HeadFlag.UNKNOWN_LOST if recovered.damage else NO_FLAGS
         self._groups: dict[GroupId, LiveLog] = {}
         self._placing = threading.Lock()
-        """The lock that protects entry locations.
+        """The lock that protects the recorded locations of entries, which `load` looks up from other threads.
 
-        The writer holds it from the moment that it records a new location until the entry has been written there.
+        The writer records an entry's location before it writes the entry. It holds this lock across both steps, so that
+        a reader does not look for the entry too early.
         """
         self._reader = EntryReader(filesystem, directory, self._places)
         self._segments = list(recovered.segments)
@@ -121,7 +122,9 @@ class Wal:
         self._queued: deque[PendingBatch | Prepared] = deque()
         """The batches to write after `_encoded`. A `Prepared` item means switching to that segment."""
         self._blocked = False
-        """Whether writing `_encoded` ran out of space. Until it is written, `_groups` is ahead of the disk."""
+        """Whether writing `_encoded` ran out of space. Until that batch is written, `_groups` includes changes that are
+        not on disk.
+        """
         self._accepted: list[GroupAppend] = []
         """The appends that were passed to a `write` that became blocked.
 
@@ -374,7 +377,10 @@ class Wal:
         return places
 
     def _head_bytes_max(self, plans: list[PendingBatch]) -> int:
-        """Return an upper limit on the size of a head written between these batches, including framing and padding."""
+        """Return an upper limit on the size of a head, in case a new segment starts while these batches are written.
+
+        The limit includes framing and padding.
+        """
         now = plan_head(self._head_record()).length
         records = [record for plan in plans for record in plan.records]
         in_rows = [len(record.payload) for record in records if record.kind in (Kind.SNAPSHOT, Kind.CREATE)]
@@ -445,7 +451,7 @@ class Wal:
                 self._blocked = True
                 if not self._pool.free_space():
                     raise
-        # Update the locations of copied entries only after the write, because readers use those locations.
+        # Readers may follow a location at any time. Point them to the copies only after those have been written.
         if _only_copies(plan):
             self._track_all(plan, prepared.number, active.end)
         self._encoded, self._blocked = None, False
@@ -644,7 +650,8 @@ class Wal:
         self._last_real = self._written
         self._sync()
         self._retire()
-        # The length of the log before the restart does not predict its future length.
+        # Reset the peak segment count, because the length of the log before the restart does not predict its future
+        # length.
         self._longest, self._pool.retired_useful = len(self._segments), 0
         self._pool.prepare()
         return entries
