@@ -90,9 +90,10 @@ def decode(header: bytes, payload: memoryview, incarnation: int) -> tuple[Envelo
 
 
 def verified(envelopes: Sequence[Envelope], dropped: Counter[str]) -> Iterator[list[Envelope] | None]:
-    """Check the CRCs of all payloads, and finally yield the list of intact envelopes.
+    """Check the CRCs of all payloads in steps, so that an event loop can do other work in between.
 
-    Yield None after every `CHECK_BYTES`, so that an event loop can do other work. Count corrupt envelopes in `dropped`.
+    This generator yields None after every `CHECK_BYTES`. Its last value is the list of intact envelopes. Corrupt
+    envelopes are counted in `dropped`.
     """
     good: list[Envelope] = []
     budget = CHECK_BYTES

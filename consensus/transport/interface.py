@@ -60,7 +60,7 @@ class SnapshotAnswer(Message):
 class SnapshotRequest(Message):
     """A request for a snapshot that covers `index`.
 
-    A replica sends this when its log is complete but the state of its state machine is wrong.
+    A replica sends this when its state machine holds incorrect data, even though its log is complete.
     """
 
     index: int
@@ -70,7 +70,7 @@ class SnapshotRequest(Message):
 class Report(Message):
     """An opaque message between two replicas' state machines, such as a digest or the result of comparing digests.
 
-    It does not wake a sleeping group, and it may be lost.
+    It does not wake a sleeping (quiesced) group, and it may be lost.
     """
 
     content: bytes
@@ -133,7 +133,10 @@ TransportMessage: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """A message of one group. `note` is an opaque annotation by the sender's state machine (digests)."""
+    """A message together with the ID of its group.
+
+    `note` holds opaque bytes that the sender's state machine attaches to the message, such as digests of its state.
+    """
 
     group: GroupId
     message: TransportMessage

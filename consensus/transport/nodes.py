@@ -1,11 +1,12 @@
 """Connect the nodes of a cluster, with a gRPC handshake (introduction) followed by frames on separate sockets.
 
-The transport owns a listener for incoming connections, and one outgoing link per peer. *Control* connections carry
-votes, heartbeats and responses. A peer counts as connected while control connections are open in both directions.
+A frame is a batch of messages. The transport owns a listener for incoming connections, and one outgoing link per peer.
+*Control* connections carry votes, heartbeats and responses. A peer counts as connected while control connections are
+open in both directions.
 
 The transport reports every change in a peer's connection to the `Receiver` that was passed to `bind`. If a peer has
-restarted, a closure is reported before the new connection. A closure is always reported after a peer's last control
-message (C2 closed-connection).
+restarted, the transport reports the old connection as closed before it reports the new one. When a peer disconnects, a
+report of the closure always follows its last control message (C2 closed-connection).
 """
 
 from __future__ import annotations
@@ -236,7 +237,8 @@ class NodeTransport:
 
     async def _unlink(self, node: NodeId) -> None:
         link = self._links.pop(node, None)
-        # A new data directory with this node ID starts again at incarnation 1.
+        # Forget the peer's incarnation (its number of starts). If the node ID is reused with a new data directory, the
+        # count starts again at 1.
         self._lives.pop(node, None)
         self._update_connected(node)
         if link is not None:

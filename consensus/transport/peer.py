@@ -92,8 +92,8 @@ class PeerLink:
     def at(self) -> str:
         """The address to dial.
 
-        This is either `address` or the address that the peer reported for itself. While dialling fails, the two
-        alternate.
+        This is either `address` or the address that the peer reported in a handshake. If the two differ, the link
+        switches to the other after each failed attempt to connect.
         """
         told = self._introductions.addresses.get(self.node, "")
         return told if told and self._as_told else self.address
@@ -198,7 +198,7 @@ class PeerLink:
         self.up = True
         self._sign_of_life.clear()
         self._changed(True)
-        # The peer still counts as connected while the bulk connection reconnects.
+        # The bulk connection reconnects in its own task. Only the control connection decides whether the link is up.
         beside = asyncio.create_task(bulk.run(), name=f"peer-{self.node}-bulk")
         try:
             await control.serve(connection)

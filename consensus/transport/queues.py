@@ -26,7 +26,9 @@ class SendQueue:
         self._bytes = 0
         self._wake = asyncio.Event()
         self.bypass: Callable[[Envelope], bool] | None = None
-        """A callback that is set while the sender is idle. It returns True if it sent the envelope without queueing."""
+        """A callback that sends an envelope directly, without queueing it. It returns False if the envelope must be
+        queued instead. The sender sets this callback only while it is idle.
+        """
 
     def __len__(self) -> int:
         return len(self._waiting)

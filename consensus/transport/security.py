@@ -21,7 +21,7 @@ class Security(Protocol):
         """Log the cause of a failed handshake with `address`, if the cause is a security problem."""
 
     def bulk(self, connection: socket.socket) -> socket.socket:
-        """Return the socket to use for this connection in a bulk thread, which carries large payloads."""
+        """Return the socket to use when a separate thread takes over this connection to carry large payloads."""
 
 
 class PlainText:

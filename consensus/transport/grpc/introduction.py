@@ -32,7 +32,10 @@ from paramserver.consensus.v1 import consensus_pb2 as pb
 
 PROTOCOL = 2
 PROTOCOLS = {RAFT: PROTOCOL, PAXOS: 3}
-"""The wire version of each consensus protocol. Releases without Paxos reject every version but 2 (X5 one-protocol)."""
+"""The wire version that a node announces for each consensus protocol.
+
+Releases without Paxos accept only version 2, so they reject a node that runs Paxos (X5 one-protocol).
+"""
 UUID_BYTES = 16
 LIFE_BYTES_MAX = 16
 PORT_MAX = 65535
@@ -151,8 +154,8 @@ class Introductions:
         the cluster without this node. `refusals` gives the reason.
         """
         self._strangers: set[NodeId] = set()
-        """The members with a mismatch in both directions. Such a member and this node each have a different data
-        directory on record for the other.
+        """The members that expect a different data directory for this node, while this node also expects a different
+        directory for them. This happens when the cluster was recreated and one of the two nodes kept its old directory.
         """
         self.changed = asyncio.Event()
 
@@ -163,8 +166,8 @@ class Introductions:
     def lacking(self, name: str) -> list[NodeId]:
         """Return the members that may lack a feature, because they did not report it or have never connected.
 
-        If the feature is already in use, members that have never connected are omitted. They cannot join unless they
-        support the feature.
+        Once a feature is in use, the handshake rejects every node that lacks it. Members that have never connected are
+        then left out of the result, because they cannot join without the feature.
         """
         others = set(self._members) - {self._folder.node}
         if not others.issubset(self._known_to) and name in self.in_use():
@@ -380,8 +383,10 @@ class Introductions:
             self.on_address(node, address)
 
     def _compare_durability(self, node: NodeId, durability: str) -> None:
-        """Warn if a peer has a different durability setting. This is allowed, because nodes are changed one at a
-        time."""
+        """Warn if a peer has a different durability setting.
+
+        The peer is not rejected, because an operator changes the setting on one node at a time.
+        """
         if durability in ("", self._durability) or not self._durability:
             self.differing.pop(node, None)
             return
@@ -455,7 +460,8 @@ class Introductions:
             self._compare_durability(node, response.durability)
             self._note_address(node, response.address)
             self.confirmed.add(node)
-        # With only one other member, there is no way to tell which node belongs to the older cluster.
+        # If every other member is in `_strangers`, the cluster was recreated and this node's directory is the old one.
+        # That conclusion needs at least two other members. With only one, either node could have the old directory.
         if response.outdated or (
             len(self._strangers) > 1 and self._strangers >= set(self._members) - {self._folder.node}
         ):

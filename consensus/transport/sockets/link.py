@@ -34,7 +34,9 @@ WRITE_BYTES = 1 << 20
 PIECES_MAX = 64
 READ_BYTES = 4096
 BURST_S = 0.001
-"""A message that follows the previous one within this time is queued, so that a burst is joined into few frames."""
+"""If a message follows the previous one within this time, it is queued instead of being sent directly. The messages of
+a burst can then share a frame.
+"""
 
 WriteNow: TypeAlias = Callable[[list[memoryview]], list[memoryview]]
 """Sends as much of a frame as it can without waiting, and returns the rest."""

@@ -34,8 +34,10 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 UNKNOWN_MAX = 32
-"""The maximum number of connections that have not sent a hello. At the limit, the oldest is closed. A real peer sends
-its hello immediately.
+"""The maximum number of connections that have not sent a hello.
+
+At the limit, the oldest of them is closed. It is unlikely to be from a real peer, because a peer sends its hello
+immediately.
 """
 BACKLOG = 64
 READ_BYTES = 16 << 10

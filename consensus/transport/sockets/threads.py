@@ -109,7 +109,8 @@ class FrameReader:
         post: Post | None = None,
     ) -> None:
         connection.setblocking(True)
-        # The timeout makes a read return partial data, so that a slow link is not mistaken for a silent one.
+        # A read normally blocks until all requested bytes have arrived. With a timeout, it returns partial data, and
+        # the thread can call `heard`. Otherwise, a slow link could be mistaken for a silent one.
         limit = struct.pack("@ll", look_ms // 1000, look_ms % 1000 * 1000)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
         self._connection = connection

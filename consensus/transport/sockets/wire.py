@@ -63,7 +63,7 @@ class Prefix:
     payload_bytes: int
     header_crc: int
     seed: int
-    """CRC of the prefix."""
+    """The CRC of the prefix bytes before `header_crc`. `check` continues this CRC over the header."""
 
     def check(self, header: bytes | memoryview) -> None:
         if crc32c(header, self.seed) != self.header_crc:
