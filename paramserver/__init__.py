@@ -10,7 +10,8 @@ from paramserver._old_pickles import Finder as _Finder
 
 sys.meta_path.append(_Finder())
 
-# Type checkers recognize this name. Importing it from `typing` would take longer than the rest of this module.
+# This replaces `typing.TYPE_CHECKING`, and type checkers treat it in the same way. Importing `typing` would take longer
+# than running the rest of this module.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any

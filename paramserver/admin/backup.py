@@ -181,8 +181,9 @@ def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, 
 
 def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report: BackupProgress) -> Manifest:
     now = {(one.model, one.generation, cut.step(one), needed_rates(one.rates, cut.step(one))) for one in cut.trained}
-    # Save the published versions that the cut needs, and all older versions that the servers store in full. Skip the
-    # versions that exist only as deltas, because the backup would have to store each of them at full size.
+    # Choose the published versions to save. The servers store a version either in full or only as a delta from another
+    # version. Save all full versions, and the versions that the cut holds. Skip the other deltas, because the backup
+    # would have to store each of them at full size.
     wanted = {
         model.spec.name: [one for one in model.published if one.weights or cut.holds(one)] for model in cut.published
     }
@@ -287,8 +288,8 @@ def _versions(
         if digest not in files:
             try:
                 with report.progress(f"{name} version {one.version}"):
-                    # For a version that was published in parts, this reads only the list of parts. Each part is
-                    # published under its own name, and is saved under that name.
+                    # Weights can be published in several parts. In that case, this reads only the list of parts. Each
+                    # part is a published model with its own name, so it is saved separately.
                     reading = reader._start(reader._core.exactly(one.version, one.digest), timeout_s)
                     weights = client._calls.result(reading)
             except (Gone, NotFound):
@@ -426,7 +427,8 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
         if model.spec.mode is Mode.PUBLISHED:
             others += [name] if any((name, one.digest.hex()) not in versions for one in model.published) else []
         elif owner_of(model) is not None:
-            # This is an auxiliary model that stores the shared state of its owner. Loading the owner created it.
+            # A model can keep its shared state in an auxiliary model. This is such an auxiliary model, and it was
+            # created when its owner was loaded.
             continue
         elif name not in models:
             others.append(name)

@@ -223,7 +223,9 @@ class BackupWriter:
         return self.stored(name)
 
     def stored(self, name: str) -> StoredFile:
-        """Return the size and checksum of a file. They are computed by reading it back, to reflect what was stored."""
+        """Return the size and checksum of a file. The file is read back, so the checksum covers what was actually
+        stored.
+        """
         path = self.folder / name
         with _writing(path):
             return StoredFile(name, path.stat().st_size, _sha256(path))

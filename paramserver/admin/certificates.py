@@ -65,7 +65,8 @@ def create(
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     root = folder / "ca.crt"
     if root.exists() and not (folder / "ca.key").exists():
-        raise ValueError("ca.crt exists without its ca.key")  # No machine would trust a newly created CA key.
+        # Do not generate a replacement key. It would not match the `ca.crt` that the machines trust.
+        raise ValueError("ca.crt exists without its ca.key")
     authority = _key(folder / "ca.key")
     if not root.exists():
         _write(root, _pem(_root(authority, now)))
@@ -97,8 +98,8 @@ def from_secret(folder: Path, secret: bytes, host: str | None) -> None:
     without exchanging files.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # scrypt makes it expensive to test guessed secrets against a certificate. A 248-bit number is always below the
-    # order of the curve.
+    # An attacker with a certificate could try to guess the secret, and scrypt makes each guess expensive. The result
+    # has 248 bits, so it is always below the order of the curve, as a private key must be.
     digest = hashlib.scrypt(secret, salt=CA_NAME.encode(), n=1 << 15, r=8, p=1, maxmem=1 << 26, dklen=31)
     authority, now = ec.derive_private_key(int.from_bytes(digest) + 1, ec.SECP256R1()), datetime.now(UTC)
     issuer = _root(authority, now)

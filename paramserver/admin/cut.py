@@ -35,7 +35,7 @@ CUT_TIMEOUT_S = 60.0
 """The timeout for taking a cut. It is generous, because the cut is retried if a leader fails in the meantime."""
 RENEWALS_A_LEASE = 4
 CLOSE_S = 5.0
-"""The timeout for releasing the remaining pins. Their leases expire in any case."""
+"""The timeout for releasing the remaining pins. A pin that is not released in time expires with its lease."""
 
 
 class Cut:
@@ -96,8 +96,9 @@ class Cut:
 
     def save(self, model: Description, path: Path, timeout_s: float, progress: Progress) -> Saved:
         """Save the model's pinned version, like `Client.save`."""
-        # `_keep` renews one pin from `_pins`, which also renews all other pins of the session. The save releases this
-        # model's pin before writing the file, so remove it from `_pins` first. Otherwise, `_keep` could pick it.
+        # Renewing any pin also renews all other pins of the client's session, so `_keep` picks just one pin from
+        # `_pins` to renew. The save releases this model's pin before it writes the file. Remove the pin from `_pins`
+        # first, so that `_keep` does not pick a pin that has been released.
         _, pin = self._pins.pop(model.model)
         if model.model in self._owners or isinstance(model.spec.optimizer, Replace):
             # Let `save` take a new pin, because the cut may have pinned the model and its shared state at different
@@ -112,7 +113,11 @@ class Cut:
             calls.result(calls.start(self._catalogue.release_pin(model, pin), None, "releasing a pin"))
 
     def holds(self, version: PublishedVersion) -> bool:
-        """Return whether the cut keeps this version. It keeps each model's newest version, including all parts."""
+        """Return whether the cut holds this published version.
+
+        The cut holds the newest version of each published model. If that version was published in several parts, the
+        cut also holds each part.
+        """
         return _held(version) in self._held
 
     def release(self, version: PublishedVersion) -> None:
@@ -149,5 +154,9 @@ class Cut:
 
 
 def _held(version: PublishedVersion) -> int:
-    """Return the id to hold for this version. Holding a delta also keeps the versions that it is based on."""
+    """Return the id to hold for this version.
+
+    A version is stored either as full weights or as a delta from an earlier version. Holding a delta also keeps the
+    versions that it is based on.
+    """
     return version.weights or version.delta

@@ -208,7 +208,8 @@ class Admin:
     def members(self) -> ClusterView:
         view = _view(self._ask("Members", pb.MembersRequest()))
         assert self._cluster is not None
-        # Refresh the identity, because nodes and data directories may be replaced while a command waits.
+        # Each request carries the cluster's identity, which includes the ids of its data directories. Refresh it,
+        # because a node may be replaced while a command is waiting.
         folders = {bytes.fromhex(one.node_uuid) for one in view.nodes if one.node_uuid and one.state != "removed"}
         self._cluster = ClusterIdentity(self._cluster.cluster, frozenset(folders))
         self._others = [one.address for one in view.nodes if one.state != "removed"]
@@ -326,8 +327,9 @@ class Admin:
                     continue
                 answer = self._call(address, method, request, attempt_s)
             except Refusal as refusal:
-                # If `field` is set, the server that received the call is in the wrong cluster, so try another server.
-                # Otherwise, the error is about a server that the request names, such as a node to add.
+                # A WRONG_CLUSTER error has two possible causes. If `field` is set, the server that received the call
+                # belongs to another cluster, so try the next server. Otherwise, the error is about a server that the
+                # request names, such as a node to add.
                 if refusal.reason is Reason.WRONG_CLUSTER and refusal.field and len(waiting) > 1:
                     said[address] = refusal.message
                     waiting.remove(address)
@@ -345,7 +347,9 @@ class Admin:
                     if said.get(leader):
                         time.sleep(min(PAUSE_S, left_s))
                     continue
-                if refusal.reason is Reason.NOT_LEADER:  # A drained node may not know the leader.
+                # A node whose replicas were all moved away (drained) may not know the leader, so also try the other
+                # nodes.
+                if refusal.reason is Reason.NOT_LEADER:
                     waiting += [one for one in self._others if one not in waiting and one not in said]
                 turn += 1
                 if turn % len(waiting) == 0:

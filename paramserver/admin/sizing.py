@@ -64,7 +64,8 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     groups = groups or groups_for(servers, GROWTH_SERVERS)
     replicas = min(DATA_REPLICAS, servers)
     hosted, led = math.ceil(groups * replicas / servers), math.ceil(groups / servers)
-    # When a server fails, another server takes over as leader of its groups, and may then lead twice as many.
+    # Each rank has a stream to the leader of each group. After a server fails, the server that takes over its groups
+    # may lead twice as many groups as usual.
     streams = workload.ranks * min(hosted, 2 * led)
     weights = 4 * workload.parameters * hosted // groups
     rows = sum(

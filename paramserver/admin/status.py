@@ -247,8 +247,9 @@ def cluster_of(
 ) -> paramserver_pb2.ClusterDescription | None:
     """Return one server's description of the cluster, or None if no server responds.
 
-    The servers are queried concurrently. If a response lists all servers that have not responded yet as members, this
-    does not wait for them. Raises `Refusal` if the servers belong to different clusters.
+    The servers are queried concurrently, and each response lists the cluster's members. If all servers that have not
+    responded yet are on that list, they belong to the same cluster, so this function does not wait for them. Raises
+    `Refusal` if the servers belong to different clusters.
     """
     answers: dict[str, paramserver_pb2.ClusterDescription] = {}
     waiting = set(servers)
