@@ -68,8 +68,9 @@ def _stopped(answers: Sequence[Answer], group: int) -> Stopped | None:
 class Unrecoverable:
     """A group that cannot be repaired from the nodes that responded.
 
-    The replica on node `diverged` has a wrong state, and has already removed some committed entries from its log. No
-    other reachable replica has those entries. The `silent` nodes did not respond, and may still have them.
+    The replica on node `diverged` has an incorrect state, so it must be rebuilt from another replica. However, it has
+    already removed some committed entries from its log, and no other reachable replica has those entries. The `silent`
+    nodes did not respond, and may still have them.
     """
 
     group: int

@@ -1,4 +1,4 @@
-"""Finds the availability zones whose loss would cost a Raft group its quorum."""
+"""Finds the availability zones that hold so many of a Raft group's voters that the group has no quorum without them."""
 
 from __future__ import annotations
 
