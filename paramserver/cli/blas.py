@@ -1,8 +1,9 @@
-"""Limits BLAS (matrix products) to one thread in servers and bundled workers.
+"""Limits BLAS (matrix products) to one thread in servers and in the example workers that ship with this package.
 
-The rounding of a matrix product depends on the number of threads, so one thread keeps results bit-identical. The
-bundled model is too small to benefit from more threads. A server computes no matrix products, and its BLAS threads
-would busy-wait for 0.1 s at startup.
+In a worker, the rounding of a matrix product depends on the number of threads, so one thread keeps results
+bit-identical. The example model is also too small to benefit from more threads.
+
+A server computes no matrix products. Extra BLAS threads would only busy-wait for 0.1 s at startup.
 """
 
 from __future__ import annotations

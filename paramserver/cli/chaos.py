@@ -83,7 +83,7 @@ def lines(result: ChaosResult) -> list[str]:
 
 
 def _row(kind: str, some: list[FaultResult]) -> tuple[str, ...]:
-    """Return the table row for one kind of fault. Inconclusive faults are left out of the stall times."""
+    """Return the table row for one kind of fault. The stall times leave out faults with an inconclusive result."""
     valid = [one for one in some if one.valid]
     stalls = distribution(one.stall_ms for one in valid if one.stall_ms is not None)
     if any(one.lost or one.duplicated or one.stale_reads or one.hang or not one.bit_identical for one in valid):

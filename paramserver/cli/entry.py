@@ -134,7 +134,8 @@ def run(argv: Sequence[str] | None = None) -> int:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # e.g. a Latin-1 terminal cannot show every model name
             if stream.write_through and stream in (sys.__stdout__, sys.__stderr__):
-                # With PYTHONUNBUFFERED, print() writes the newline separately, and a log line could come before it.
+                # With PYTHONUNBUFFERED, print() writes the text and the newline separately, so a log line could land
+                # between them. Line buffering writes them together.
                 stream.reconfigure(write_through=False, line_buffering=True)
     with output.outlasting_readers():
         return flushed(_run(words))

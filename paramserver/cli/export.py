@@ -58,7 +58,9 @@ def _export(values: flags.Values) -> int:
     with told():
         path = check_target(values["FILE"])
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
-        fragments = client.fragments(name)  # fails for an unknown name, whereas a Subscriber would wait
+        # Look up the name first. This call fails if the name is unknown, whereas the `Subscriber` below would wait for
+        # it to appear.
+        fragments = client.fragments(name)
         model = fragments[0]
         if not (model.published if model.spec.mode is Mode.PUBLISHED else model.open):
             raise CommandError(f"{escape(name)} has no weights yet", "nothing was written", code=codes.REFUSED)

@@ -45,7 +45,10 @@ class Flag(NamedTuple):
     section: str = ""
     """The heading under which `--help` lists the flag."""
     describe_default: Callable[[], str] | None = None
-    """Describes a default that another module applies. Only `--help` calls this, so it may import slow modules."""
+    """Returns the default to show in `--help`, for a flag whose default is defined in another module.
+
+    Only `--help` calls this function, so it may import slow modules.
+    """
     repeats: bool = False
     """If True, the value is a comma-separated list and repeating the flag extends it. If False, the last value wins."""
 

@@ -81,7 +81,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
 
 def look(servers: Sequence[str], timeout_s: float) -> tuple[Sequence[Answer], dict[int, int]]:
-    """Query all nodes. Return their responses and the result of `serving` for those responses."""
+    """Query all nodes. Return their responses, and a map from each group to its leader's node (see `serving`)."""
     from paramserver.admin import status
     from paramserver.cli.status import SURVEY_S, placement
     from paramserver.common.errors import Refusal

@@ -175,7 +175,8 @@ def _own_servers(
     if not values["local_servers"]:
         return None
     directory = folder(values["local_servers"], "--local-servers")
-    os.environ.pop("PARAMSERVER_ACCESS_TOKEN", None)  # an inherited token would belong to another cluster
+    # The job gets its own cluster, so an access token in the environment must belong to another cluster.
+    os.environ.pop("PARAMSERVER_ACCESS_TOKEN", None)
     if place.hosts:
         return HostServer(directory, place, stack, say, server_flags(values))
     return LocalServers(directory, stack, say, server_flags(values))

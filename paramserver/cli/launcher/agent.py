@@ -38,9 +38,11 @@ STARTING_S = 30.0
 def admit_when_empty(servers: Sequence[str], node_rank: int, say: Callable[[str], None]) -> NoReturn:
     """Watch this machine's server, and rebuild it if it starts with an empty disk, as `paramserver node replace` does.
 
-    The sign of a lost disk is the server state "waiting". A server reports that state only if the other servers have a
-    different data directory on record for its node number. The servers reject the replacement unless every group has a
-    majority without this node, so no committed step can be lost.
+    A server that has lost its disk starts with a new data directory. The other servers still have the old directory on
+    record, so the server reports the state "waiting". It reports that state in no other situation.
+
+    The servers reject the replacement unless every group has a majority without this node, so no committed step can be
+    lost.
     """
     node, address = node_rank + 1, servers[node_rank]
     others = [one for one in servers if one != address]

@@ -1,6 +1,9 @@
 """Starts and supervises the launcher's agent, the helper process that calls the servers (see `agent.py`).
 
 The agent is a separate process because gRPC starts threads, and the launcher must have only one thread to fork safely.
+
+Each machine of a job has a number, its node rank. The agent claims this machine's node rank by holding a lock on the
+servers.
 """
 
 from __future__ import annotations

@@ -24,9 +24,10 @@ from paramserver.processes.errors import ProcessError
 RESTARTS_MAX = 10
 """The maximum number of restarts of each server during one run of the launcher."""
 RELAY_AFTER_S = 1.0
-"""How long to wait before acting on a SIGTERM that a server received.
+"""How long to wait before stopping a server that has received SIGTERM.
 
-If the launcher has not received SIGTERM by then, the signal was meant for that server alone.
+A signal for the whole job also reaches the launcher. If the launcher has not received SIGTERM within this time, the
+signal was meant for that server alone.
 """
 _SHIELD = """
 import os, signal, sys

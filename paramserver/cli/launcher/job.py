@@ -195,9 +195,9 @@ class Job:
             self._due |= dict.fromkeys(range(plan.workers) if plan.master_port else (), "")
             self._due[local] = f"{how}: restart {self._restarts} of {plan.max_restarts}"
             for one in (self._workers[due] for due in self._due if due in self._workers):
-                # Kill the worker's remaining processes now, unless a preemption warning was forwarded recently. After a
-                # warning, they get the grace period, because the training process may still be saving a checkpoint
-                # after its wrapper script has exited.
+                # The worker has exited, but its descendants may still be running. Normally they are killed at once.
+                # After a recent preemption warning, they get the rest of the grace period instead. The worker may have
+                # been only a wrapper script, whose training process is still saving a checkpoint.
                 if one.kill_at_s is None:
                     one.kill_at_s = now_s if one.warned_s is None else one.warned_s + plan.grace_s
 
@@ -359,8 +359,8 @@ class Job:
     def _session_versions(self) -> list[tuple[int, int] | None]:
         """Return the inode and modification time of each rank's session file, or None if it is missing.
 
-        A client replaces its session file whenever it connects, so an unchanged file means that the worker never
-        connected.
+        A worker's client stores its session with the servers in this file, and replaces the file whenever it connects.
+        An unchanged file therefore means that the worker never connected.
         """
         versions: list[tuple[int, int] | None] = []
         for local in range(self._plan.workers):
@@ -374,7 +374,8 @@ class Job:
     def _warn_about_unused_sessions(self, before: Sequence[tuple[int, int] | None]) -> None:
         plan, versions = self._plan, self._session_versions()
         unused = [str(plan.rank(local)) for local, version in enumerate(versions) if version == before[local]]
-        # In a process group, only the first process connects, so unused session files are normal.
+        # If the workers form a torch.distributed process group (`master_port`), only the first of them connects. It is
+        # then normal for the others to leave their session files unused.
         if (len(unused) == plan.workers and plan.nodes > 1) or (len(unused) > 1 and not plan.master_port):
             self._say(
                 f"warning: ranks {', '.join(unused)} exited without using their session files. Unless the script "

@@ -40,7 +40,10 @@ class JobPlan:
     warm: bool = True
     watchdog: bool = False
     launch: str = ""
-    """The result of `launch_id`, which all launchers of the job share. `init_process_group("paramserver")` uses it."""
+    """The result of `launch_id`, which is the same for all launchers of the job.
+
+    Workers receive it as PARAMSERVER_LAUNCH, which `init_process_group("paramserver")` reads.
+    """
 
     def rank(self, local: int) -> int:
         """Return the worker's rank in the entire job, which appears in messages and file names."""

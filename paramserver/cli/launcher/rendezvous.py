@@ -7,7 +7,8 @@ machine's node rank (its number in the job).
 - Each launcher holds the lock `JOB.node-K`, under a client name that contains its host and flags. So the list of locks
   shows which machines are present and whether their flags agree.
 - Each launcher also holds the lock `JOB.launch-N.K`. A launcher that starts later reads N from these lock names.
-- The barrier `JOB.left-K` stores the number of the last launch that machine K has finished.
+- A barrier remembers the last step that it passed. When machine K finishes launch N, it passes the barrier
+  `JOB.left-K` with step N. That barrier therefore records the last launch that the machine has finished.
 - If the launchers run the servers themselves, no launcher stops its server until all have reached the barrier
   `JOB.finished`.
 
@@ -294,8 +295,9 @@ class Rendezvous:
         own, step, complete_s, told = self._settings, None, time.monotonic(), False
         while True:
             with contextlib.suppress(ParameterServerError):
-                # Use the step after the last one that the barrier passed. The barrier cannot pass again until this
-                # launcher arrives, so every launcher computes the same step.
+                # All launchers must wait at the barrier with the same step number. Each uses the last step that the
+                # barrier passed, plus one. They get the same number, because the barrier cannot pass again until all of
+                # them have arrived.
                 if step is None:
                     self._holders()
                     step = self._passed + 1
@@ -354,7 +356,10 @@ class Rendezvous:
             )
 
     def _host_problems(self) -> tuple[dict[int, str], set[int]]:
-        """Return the problem with each node rank's server, and the node ranks whose settings differ from ours."""
+        """Return a map from node ranks to the problems with their servers.
+
+        Also return the set of node ranks whose cluster or TLS settings differ from this machine's.
+        """
         answers = dict(enumerate(status.ask_all(self._settings.servers)))
         cluster = getattr(answers.get(self._settings.node_rank), "cluster", None)
         problems, mismatches = {}, set()

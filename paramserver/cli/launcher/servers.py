@@ -199,7 +199,8 @@ class LocalServers:
         for node, (old, new) in enumerate(zip(self._state.ports, ports, strict=True), 1):
             if old in (0, new):
                 continue
-            # The ports must not change yet, because the servers derive the cluster's id from their first addresses.
+            # The old port is taken. A server can move to a new port only after the cluster's first start has completed,
+            # because the servers derive the cluster's id from their initial addresses.
             if not self._state.bootstrapped:
                 raise self._rejected(
                     f"its first start did not complete, and port {old} is now in use",

@@ -148,7 +148,8 @@ class Starter:
 
     def _start_standby(self) -> None:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        # The standby gets a pipe as its output, because Python checks at startup what kind of file its output is.
+        # Python checks at startup what kind of file its output is. The standby may become a worker, whose output is
+        # normally a pipe, so start the standby with a pipe too.
         read, write = os.pipe()
         try:
             environment = self._hooked(self.restarts + 1, theirs.fileno())

@@ -168,8 +168,8 @@ class Imports:
             return "standard"
         if self._console_script and not self._program and not self.in_standby:
             self._program = package
-        # A module outside site-packages normally counts as user code. The exception is a module that a library
-        # generated, in a directory that the library added to `sys.path`. Some versions of PyTorch do this.
+        # A module outside site-packages normally counts as user code. However, some libraries, including some versions
+        # of PyTorch, generate a module and add its directory to `sys.path`. Such a module counts as library code.
         generated = (self._inside or self.in_standby) and os.path.dirname(path) in set(sys.path) - set(self.path)
         own = package == self._program.partition(".")[0] or not (_is_installed(path) or generated)
         self._packages[package] = "user" if own and package != "paramserver" else "library"
@@ -248,7 +248,9 @@ class Imports:
         try:
             with open(self.record, "ab", buffering=0) as file:
                 file.write(os.fsencode("\0".join(map(str, fields))) + b"\0\n")
-        except OSError:  # stop, because a gap in the record could make a standby import libraries in another order
+        # Stop recording. With a line missing from the record, a standby could import the libraries in a different order
+        # from the script.
+        except OSError:
             self._stopped = True
 
 
@@ -274,7 +276,8 @@ class Standby:
             try:
                 message, rights, _, _ = self._control.recvmsg(MESSAGE_BYTES, 64)
             except ConnectionResetError:
-                # The launcher closed its end without reading our reply. Its last message is still queued, so retry.
+                # The launcher closed its socket without reading our last reply, which causes this error. The launcher's
+                # final message is still queued, so read again.
                 continue
             if not message:
                 os._exit(0)
@@ -312,7 +315,8 @@ class Standby:
         listed: list = []
 
         def noting_get(own, key):
-            # Note that a library has read the restart count, unless it is merely copying the entire environment.
+            # The restart count differs for each worker, so the standby must not fork if a library has read it. Ignore
+            # the read if the library is merely copying the entire environment.
             if key == RESTART_COUNT and not (listed and listed.pop()):
                 self._read_restart_count = True
             return get(own, key)
@@ -349,7 +353,8 @@ class Standby:
             return False
         if len(os.listdir("/proc/self/fd")) > self._descriptors + 2:  # allow for the two output streams just received
             return False
-        # OpenBLAS stops its threads on fork, so fork once and count the threads again.
+        # Forking is unsafe while other threads run. OpenBLAS has threads, but stops them whenever the process forks. So
+        # fork a child that exits at once, and then count the threads that remain.
         if len(os.listdir("/proc/self/task")) > 1:
             os.waitpid(os.fork() or os._exit(0), 0)
         return len(os.listdir("/proc/self/task")) == 1
