@@ -39,7 +39,7 @@ TERMINATE_AT = 0.25
 For example, a 10 s lease that cannot be renewed leads to SIGTERM after 7.5 s.
 """
 REPORT_AFTER_S = 1.0
-"""After the command exits, a message is printed if its background processes still run after this long."""
+"""The command's background processes may outlive it. If they still run after this long, a message is printed."""
 ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 NOT_EXECUTABLE, NOT_FOUND = 126, 127
 """The exit codes that a shell uses for these two errors."""

@@ -59,7 +59,7 @@ def _kill_when_closed(channel: int, *, daemons: bool) -> None:
     with contextlib.suppress(OSError):
         os.read(channel, 1)
     # A scan can miss a process that is being forked. So if `daemons` is set, keep scanning even after an empty scan.
-    # `main` ends this process when it has no child left to wait for.
+    # The loop then runs until the keeper exits, which happens when `main` has no child left to wait for.
     while (found := descendants(os.getpid(), daemons=daemons)) or daemons:
         for pid in found:
             send(pid, signal.SIGKILL)
@@ -72,8 +72,8 @@ def main(channel: int, command: list[str], *, daemons: bool) -> None:
         with contextlib.suppress(OSError):
             os.write(channel, b"%d\n" % number)
 
-    # A service manager signals every process of the service, and the keeper must survive that. A handler is used
-    # instead of SIG_IGN, which the command would inherit.
+    # A service manager signals every process of the service, and the keeper must survive that. Install a handler that
+    # does nothing. SIG_IGN would not work, because the command would inherit it and ignore the signals too.
     for number in forwarded_signals():
         signal.signal(number, lambda *_: None)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)

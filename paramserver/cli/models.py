@@ -90,7 +90,8 @@ def say_if_missing(client: Client, name: str) -> None:
 
     check_name("name", name)
     try:
-        with contextlib.suppress(DeadlineExceeded, Unavailable):  # the caller also waits for unreachable servers
+        # If the servers are unreachable, print nothing. The caller waits for them too.
+        with contextlib.suppress(DeadlineExceeded, Unavailable):
             described = client.fragments(name)[0]
             if described.spec.mode is Mode.PUBLISHED and not described.published:
                 say(f"{escape(name)} has no version yet; waiting for one")
@@ -269,7 +270,8 @@ def _save(values: flags.Values) -> int:
 def _round(one: Round) -> str:
     """Format the number of an elastic training round.
 
-    If the listed members updated only some of the model's blocks, name those blocks too.
+    The workers that contributed to a round may have updated only some of the model's blocks. In that case, the result
+    also names those blocks.
     """
     if one.blocks is None:
         return str(one.round)

@@ -38,7 +38,8 @@ Each flag is also an environment variable (PARAMSERVER_DATA_DIR) and a key of th
 Flags override variables, which override the file.
 """
 GROUPS_MAX = 256
-"""A copy of the limit in `server.catalogue.bootstrap`, which must not be imported before the flags are checked."""
+"""A copy of the limit in `server.catalogue.bootstrap`. That module must not be imported before the flags are checked.
+"""
 
 
 def _address(name: str, text: str) -> Flag:
@@ -158,8 +159,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
     blas.one_thread()
     from paramserver.common.allocator import collect_seldom
 
-    # Do this before the imports. They create so many objects that the garbage collector would scan the long-lived ones
-    # repeatedly.
+    # Reduce garbage collection before the imports below. They create so many objects that the collector would otherwise
+    # scan the long-lived objects repeatedly.
     collect_seldom()
     from paramserver.net.tls import BadCertificates, from_environment
     from paramserver.server.config import NodeConfig
@@ -177,7 +178,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
         settings["tls"] = from_environment()
     config = NodeConfig(**settings)
     problems += [in_flags(problem) for problem in config.validate()]
-    if values["check_config"]:  # a real start detects this problem when it opens the directory
+    # A real start finds an unusable --data-dir when it opens the directory. --check-config never opens it, so check the
+    # path here.
+    if values["check_config"]:
         problems += paths.no_folder(Path(config.data_dir), "--data-dir")
     flags.raise_problems(problems, "server")
     if values["check_config"]:

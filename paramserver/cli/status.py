@@ -146,7 +146,7 @@ def lines(
         f"! node {node.node}: {escape(alarm, SENTENCE_MAX)}"
         for node in nodes
         for alarm in node.alarms
-        # Skip alarms that were listed above.
+        # An alarm may repeat a group's problem, which was listed above. Skip such alarms.
         if not any(group.problem and group.problem in alarm for group in node.groups)
     ]
     if problems:

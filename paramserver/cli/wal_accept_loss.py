@@ -75,7 +75,8 @@ def _identity(folder: DataFolder) -> Identity:
 
     owner, trouble = folder.identity()
     if owner is None:
-        raise folder.unreadable(ValueError(trouble))  # stop here, or `load_or_create` could create a new identity
+        # The directory's identity could not be read. Stop here, because `load_or_create` could create a new identity.
+        raise folder.unreadable(ValueError(trouble))
     try:
         return load_or_create(OsFileSystem(), folder.path, owner.cluster, owner.node).identity()
     except StorageError as error:

@@ -121,7 +121,8 @@ def _rollback(values: flags.Values) -> int:
 
     name = values["NAME"]
     with connected(values) as client:
-        client.describe(name)  # fails for an unknown name, whereas a Publisher would create it
+        # Check that the name exists. A Publisher would create an unknown name instead of failing.
+        client.describe(name)
         with Publisher(client, name) as publisher:
             made = publisher.rollback(values["to"])
     _say(values, name, made)

@@ -105,9 +105,9 @@ RATE_STEPS = 50
 class Recorder:
     """Appends the worker's events to a file as JSON lines, or does nothing if `path` is None.
 
-    `paramserver.lab.records` describes and reads the format. Each line is written with one system call, so it may be
-    truncated but is never interleaved with another line. A worker that was killed and restarted continues on a new
-    line.
+    `paramserver.lab.records` describes and reads the format. Each line is written with one system call, so it is never
+    interleaved with another line. A killed worker may leave a truncated last line. After a restart, the worker
+    therefore begins on a new line.
     """
 
     def __init__(self, path: Path | None) -> None:
@@ -343,8 +343,9 @@ class EventReporter:
                 session = f"; session {event.session_file}" if event.session_file else ""
                 self._shown.event(f"computing gradients with {event.device} ({event.hardware}){session}")
             case events.Started():
-                # A failover leaves cyclic garbage. Freeze the existing objects, so that the garbage collector does not
-                # scan all imported modules when it frees that garbage. Such a scan takes 60 ms.
+                # A failover leaves objects in reference cycles, which only the garbage collector can free. That
+                # collection would also scan all imported modules, which takes 60 ms. Freezing the existing objects
+                # excludes them from the scan.
                 gc.freeze()
                 self._step, self._rank = event.first_step, event.rank
                 again = f", resuming at step {event.first_step}" if event.first_step else ""
@@ -406,7 +407,8 @@ class EventReporter:
             loss=self._loss,
             accuracy=self._accuracy,
             steps_per_s=(len(self._times) - 1) / span if span > 0 else 0.0,
-            servers=() if self._waiting else leading(self._leaders),  # the last known leaders may be down
+            # While the worker is waiting, the last known leaders may be down, so do not show them.
+            servers=() if self._waiting else leading(self._leaders),
             notes=(f"waiting: {self._waiting}",) if self._waiting else (),
         )
 

@@ -30,9 +30,9 @@ _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8
 _GIB, _MIB = 1 << 30, 1 << 20
 _TOP_PAD = 64 * _MIB
 _COLLECT_AFTER = (5_000, 2, 10_000)
-"""The thresholds of the garbage collector. It collects young objects after 5,000 allocations, which pauses the event
-loop for 10 ms under load. With 50,000, the pauses took 100 to 200 ms. It collects the oldest generation only after
-about 100 million allocations.
+"""The thresholds of Python's garbage collector. It collects young objects after 5,000 allocations, which pauses the
+event loop for 10 ms under load. With a threshold of 50,000, the pauses took 100 to 200 ms. The oldest generation is
+collected only after about 100 million allocations.
 """
 
 
@@ -53,7 +53,8 @@ def lengthen_heap(libc: Any, set_top_pad: Any, usual_pad_bytes: int) -> bool:
         return False
     libc.malloc.argtypes, libc.malloc.restype = (ctypes.c_size_t,), ctypes.c_void_p
     libc.free.argtypes, libc.free.restype = (ctypes.c_void_p,), None
-    # Allocate more than the heap can hold, so that malloc extends the heap by this size plus RESERVED_BYTES.
+    # Allocate more than the heap can hold. malloc must then extend the heap, and it adds RESERVED_BYTES to the
+    # requested size.
     libc.free(libc.malloc(before[1] - before[0] + HUGE_BYTES))
     set_top_pad(usual_pad_bytes)
     after = heap()

@@ -36,8 +36,11 @@ class ScratchFile:
 
 
 def _release(number: int, owner: int) -> None:
-    if os.getpid() == owner and os.fstat(number).st_size > FREE_BYTES:  # A forked child must leave the file intact.
-        with contextlib.suppress(RuntimeError):  # No thread can start during interpreter exit.
+    # Shrink a large file gradually, but only in the process that created it. A forked child shares the file with its
+    # parent and must leave it intact.
+    if os.getpid() == owner and os.fstat(number).st_size > FREE_BYTES:
+        # No thread can start while the interpreter exits. In that case, just close the file.
+        with contextlib.suppress(RuntimeError):
             threading.Thread(target=_shrink, args=(number,), name="scratch file", daemon=False).start()
             return
     os.close(number)
