@@ -162,9 +162,7 @@ class LockLost(FailedPrecondition):
 
 
 class StepPassed(FailedPrecondition):
-    """The model completed the step without the gradient from this `Model` object, because another worker pushed that
-    step.
-    """
+    """Another worker pushed this step, so the model completed it without the gradient from this `Model` object."""
 
 
 class Unavailable(ParameterServerError):

@@ -40,8 +40,8 @@ TIMEOUT_S = 10.0
 IDLE_S = 75.0
 """How long a keep-alive connection may wait for its next request.
 
-This is longer than clients keep idle connections, because a request is lost if the server closes the connection just as
-the client sends it.
+If the server closes a connection just as the client sends a request, that request is lost. This limit is therefore
+longer than the time for which clients keep idle connections, so that the client closes first.
 """
 LAST_S = 0.5
 """How long a shutdown waits for requests that are in transit on open connections."""

@@ -43,7 +43,9 @@ CATALOGUE_GROUP = 0
 WAITING = "waiting to be admitted"
 """The text that a server started with --join prints until it is admitted."""
 SPARE_NODES = 2
-"""How many new nodes can join a cluster that uses the proxy, which must know their addresses from the start."""
+"""How many new nodes can join a cluster that uses the fault-injecting proxy. The number is fixed, because the proxy
+must know all addresses when it starts.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +208,7 @@ class Cluster:
             self.await_ready([node])
 
     def join(self, node: int) -> str:
-        """Start a server with --join and an empty data directory, and return its address once it waits to be admitted.
+        """Start a server with --join and an empty data directory. Return its address when it is waiting to be admitted.
 
         `node` is a new number or the number of a dead server.
         """

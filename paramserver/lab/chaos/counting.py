@@ -91,9 +91,11 @@ def bounds(completed: Sequence[int], pushed: Sequence[int]) -> tuple[list[int], 
     """Return, per rank, how many steps every block must contain and how many it may contain.
 
     `completed` is the number of steps that each rank has completed. `pushed` is the number of steps that each rank has
-    started to push. If any rank completed a step, that step contains the updates of all ranks. A step can only be
-    applied after all ranks pushed it. For example, completed [4, 5] and pushed [6, 7] mean that a block has 5 or 6
-    steps.
+    started to push.
+
+    A step is applied only after all ranks have pushed it, so the lowest `pushed` is the upper limit. A step that any
+    rank has completed contains the updates of all ranks, so the highest `completed` is the lower limit. For example,
+    completed [4, 5] and pushed [6, 7] mean that a block has 5 or 6 steps.
     """
     acknowledged = max(completed, default=0)
     attempted = max(acknowledged, min(pushed, default=0))

@@ -19,8 +19,8 @@ SAMPLE_S = 1.0
 SLOPE_MINUTES_MIN = 4.0
 """A process must run this long before its growth is meaningful, because startup allocations dominate at first."""
 WATCHED_MINUTES_MIN = 20.0
-"""A soak of at least this length fails unless the growth of at least one server process could be measured. In a shorter
-soak, every server may be killed before it has run long enough.
+"""A soak of at least this length fails if no server process ran long enough to measure its growth. Shorter soaks are
+exempt, because their faults may kill every server too early.
 """
 
 

@@ -1,8 +1,9 @@
 """Runs one stage of a chaos plan: starts a cluster and its workloads, then injects the faults one at a time.
 
-As in Jepsen, the component that injects faults is called the nemesis. It waits for training steps before each fault
-and, if the fault allows them, while the fault is active. The next fault starts only when the cluster is healthy and
-training has resumed. Every failure is recorded, and a hang or a failed recovery ends the stage.
+As in Jepsen, the component that injects faults is called the nemesis. Before each fault, it waits for the workers to
+complete some training steps. If training should continue during the fault, it also waits for steps while the fault is
+active. The next fault starts only when the cluster is healthy and training has resumed. Every failure is recorded, and
+a hang or a failed recovery ends the stage.
 """
 
 from __future__ import annotations
@@ -120,8 +121,8 @@ class _Nemesis:
         self._plan, self._cluster, self._load, self._run, self._told = plan, cluster, load, run, told
         self._replicas = Replicas(cluster, load)
         self._since_s = 0.0
-        """The start of the undisturbed period before the next fault. `_position` is the result of `_where` at that
-        time.
+        """The start of the undisturbed period before the next fault. `_position` holds the sums of commit indexes and
+        terms at that time (see `_where`).
         """
         self._position = (0, 0)
 

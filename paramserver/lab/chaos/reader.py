@@ -31,8 +31,8 @@ from paramserver.worker.errors import NotFound, ParameterServerError, Unavailabl
 CONNECT_S = 60.0
 CALL_S = 1.0
 RAW_CALL_S = 0.5
-"""The timeout of a direct read. It is short, because a fresh read is a stricter check than a read that keeps waiting:
-the fresh read must include more updates.
+"""The timeout of a direct read. A read must include the updates that were acknowledged before it began, so a later read
+is a stricter check. The timeout is short, so that a waiting read is soon replaced by a new one.
 """
 
 

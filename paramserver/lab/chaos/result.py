@@ -40,8 +40,9 @@ class FaultResult:
     The fault was injected at `start_ms` and removed at `end_ms`, for example by restarting a process. All replicas had
     caught up at `healed_ms`, and preparations for the next fault began at `until_ms`.
 
-    Measurements cover `start_ms` to `until_ms`. The `before` counts begin at the previous fault's `healed_ms`.
-    Correctness checks begin at the previous fault's `until_ms`, so that every observation belongs to some fault.
+    Measurements cover `start_ms` to `until_ms`. The `before` counts in `steps` and `commits` begin at the previous
+    fault's `healed_ms`. The correctness checks cover everything since the previous fault's `until_ms`, so no
+    observation between two faults is skipped.
     """
 
     kind: str
@@ -64,7 +65,7 @@ class FaultResult:
     stall_ms: float | None
     """The longest stall of any worker while the fault was active (F1 stall)."""
     steps: Around
-    """The steps that the slowest worker of all workloads completed."""
+    """The number of steps completed by the slowest worker of any workload."""
     commits: Around
     """The log entries committed by all groups together."""
     reads_unavailable_ms: float

@@ -1,7 +1,8 @@
 """Computes the impact of each fault from a stage's observations, and decides whether the run passed.
 
-Missing evidence counts against the run: a fault with too few steps around it is invalid. A lost update is counted only
-once. It is attributed to the fault that preceded its discovery.
+If too few training steps completed around a fault, the fault proves nothing. It is then marked invalid, and the run
+fails. A lost update stays missing in all later checks, but it is counted only once, for the fault that preceded its
+discovery.
 
 This module does no I/O, so a test can pass it a history that contains a lost update.
 """
@@ -107,8 +108,8 @@ def judge(
 def beyond(struck: Sequence[Struck], observed: Observed) -> tuple[int, int]:
     """Return the numbers of lost and duplicated updates that were first observed after the last fault.
 
-    Updates missing from the last linearizable read also count, because a stage that ended early has no final check of
-    its replicas.
+    A stage that ended early has no final check of its replicas. Updates that are missing from the last linearizable
+    read therefore also count as lost.
     """
     known = _Known()
     for one in struck:

@@ -175,7 +175,8 @@ def _inject(watch: _Watch, plan: KillSchedule) -> tuple[Fault, ...]:
     watch.say(f"kill -9 of server {leader}, a leader that is handling updates")
     killed_s = cluster.kill(leader)
     watch.until_new_leader(group, leader)
-    # On a busy machine the kill may come late, but some steps must still complete while the server is down.
+    # On a busy machine, training may have reached the planned restart step before the kill. Wait for more steps in any
+    # case, because some steps must complete while the server is down.
     watch.until_step(max(plan.restart_server, watch.steps_now() + 2))
     watch.say(f"restarting server {leader}")
     restarted_s = time.monotonic()
@@ -233,7 +234,9 @@ class _Watch(Run):
             self._ranks[rank] = _Rank(process, Tail(process.record))
 
     def worker_to_kill(self) -> int:
-        """Return the rank to kill. In asynchronous training it is the slowest, because the other may have finished."""
+        """Return the rank to kill. In asynchronous training, choose the slowest worker, because the other one may
+        already have finished.
+        """
         return min(self._ranks, key=lambda rank: self._ranks[rank].step) if self._options.asynchronous else WORKERS - 1
 
     def restart_worker(self, number: int) -> tuple[float, float]:
@@ -288,7 +291,8 @@ class _Watch(Run):
     # --- polling
 
     def look(self) -> None:
-        # Check this before reading, so that the last events of exited workers are not missed.
+        # Check whether the workers are running before reading their records. In the opposite order, a worker could
+        # write its last events and exit in between, and those events would be missed.
         self._running = any(rank.process.running for rank in self._ranks.values())
         for number, rank in self._ranks.items():
             self._read(number, rank)

@@ -100,7 +100,10 @@ def replace_node(scene: Scene, draw: Draw) -> Injection:
 
 @fault("rolling_restart", rows=(22,), hold_s=(0.0, 0.0), recovers_s=60.0, ends_servers=True)
 def rolling_restart(scene: Scene, _draw: Draw) -> Injection:
-    """Restart the servers one at a time, as docs/operate/nodes.md describes, and let each catch up first."""
+    """Restart the servers one at a time, as docs/operate/nodes.md describes.
+
+    Each server must catch up before the next one is restarted.
+    """
     scene.begins()
     for node in scene.members():
         code = scene.cluster.terminate(node)

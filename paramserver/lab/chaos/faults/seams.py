@@ -38,8 +38,8 @@ def full_disk(scene: Scene, draw: Draw) -> Injection:
     """Make the disk of one node, or of all nodes, appear full.
 
     The nodes first use up their preallocated space, so the fault counts as started only when they report a full disk. A
-    log that only recycles its files may never need more space. In that case the fault counts as started after FULL_S,
-    and a note is recorded.
+    node may never report that, because its log can recycle old files instead of allocating space. In that case the
+    fault counts as started after FULL_S, and a note is recorded.
     """
     nodes = scene.members() if draw.choice.random() < 0.3 else scene.some_nodes(draw, 1)
     for node in nodes:

@@ -21,8 +21,8 @@ SNAPSHOT_S = 30.0
 def wipe_disk(scene: Scene, draw: Draw) -> Injection:
     """Restart a node with its usual flags and an empty data directory.
 
-    The node must not serve until an operator has run `node replace`. A founding member prints that command. A node that
-    joined later waits to be admitted, like any new node.
+    The node must not serve until an operator has run `node replace`. If the node is one of the cluster's initial
+    members, it prints that command. If it joined later, it waits to be admitted, like any new node.
     """
     (node,) = scene.some_nodes(draw, 1)
     scene.begins()
