@@ -1,7 +1,8 @@
 """Checks the PyTorch adapter on a CUDA device, with one local server.
 
-A missing synchronization shows only while the device lags behind the host. Each case therefore keeps the device busy,
-records its gradients and weights on the device, and compares them only after the last step.
+If the adapter forgets to synchronize with the device, the results are wrong only while the device lags behind the host.
+Each test case therefore keeps the device busy. It stores copies of the gradients and weights on the device, and
+compares them only after the last step, because an earlier comparison would let the device catch up.
 """
 
 from __future__ import annotations

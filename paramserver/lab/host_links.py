@@ -9,7 +9,9 @@ from __future__ import annotations
 from paramserver.lab.hosts import Hosts
 
 PORT = 7400
-"""The port of every server. Each host runs one server, and the port is below the range for outgoing connections."""
+"""The port of every server. It is always free, because each host runs only one server, and the kernel picks higher
+ports for outgoing connections.
+"""
 
 
 class HostLinks:

@@ -175,7 +175,10 @@ class Hosts:
             self._filter(host)
 
     def _filter(self, host: int) -> None:
-        """Replace the host's filter rules atomically. The receiver drops packets, so that the sender gets no error."""
+        """Replace the host's filter rules atomically.
+
+        Packets are dropped at the receiving host, so that the sender gets no error.
+        """
         rules = [f"ip saddr {self.address(source)} drop" for source, target in sorted(self._cuts) if target == host]
         if millionths := round(self._losses.get(host, 0) * 1e6):
             rules.append(f"iifname {INTERFACE} numgen random mod 1000000 < {millionths} drop")
@@ -238,7 +241,8 @@ def _new_namespace() -> int:
     if sys.platform != "linux":
         raise HostsUnavailable("network namespaces exist only on Linux", "use a Linux machine or virtual machine")
     try:
-        with ThreadPoolExecutor(1) as thread:  # The thread moves into the namespace, and then ends.
+        # `unshare` moves the calling thread into the new namespace, so call it on a temporary thread.
+        with ThreadPoolExecutor(1) as thread:
             return thread.submit(create).result()
     except OSError as error:
         raise HostsUnavailable(

@@ -1,9 +1,10 @@
 """Runs `paramserver demo --tables`, which trains a click-prediction model with an embedding table twice.
 
-In the first run, a server and a worker are killed. Every replica must end with the same digests in both runs.
+In the first run, a server and a worker are killed. The second run has no faults. Every replica must end with the same
+digests in both runs.
 
-The demo writes a step limit to a *gate* file, and the workers wait when they reach that limit. Each kill therefore
-happens before training ends, however fast the machine is.
+On a fast machine, training could end before a kill happens. To prevent that, the demo writes a step limit to a *gate*
+file. The workers wait at that limit until the demo raises it.
 """
 
 from __future__ import annotations

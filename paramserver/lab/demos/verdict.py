@@ -5,8 +5,11 @@
   without raising the version, the weights differ from the reference instead.
 - The runs are bit-identical if all replicas of each block have the same version, digest and bytes in both runs.
 
-A run is invalid unless training was in progress before, during and after each fault. Missing data counts against the
-run. An asynchronous run has no reference, so each push counts as one update and replicas are compared with each other.
+A run is invalid unless training was in progress before, during and after each fault. If the data for a check is
+missing, the check fails.
+
+An asynchronous run has no reference, because its result depends on timing. Its replicas are compared with each other
+instead, and each push counts as one update.
 
 This module does no I/O, so a test can pass it a corrupted result.
 """
@@ -128,7 +131,8 @@ def judge(faulted: RunResult, reference: RunResult | None, requirements: Require
         more = [f"... and {len(differences) - len(shown)} more differences"] if len(differences) > len(shown) else []
         what = "from the run without faults" if reference else "between replicas"
         problems += [f"the final state differs {what}", *shown, *more]
-    runs = (faulted, reference) if reference else ()  # Asynchronous workers finish at different versions.
+    # Asynchronous workers finish at different versions, so their digests are not compared.
+    runs = (faulted, reference) if reference else ()
     digests = {record.end.digest for run in runs for record in run.records if record.end is not None}
     if len(digests) > 1:
         problems.append(f"workers ended with {len(digests)} different model digests")
@@ -161,7 +165,8 @@ def compare(one: FinalState, other: FinalState, requirements: Requirements) -> l
                 differences.append(
                     f"{name}, run {run}: {len(state.blocks.get(key, {}))} replicas of {requirements.replicas}"
                 )
-        first = copies[-1][2]  # This copy is from the reference run, if that has the block.
+        # Compare with the last copy. It is from the reference run, unless that run lacks the block.
+        first = copies[-1][2]
         for run, node, copy in copies:
             if copy.version != first.version:
                 differences.append(f"{name} on node {node}, run {run}: version {copy.version}, not {first.version}")
@@ -173,8 +178,11 @@ def compare(one: FinalState, other: FinalState, requirements: Requirements) -> l
 
 
 def count_lost(run: RunResult) -> int:
-    """Count acknowledged updates that are missing. A completed step was acknowledged for every block, and version v of
-    a block contains all steps below v."""
+    """Count the acknowledged updates that are missing from the final state.
+
+    When a worker completes a step, that step has been acknowledged for every block. Version v of a block contains the
+    steps below v, so an acknowledged step of v or higher is lost.
+    """
     acknowledged = {step.step for record in run.records for step in record.steps}
     lost = 0
     for copies in run.final.blocks.values():
@@ -201,7 +209,9 @@ def _miscounted(run: RunResult) -> tuple[int, int]:
 
 
 def _stall_ms(run: RunResult, fault: Fault, requirements: Requirements) -> float:
-    """Return the stall of a fault. In ASP mode a killed worker is ignored, because training continues without it."""
+    """Return how long a fault stalled training. In fully asynchronous (ASP) mode, training continues without a killed
+    worker, so only the other workers are measured.
+    """
     if requirements.mode == "asp" and fault.kind == KILL_WORKER:
         others = [record for record in run.records if record.rank != fault.node]
         # If the other workers have already finished, the stall is NaN, and `max` returns 0.

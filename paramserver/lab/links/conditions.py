@@ -80,7 +80,7 @@ class Condition:
 
     @property
     def shaped(self) -> bool:
-        """Whether the proxy must delay or disturb the bytes. Otherwise, the kernel copies them between the sockets."""
+        """Whether the proxy must delay or disturb the bytes. If not, the kernel copies them between the sockets."""
         return bool(self.delay_ms or self.jitter_ms or self.loss or self.duplicate or self.bytes_per_s)
 
     def as_dict(self) -> dict[str, Any]:

@@ -1,7 +1,8 @@
 """Forwards one TCP connection through the proxy, with a `Flow` for each direction.
 
-The proxy connects to the target only while packets pass in both directions. A reset is forwarded as a reset, and an
-orderly close as a close. Each socket is closed exactly once. All code runs on the reactor's thread.
+After accepting a connection, the proxy connects to the target. If a fault blocks packets in either direction, it first
+waits for that fault to end. A reset is forwarded as a reset, and an orderly close as a close. Each socket is closed
+exactly once. All code runs on the thread of the proxy's event loop (`Reactor`).
 """
 
 from __future__ import annotations

@@ -33,7 +33,8 @@ class Reactor:
     def watch(self, descriptor: int, events: int, ready: Ready) -> None:
         """Call `ready` whenever one of `events` is pending (level-triggered).
 
-        With no events, the descriptor is unregistered, because epoll would otherwise report a hang-up forever.
+        If `events` is 0, the descriptor is unregistered. epoll reports a hang-up even if no events are requested, and
+        it would do so forever.
         """
         known = self._watched.get(descriptor)
         if not events:

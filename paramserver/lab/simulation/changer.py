@@ -45,11 +45,12 @@ the next possible step. The remaining changes name a future step.
 SAVE_PERCENT = 40
 LOAD, DELETE = 100, 101
 KEEPS = (0, LOAD, LOAD, LOAD, LOAD, DELETE)
-"""The extra operations of a client that also loads and deletes the model. The client picks one of these entries or an
-ordinary request, all with equal probability. The entry 0 stands for a save.
+"""The choices of a client that also loads and deletes the model (`keeping=True`). For each operation, the client adds
+its usual random request to these entries, and picks one with equal probability. The entry 0 stands for a save.
 """
 SAVE_S = 8.0
-"""The timeout of a save, load, deletion or cut. Without it, a save could wait for a version that the run never reaches.
+"""The timeout of a save, load, deletion or cut (see `_cut`). Without a timeout, a save could wait for a version that
+the run never reaches.
 """
 RATES = (0.2, 0.05, 0.01, 0.003, 0.0)
 CHANGES_AFTER = 3
@@ -62,8 +63,10 @@ class SimulatedChanger:
     def __init__(
         self, system: SystemLoad, *, keeping: bool = False, cutting: bool = False, stall_s: float | None = None
     ) -> None:
-        """With `keeping`, the client also loads its checkpoints and deletes the model. With `cutting`, it also takes
-        cuts, which pin all models at one moment for a backup. `stall_s` is passed to `Saver`.
+        """With `keeping`, the client also loads its checkpoints and deletes the model.
+
+        With `cutting`, it also takes cuts, as a backup does. A cut pins all models at one moment, so that the servers
+        keep those versions for reading. `stall_s` is passed to `Saver`.
         """
         self._stall_s = stall_s
         self._keeping = keeping
@@ -220,10 +223,10 @@ class SimulatedChanger:
         self._check(saver, saved, wanted)
 
     async def _cut(self, saver: Saver, catalogue: Catalogue) -> None:
-        """Take a cut, which pins all models at one moment, and check it.
+        """Take a cut and check it. A cut pins all models at one moment, so that the servers keep those versions.
 
-        All groups must have paused together for the cut. So when a pin was created, no block may have been past the
-        pinned version.
+        All groups must pause together for the cut. So when a model's pin was created, none of its blocks may have been
+        newer than the pinned version.
         """
         system, cluster = self._system, self._system.cluster
         cluster.trace.add(self.name, "takes a cut")

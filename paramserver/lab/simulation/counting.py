@@ -4,8 +4,8 @@ The weights are viewed as a matrix in which each rank owns two columns. A rank's
 column and `s + 1` to its second. The weights therefore show which pushes each block has applied, independently of the
 servers' own push counters (clocks).
 
-Every read and every checkpoint is checked against the invariants Y1 to Y4, and so is each replica at the end. In some
-ASP runs, one worker dies and never returns.
+Every read and every checkpoint is checked against the invariants Y1 to Y4, and so is each replica at the end. In fully
+asynchronous (ASP) mode, workers do not wait for each other. Some of those runs kill one worker permanently.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class CountingWorker(SimulatedWorker):
             try:
                 saved = await self._saver.run(spec.name, None, lambda *_: None)
             except FailedPrecondition:
-                continue  # the pin has expired
+                continue  # The servers keep a version only while a save's pin on it lasts, and this pin has expired.
             counts = counts_in(saved.weights, spec.ranks, "a checkpoint")
             if (counts != saved.scalars[:, -spec.ranks :]).any() or (counts < before).any():
                 raise Violated(f"a checkpoint has the pushes {counts.tolist()}; {before} were acknowledged before it")

@@ -1,7 +1,9 @@
 """Computes the expected result of elastic training, in which workers join and leave.
 
-Each step of a block must use the mean over the contributors named in its log command (E1 elastic-ranks). The first
-replica to apply a step defines its contributors. It is a violation if another replica applies different contributors.
+The ranks that contribute to a block can change in every step. The log command that updates the block names them, and
+the update must use the mean of their gradients (E1 elastic-ranks). The reference run cannot predict these ranks, so it
+takes them from the first replica that applies the step. It is a violation if another replica applies different
+contributors.
 """
 
 from __future__ import annotations
@@ -23,14 +25,16 @@ from paramserver.wire.protos import RankView
 
 
 class WholeSteps(Training):
-    """A reference run in which workers never omit a single block. They push or skip entire steps."""
+    """A reference run in which each worker pushes or skips an entire step. No worker omits individual blocks."""
 
     def kind(self, rank: int, step: int, block: int) -> PushKind:
         return PushKind.SKIP if super().kind(rank, step, block) is PushKind.SKIP else PushKind.GRADIENT
 
 
 class ElasticSteps(WholeSteps):
-    """A reference run that can compute a step only after some replica has applied it."""
+    """A reference run for elastic training. It can compute a step only after some replica has applied it, because the
+    step's contributors are unknown until then.
+    """
 
     def __init__(self, seed: int, spec: ModelSpec, codecs: Codecs | None = None) -> None:
         super().__init__(seed, spec, codecs)

@@ -28,7 +28,7 @@ LAME_AFTER = 20
 LAME_OF = 200
 """An eligible connection gets a one-way fault with probability `client_loss_permille / LAME_OF`."""
 LINES_KEPT = 512
-"""The number of tracked connections above which broken connections are discarded."""
+"""When more connections than this are tracked, the broken ones are discarded."""
 
 
 class Line:

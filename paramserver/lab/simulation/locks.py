@@ -1,6 +1,7 @@
 """Simulates clients that compete for locks and meet at a barrier while faults are injected.
 
-The clients are killed and paused at random. The checks are:
+A *claim* is one client's request for a lock, whether it is waiting or granted. The clients are killed and paused at
+random. The checks are:
 
 * Two clients never believe that they hold the same lock (L1 one-holder).
 * The servers never end a claim while its holder still relies on it (L2 holder-knows-first).
@@ -153,7 +154,8 @@ class _Contender(SimulatedProcess[LocksLoad]):
             except (TimeoutError, DeadlineExceeded, FailedPrecondition):
                 load.cluster.counts["waits given up"] += 1
             else:
-                if claim.remaining_s():  # this process may have been paused since the response
+                # This process may have been paused since the grant, so its lease may already have expired.
+                if claim.remaining_s():
                     load.granted(self.name, name, claim)
                 self._sometimes_stand_still(0.25)
                 if load.last_step is None and claim.lease_s >= 1 and self.random.random() < 0.3:
@@ -174,8 +176,9 @@ class _Contender(SimulatedProcess[LocksLoad]):
 
 
 class _Rank(SimulatedProcess[LocksLoad]):
-    """A barrier participant that restarts at its last step or an earlier step. Rank 0 is slow, so the other ranks are
-    usually killed while they wait.
+    """A barrier participant. After a restart, it resumes at its last step or an earlier one.
+
+    Rank 0 is slow, so the other ranks spend most of their time waiting at the barrier, and are usually killed there.
     """
 
     finished = False

@@ -82,7 +82,9 @@ class SimulatedMember(SimulatedWorker):
             await engine.close(release=False)
 
     def _dies_soon(self) -> None:
-        """Schedule a kill, which may hit after the worker is on the roster and has contributed to only some blocks."""
+        """Schedule a kill of this worker shortly. By then, the worker may be on the round's roster but have sent its
+        contribution for only some blocks.
+        """
         life, scheduler = self.life, self._system.cluster.scheduler
         delay_us = between(self._random, DIES_WITHIN_MS) * MS
         away_ms = self._random.choice(AWAY_MS)
@@ -114,8 +116,8 @@ class SimulatedMember(SimulatedWorker):
             tensors.flat = np.full_like(tensors.flat, np.nan)
             if self._random.randrange(100) < DIES_PERCENT:
                 self._dies_soon()
-            # In odd rounds a skip excludes only this worker. In even rounds it skips the round for all workers, as
-            # older clients do.
+            # A worker can skip a round in two ways, and both are tested. In odd rounds, it excludes only itself. In
+            # even rounds, it makes all workers skip the round, as older clients do.
             if kind is PushKind.SKIP and step % 2:
                 done = await engine.contribute(PushKind.EMPTY, None, 0, tensors)
                 course.cluster.counts["excluded members"] += 1

@@ -3,8 +3,8 @@
 Until the replica is rebuilt, workers may receive wrong values and servers may raise alarms. The flipped bit is chosen
 so that later updates cannot correct it.
 
-A flip is injected only if all other replicas of the group are correct and running. When only two replicas compare their
-states, they cannot tell which of them is right.
+Replicas detect a flip by comparing their states. If only two replicas compare, they cannot tell which of them is right.
+A flip is therefore injected only if all other replicas of the group are correct and running.
 """
 
 from __future__ import annotations

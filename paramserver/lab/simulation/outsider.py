@@ -86,7 +86,11 @@ class SimulatedOutsider:
                 )
 
     async def _ask(self, known: KnownCluster) -> None:
-        """Send one request from a new client. A client that has already seen the mismatch would not send another."""
+        """Send one request from a new client.
+
+        Each attempt needs a new client, because a client stops sending requests once it knows that it has reached the
+        wrong cluster.
+        """
         client, secret = self._random.randbytes(16), self._random.randbytes(32)
         session = Session(known.identity.hex(), client, secret, starts=1)
         network = ClusterNetwork(SimulatedNetwork(self._caller), known)

@@ -1,8 +1,9 @@
 """Simulates rollbacks when several processes each publish one part of every version.
 
-One process decides to roll back. The other processes learn of it later, and until then they publish from the abandoned
-version. The check is that all parts of a version that a reader gets have seen the same rollbacks (P1 whole-versions).
-The general checks are in `publishing.py`.
+One process decides to roll back. The other processes learn of it later, and until then they keep publishing parts that
+are based on the abandoned version. A reader must never get a version that mixes parts from before and after a rollback
+(P1 whole-versions). To check this, each part records how many rollbacks its process has followed. The general checks
+are in `publishing.py`.
 """
 
 from __future__ import annotations
@@ -50,7 +51,9 @@ class PartsLoad(PublishingLoad):
         return self.parts
 
     def check_decided(self, model: ModelRecord, went_on: bool) -> None:
-        """Skip this check, because the version is only a list of parts. The readers check their contents."""
+        """Skip this check. Here, the published version holds only a list of parts and no weights. The readers check the
+        contents of the parts.
+        """
 
     def check_read(self, weights: Weights) -> None:
         found = {tuple(weights[f"made{part}"].tolist()) for part in range(PARTS)}
@@ -115,8 +118,8 @@ class _Part(SimulatedClient):
     async def _go_back(self, publishing: PartPublishing, *, again: bool = False) -> None:
         """Roll back to the target of the latest rollback decision, if this process has not done so yet.
 
-        With `again`, roll back even if this process has already followed that decision. The caller needs this when its
-        publish was rejected because another process has rolled back, possibly for the same decision.
+        The servers reject a publish after another process has rolled back, even if both processes followed the same
+        decision. The caller then passes `again`, which repeats a rollback that this process has already made.
         """
         load, counts = self._parts_load, self.load.cluster.counts
         while load.decisions and (again or self.followed < len(load.decisions)):

@@ -38,7 +38,9 @@ class RunsLoad(PublishingLoad):
         return [_Part(self, at) for at in range(PARTS)]
 
     def check_decided(self, model: ModelRecord, went_on: bool) -> None:
-        """Skip this check, because the version is only a list of parts. The readers check their contents."""
+        """Skip this check. Here, the published version holds only a list of parts and no weights. The readers check the
+        contents of the parts.
+        """
 
     def check_read(self, weights: Weights) -> None:
         made = [weights[f"made{part}"][:2].tolist() for part in range(PARTS)]

@@ -109,11 +109,11 @@ class RecipeLoad(SystemLoad):
         vars(machine).update(apply=checked_apply, _update=checked_update, restore=counted_restore)
 
     def _ambush(self, worker: RecipeWorker) -> None:
-        """Occasionally inject a fault when a rank is about to release a step. The servers apply a step's summed
-        gradients only after the ranks have released it.
+        """Occasionally inject a fault between the summing of a step's gradients and their application.
 
-        One data group's leader is killed before the release arrives. The rank is usually killed too, after the other
-        groups have applied the step.
+        The servers hold back the summed gradients until the ranks *release* the step. This method is called when a rank
+        is about to do so. It kills one data group's leader before the release arrives. It usually kills the rank too,
+        after the other groups have applied the step.
         """
         cluster, source = self.cluster, self._random
         leader = cluster.leader_of(source.choice(cluster.groups[1:]).group)
