@@ -209,8 +209,10 @@ def _miscounted(run: RunResult) -> tuple[int, int]:
 
 
 def _stall_ms(run: RunResult, fault: Fault, requirements: Requirements) -> float:
-    """Return how long a fault stalled training. In fully asynchronous (ASP) mode, training continues without a killed
-    worker, so only the other workers are measured.
+    """Return how long a fault stalled training.
+
+    In fully asynchronous (ASP) mode, training continues without a killed worker. For that fault, only the other workers
+    are measured.
     """
     if requirements.mode == "asp" and fault.kind == KILL_WORKER:
         others = [record for record in run.records if record.rank != fault.node]

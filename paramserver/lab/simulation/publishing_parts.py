@@ -118,8 +118,8 @@ class _Part(SimulatedClient):
     async def _go_back(self, publishing: PartPublishing, *, again: bool = False) -> None:
         """Roll back to the target of the latest rollback decision, if this process has not done so yet.
 
-        The servers reject a publish after another process has rolled back, even if both processes followed the same
-        decision. The caller then passes `again`, which repeats a rollback that this process has already made.
+        A publish can be rejected because another process has rolled back in the meantime, possibly for a decision that
+        this process has already followed. The caller then passes `again`, which repeats the rollback anyway.
         """
         load, counts = self._parts_load, self.load.cluster.counts
         while load.decisions and (again or self.followed < len(load.decisions)):
