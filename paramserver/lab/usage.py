@@ -23,6 +23,7 @@ def _cpu_ticks(pid: int) -> int:
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return 0
-    # The command's name is in parentheses and may have spaces, so fields are counted after it (man 5 proc: 14 and 15).
+    # User and system time are fields 14 and 15 (man 5 proc). The command's name comes earlier, in parentheses, and may
+    # contain spaces. Fields are therefore counted from the closing parenthesis.
     fields = text[text.rfind(")") + 2 :].split()
     return int(fields[11]) + int(fields[12])

@@ -21,7 +21,9 @@ from paramserver.v1 import paramserver_pb2 as pb
 TRACKED_BYTES_MAX = 2048
 FLOAT32_MAX = float32(3.4028234e38)
 FOLLOWS = -1.0
-"""A special value for a table's learning rate. It means that the rate scales with the model's (see `table_rates`)."""
+"""A special value for an embedding table's learning rate. It means that the table's rate scales with the model's
+learning rate (see `table_rates`).
+"""
 
 
 @dataclass(frozen=True, slots=True)

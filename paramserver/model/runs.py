@@ -12,7 +12,9 @@ from collections.abc import Iterable, Sequence
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 
 FROZEN_PREFIX = "paramserver.frozen:"
-"""Marks a tensor alias that stores the digest of the run's frozen parameters. Such an alias is not a real name."""
+"""The digest of a run's frozen parameters is stored as a tensor alias with this prefix. Such an alias is not a real
+name of the tensor.
+"""
 
 
 def names_of(tensor: TensorSpec) -> list[str]:
@@ -27,8 +29,8 @@ def fragment_name(run: str, index: int) -> str:
 def are_fragments(specs: Sequence[ModelSpec]) -> bool:
     """Return whether these models can be the fragments of one run.
 
-    Fragments never share a tensor name. This distinguishes them from separate runs of the same network that happen to
-    be named `lr.0` and `lr.1`.
+    Two separate runs of the same network may happen to be named `lr.0` and `lr.1`. Such runs have the same tensor
+    names, whereas fragments never share a tensor name.
     """
     names = [tensor.name for spec in specs for tensor in spec.tensors]
     return len(specs) > 1 and all(spec.mode is Mode.ROUNDS for spec in specs) and len(set(names)) == len(names)

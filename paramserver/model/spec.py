@@ -54,7 +54,8 @@ BLOCK_BYTES_DEFAULT = 1 << 20
 BLOCK_BYTES_MIN = 4096
 BLOCK_BYTES_MULTIPLE = 4096
 BLOCKS_TO_SPREAD = 32
-"""The target number of blocks per model.
+"""The target number of blocks per model. A block is a fixed-size slice of the weights, and is sent and replicated as a
+unit.
 
 Each block has a fixed CPU cost, which favors large blocks. But with too few blocks, the network would be idle while the
 first blocks are sent, summed and replicated. The default block size is therefore the largest size that still gives this
@@ -102,7 +103,7 @@ class Mode(IntEnum):
     PUBLISHED = 3
     """The model is not trained. Rank 0 is a publisher, which replaces all weights atomically."""
     ROUNDS = 4
-    """Each step is a round, in which the workers that are ready send weighted contributions.
+    """Each step is a round, as in DiLoCo: workers train locally, and those that are ready send weighted contributions.
 
     The metadata group (group 0) first records which workers take part.
     """
@@ -306,8 +307,8 @@ class ModelSpec:
         if len(groups) > PARAM_GROUPS_MAX:
             yield Problem("param_groups", f"at most {PARAM_GROUPS_MAX} groups", f"{len(groups)} groups")
             return
-        # Buffers and tied tensors require a parameter group, so a model that trains in rounds may have a single group.
-        # That group must equal `optimizer`, because contributions to a round carry no hyperparameters.
+        # A model that trains in rounds needs a parameter group if it has buffers or tied tensors, so a single group is
+        # allowed. That group must equal `optimizer`, because contributions to a round carry no hyperparameters.
         only_for_buffers = self.mode is Mode.ROUNDS and groups == (self.optimizer,)
         if groups and self.mode not in (Mode.FIXED, Mode.ELASTIC, Mode.ASP, Mode.SSP) and not only_for_buffers:
             yield Problem("param_groups", "a model that is trained in steps", f"mode {Mode(self.mode).name}")

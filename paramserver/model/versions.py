@@ -21,7 +21,9 @@ from typing import Protocol
 SEPARATOR, PART, DELTA, NEXT = "@", "part", "-delta", "+"
 """The pieces of the model names that the module docstring lists."""
 PARTS = "paramserver.parts"
-"""A version that was published in parts has a single tensor, which has this name and holds the digest of each part."""
+"""When a version is published in parts, the combined version contains a single tensor with this name. The tensor holds
+the digest of each part.
+"""
 PARTS_MAX = 1024
 
 

@@ -18,10 +18,11 @@ from paramserver.net.tls import CertificateFiles, Certificates
 Options: TypeAlias = Iterable[tuple[str, int | str]]
 
 CONNECT_MS = 2_500
-"""The timeout of one connection attempt, which takes two round trips. gRPC calls this the minimum backoff.
+"""The timeout of one connection attempt. An attempt takes two round trips. gRPC calls this timeout the minimum backoff.
 
-A refused attempt fails immediately and is repeated after the backoff in OPTIONS. A longer timeout would delay finding a
-server that has moved, because the attempt at its old address must end first.
+If the host refuses the connection, the attempt fails immediately and is repeated after the backoff in OPTIONS. If a
+server has moved, the attempt at its old address must end before the new address is tried. A longer timeout would
+therefore delay finding the server.
 """
 OPTIONS: tuple[tuple[str, int | str], ...] = (
     # Parameter servers run close to their workers, and a web proxy from the environment would only break the streams.
@@ -37,7 +38,9 @@ OPTIONS: tuple[tuple[str, int | str], ...] = (
 
 
 def open_channel(address: str, options: Options = (), certificates: Certificates | None = None) -> grpc.Channel:
-    """Open a blocking channel. `options` override the shared ones. Without `certificates`, it is unencrypted."""
+    """Open a blocking channel. `options` override the defaults in OPTIONS. Without `certificates`, the channel is
+    unencrypted.
+    """
     if certificates is None:
         return grpc.insecure_channel(target(address), options=merged(options))
     secured = _credentials(certificates, certificates.current())

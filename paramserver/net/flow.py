@@ -34,9 +34,9 @@ If a lane's allowance is too small for this many segments, all allowances are sc
 LINUX_MIN = (6, 7)
 """The oldest kernel that is known to be safe.
 
-From Linux 5.15 until commit 58d3aade20cd, limiting a zero window keeps it at zero permanently. Checking first does not
-help, because the window can reach zero right after the check. Distributions backport both the bug and the fix, so older
-version numbers prove nothing.
+From Linux 5.15 until commit 58d3aade20cd, a receive window stays at zero permanently if a limit is set while the window
+is zero. Checking the window first does not help, because it can reach zero right after the check. Distributions
+backport both the bug and the fix, so an older version number does not show whether a kernel is affected.
 """
 NEAR_S = 0.002
 """The longest round trip of a local network. On longer paths, TCP's own control is better than a fixed allowance."""
@@ -73,7 +73,7 @@ class Window:
         self._boost = 1.0
         self._samples = self._slow_samples = 0
         self._usual_bytes_per_s = 0.0
-        """A running median of the rate."""
+        """A running median of the measured rates. It serves as the connection's usual rate."""
 
     @property
     def size(self) -> int:
@@ -87,9 +87,11 @@ class Window:
     def update(self, bytes_per_s: float, round_trip_s: float) -> None:
         """Resize the window for a measured rate. While the link has spare capacity, the window at least doubles."""
         self._path_bytes = int(bytes_per_s * (2 * round_trip_s + SLACK_S))
-        # The estimate starts low, because the first connection to send has the link to itself.
+        # The first connection to send has the link to itself, so its first sample may be unusually fast. The estimate
+        # of the usual rate therefore starts below that sample.
         usual = self._usual_bytes_per_s or bytes_per_s / 4
-        # Other programs' traffic may fill the queue. A fixed allowance would then get almost none of the link.
+        # Other programs' traffic may fill the queue, and a fixed allowance would then get almost none of the link.
+        # After several slow samples, the allowance is therefore multiplied by a growing factor, the boost.
         self._slow_samples = self._slow_samples + 1 if bytes_per_s < usual / 3 else 0
         if self._slow_samples >= SLOW_SAMPLES or (self._boost > 1 and bytes_per_s < usual / 1.5):
             self._boost = min(2 * self._boost, BOOST_MAX)

@@ -29,8 +29,9 @@ class ClusterIdentity:
     """The id of a cluster, and the known ids of its nodes' data directories (`folders`).
 
     The cluster id is derived from the initial members, the token and the number of groups. A cluster that is recreated
-    on the same addresses therefore has the same id, but shares no data directory with the old cluster. A cluster whose
-    nodes are replaced one by one still shares some.
+    on the same addresses therefore has the same id, but shares no data directory with the old cluster. In contrast,
+    when nodes are replaced one by one, the identities before and after a replacement still have some directories in
+    common.
     """
 
     cluster: bytes

@@ -83,7 +83,7 @@ class LaneThreads:
             self._closed = True
             self._lane.end()
             self._frames.put(None)
-            self.taken()  # The reader may be waiting for room.
+            self.taken()  # The reader thread may be blocked until `taken` is called, so wake it.
             self._on_close()
 
     def _receive(self) -> None:
@@ -102,8 +102,8 @@ class LaneThreads:
         room.acquire()
         if not self._closed:
             return True
-        # Keep the reader from blocking again. The kernel may hold further frames, and the owner will not call `taken`
-        # for them.
+        # The lane is closed, but the kernel may hold further frames, and the owner will not call `taken` for them.
+        # Release the semaphore so that the reader does not block on those frames.
         room.release()
         return False
 

@@ -41,16 +41,17 @@ _EMPTY = memoryview(b"")
 END = b"", b""
 """The frame after the last block of a pull."""
 ANSWER_S = 4.0
-"""How long a client waits for a response after the TCP connection is open. A busy server needs several iterations of
-its event loop for the handshake. The server keeps a key valid slightly longer than this.
+"""How long a client waits for the server's handshake response after the TCP connection is open. This allows for a busy
+server, which needs several iterations of its event loop for the handshake. The server keeps an offered key valid
+slightly longer than this.
 """
 REPLY_STALL_MS = 20_000
 """A client abandons a lane if a partly received reply stalls for this long. Sending has no such limit, because a server
 deliberately stops reading from a rank that is ahead of the others.
 """
 KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
-"""The idle time and probe interval in seconds, and the number of probes. A lane is silent between steps, and firewalls
-drop silent connections.
+"""The TCP keepalive settings: the idle time and probe interval in seconds, and the number of probes. Keepalive is
+needed because a lane is silent between steps, and firewalls drop silent connections.
 """
 
 
@@ -193,8 +194,8 @@ class Lane:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
             if hasattr(socket, "TCP_USER_TIMEOUT"):
                 # Without this option, the kernel retransmits unacknowledged data for about 15 minutes. The limit is
-                # doubled so that the send timeout fires first, and a client that does not read learns why it was
-                # disconnected.
+                # twice the send timeout, so that the send timeout fires first when a client stops reading. That client
+                # then learns why it was disconnected.
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 2 * stall_ms)
         self._connection = flow.controlled(connection, flow.LANE_BYTES)
         self.stall_ms = stall_ms

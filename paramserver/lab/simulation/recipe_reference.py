@@ -59,7 +59,7 @@ class Recipe(Training):
         self.other_squares: Callable[[int, Sequence[int]], list[float]] = lambda _step, _ranks: []
         """Returns the squared norms of a step's gradients outside the dense blocks, such as table rows."""
         self.tracked = ""
-        """The names of the tracked objects, for the plan."""
+        """The value of `StepPlan.tracked`: the names of the objects whose state the ranks store with each step."""
         self._clips = clips
         self._updates: defaultdict[int, dict[int, list[Attempt]]] = defaultdict(dict)
         """The attempts that were summed, by step and block."""
@@ -188,7 +188,7 @@ class Recipe(Training):
     def _norm(self, step: int, attempts: dict[int, Attempt]) -> float:
         """Return the norm of the mean gradient, with float32 squares and exact sums.
 
-        This matches the servers, which add in float32 only for blocks larger than 4 KiB.
+        The servers compute the same value for blocks of up to 4 KiB. Only for larger blocks do they add in float32.
         """
         if _skips(attempts):
             return SKIPPED

@@ -63,7 +63,7 @@ class Script:
     gathered: dict[tuple[int, str], dict[int, bytes]] = field(default_factory=dict)
     """The first result of each gather, by (position, key). `offered` holds the values that the ranks sent."""
     resumed_early: set[tuple[int, int]] = field(default_factory=set)
-    """The (rank, step) pairs of `resumed` in which the rank sent that step's gradient early."""
+    """The subset of `resumed` in which the rank sent the gradient of its first step early, before submitting it."""
 
     def __post_init__(self) -> None:
         self.recipe.tracked = KEY if self.tracks else ""

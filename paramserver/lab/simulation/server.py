@@ -267,7 +267,9 @@ class SimulatedServer:
         return InLoop(self.loop, listener)
 
     def _compare_states(self, group: GroupId, leader: ShardLeader) -> None:
-        """Tick the replica's state comparison periodically, until the replica leaves this node."""
+        """Periodically call `tick`, which compares the replica's state with its peers. Stop when the replica leaves
+        this node.
+        """
         if self.shards.get(group) is not leader:
             return
         with self.loop.running():

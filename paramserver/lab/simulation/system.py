@@ -131,7 +131,9 @@ class SystemLoad:
         self._courses: dict[int, Course] = {}
         """The expected results and the progress of every model so far, by model id."""
         self._files: dict[tuple[int, tuple[tuple[int, float], ...]], Training] = {}
-        """Maps the (step, rates) of each checkpoint offered for loading to the reference run that it came from."""
+        """The reference run that each checkpoint came from. The key is the checkpoint's step and its learning rate
+        changes.
+        """
         self._lines = Lines()
         self._healed = False
 
@@ -220,7 +222,9 @@ class SystemLoad:
 
     @property
     def _some_away(self) -> bool:
-        """Whether some nodes are not healed yet. Work that needs the metadata group may have to wait for them."""
+        """Whether some nodes have not recovered from their faults yet. Work that needs the metadata group may have to
+        wait for them.
+        """
         return len(self.cluster._whole) < len(self.cluster.nodes)
 
     def waits_for(self) -> str:
@@ -256,7 +260,9 @@ class SystemLoad:
         return [f"{model.pinned} to end" for model in self._servers[leader].catalogue.models.values() if model.pinned]
 
     def _underway(self) -> list[str]:
-        """Describe the operator's unfinished requests. They are ignored until all nodes are healed."""
+        """Describe the operator's unfinished requests. Return an empty list while some nodes have not recovered from
+        their faults.
+        """
         if self._operator is None or self._some_away:
             return []
         if not self._operator.idle:
@@ -497,8 +503,9 @@ def draw_reshaped_case(seed: int, *, nodes: int | None = None) -> Case:
 
 
 def run_reshaped_seed(seed: int) -> Report:
-    """Bootstrap and train under faults, while replicas move from node to node (fault: membership changes with a crash
-    at each stage, a shard that moves)."""
+    """Bootstrap and train under faults, while replicas move from node to node. This covers moving shards, and crashes
+    at each stage of a membership change.
+    """
     return run_system_case(draw_reshaped_case(seed), reshaped=True)
 
 

@@ -94,8 +94,10 @@ class TableWorker(SimulatedWorker):
         return payloads
 
     async def _look_up(self, engine: Engine, version: int) -> None:
-        """Look up rows at `version`. With fixed ranks this must succeed, even if some parts of the table are already
-        ahead.
+        """Look up and check rows at `version`.
+
+        Some data groups may already have applied the next step to their rows. With fixed ranks, the lookup must succeed
+        even then.
         """
         ahead = any(self._tables.version_of(part) > version for part in range(engine.model.parts))
         with contextlib.suppress(*([] if engine.model.spec.mode is Mode.FIXED else [Gone])):
@@ -143,7 +145,7 @@ class TableChanger(SimulatedChanger):
         await asyncio.sleep(self._random.randrange(400) / 1000)
         if self._random.random() < 0.3:
             await catalogue.create(grown(model.spec, [rows + 7 for rows in limits_of(model.spec)]))
-        # The pin may have expired, or all replicas may have been restored from snapshots.
+        # The version may be gone if the pin has expired, or if all replicas have been restored from snapshots.
         with contextlib.suppress(TimeoutError, Gone):
             async with asyncio.timeout(READ_S):
                 old = system.course(model.model).steps > pin.step + 1

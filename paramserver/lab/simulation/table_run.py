@@ -112,7 +112,9 @@ class TableRun:
             reference.step([self.given(rank, step)[position] for rank in ranks], divisor, rate)
 
     def grow(self, part: int, max_rows: Sequence[int]) -> bool:
-        """Raise the part's row limits for future steps. Return True if a limit rose after the first step."""
+        """Raise the part's row limits for future steps. Return True if a limit rose and the part has already applied a
+        step.
+        """
         grew = False
         for reference, rows in zip(self._parts[part], max_rows, strict=True):
             if rows > reference.spec.max_rows:

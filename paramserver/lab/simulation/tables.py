@@ -96,7 +96,9 @@ class TableLoad(SystemLoad):
                 self.cluster.counts["snapshots restored with rows"] += any(one.counters.rows for one in shard.stores)
 
         def checked_snapshot() -> Iterator[Payload]:
-            """Take a snapshot and also restore it into a spare machine, because a run restores few snapshots."""
+            """Take a snapshot, and test it by restoring it into a spare state machine. The replicas themselves restore
+            few snapshots during a run.
+            """
             versions = [shard.published[-1].version for shard in shards()]
             return read_back(snapshot(), versions)
 

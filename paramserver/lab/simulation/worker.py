@@ -206,8 +206,8 @@ class SimulatedWorker:
             await engine.close(release=False)
 
     def _replicas(self) -> ReplicaChooser | None:
-        """Place some workers on the same machine as a server, and return their replica chooser. Return None for the
-        other workers.
+        """Decide at random whether this worker shares a machine with a server. If it does, return a replica chooser
+        that knows which server is local. Otherwise return None.
         """
         source = stream(self._system.cluster.seed, f"host of {self.name}")
         if source.random() > 0.3:

@@ -62,7 +62,8 @@ class ZoneLoad(SystemLoad):
 
     def begin(self, cluster: Cluster) -> None:
         super().begin(cluster)
-        self._reshaped = True  # The operator has a session too.
+        # The operator has a client session too. This flag makes the final check of the session count allow for it.
+        self._reshaped = True
         self._rebalancer = Rebalancer(self, NODES, [spec.group for spec in cluster.groups])
         self._rebalancer.wanted = pb.Rebalance(drain=NODES[3:] if self._shrinks else ())
         self._rebalancer.start()
