@@ -67,8 +67,8 @@ class RegisterNode:
 class CreateModel:
     """Create a model.
 
-    `rule` selects how its blocks are placed. Commands in older logs have no rule, and decode to the rule that was used
-    at the time.
+    `rule` selects how the model's blocks are assigned to data groups. Commands in older logs do not name a rule. They
+    decode to the rule that the servers used when those logs were written.
     """
 
     spec: ModelSpec
@@ -123,7 +123,9 @@ class ClaimInitialization:
 
 @dataclass(frozen=True, slots=True)
 class ModelOpened:
-    """Open the model for training. Every data group has confirmed the initial values sent under lease `epoch`."""
+    """Open the model for training. The leader proposes this after every data group has confirmed that it has all
+    initial values. `epoch` identifies the initialization lease under which the client sent those values.
+    """
 
     model: int
     generation: int
@@ -146,7 +148,9 @@ class ReleaseRank:
 
 @dataclass(frozen=True, slots=True)
 class ExpireLease:
-    """End a lease that has expired by the leader's clock. The command is rejected if the lease has a newer epoch."""
+    """End a lease that has expired by the leader's clock. If the lease has been claimed again in the meantime, it has a
+    newer epoch and the command is rejected.
+    """
 
     model: int
     rank: int
@@ -177,7 +181,9 @@ class RateAdvanced:
 
 @dataclass(frozen=True, slots=True)
 class PinModel:
-    """Request a pin: the data groups keep version `step` of every block, or a later version if `step` has passed."""
+    """Request a pin, which makes the data groups keep version `step` of every block readable. If training has already
+    passed `step`, a later version is pinned.
+    """
 
     model: int
     generation: int
@@ -204,9 +210,10 @@ class ReleasePin:
 
 @dataclass(frozen=True, slots=True)
 class PublishVersion:
-    """Open the fully uploaded model `weights`, and make it visible to readers as version `version` of `model`.
+    """Make uploaded weights visible to readers as version `version` of `model`.
 
-    `publishing/versions.py` explains full versions, deltas and parts.
+    The publisher has uploaded the weights into a separate model, whose id is `weights`. This command also opens that
+    model. `publishing/versions.py` explains full versions, deltas and parts.
     """
 
     model: int
@@ -231,14 +238,16 @@ class PublishVersion:
     held: bytes = b""
     """The ids of the weights and deltas that readers are pulling, as far as the leader knows. Each id has 8 bytes."""
     later_whole: int = 0
-    """The model that holds the full weights of version `later_version`, which was published as a delta, or 0."""
+    """A version that was published as a delta can get its full weights later. This is the id of the model that holds
+    those weights for version `later_version`, or 0.
+    """
     later_epoch: int = 0
     later_version: int = 0
     parts: int = 0
     """The number of parts of this version. It is 0 if there are none, or if some node does not support parts."""
     of_whole: bool = False
-    """True if `model` is one part of a combined model. A part must keep every version that the combined model refers
-    to. The leader sets this only when every node supports parts.
+    """True if `model` is one part of a combined model, which several processes publish together. A part must keep every
+    version that the combined model refers to. The leader sets this only when every node supports parts.
     """
 
 
@@ -255,16 +264,18 @@ class RollBack:
     together: bool = False
     """Roll back the combined model and all its parts. The leader sets this only when every node supports parts."""
     discard: bool = False
-    """Instead of rolling back, drop each version of a part that the combined model never published. `version` is
-    ignored.
+    """Parts are published before their combined model, so a part can have versions that the combined model never
+    published. If this is true, the command drops those versions instead of rolling back, and ignores `version`.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class SetRoster:
-    """Set the roster of a round of elastic training: the list of workers that contribute to it.
+    """Set the roster of a round of elastic training: the list of workers that contribute to the round.
 
-    `view` is the number of the model's `RankView` when the command was proposed. That view must still be current.
+    `view` is the number of the model's `RankView` when the command was proposed. The command takes effect only if that
+    view is still current.
+
     Replacing a roster takes two commands. The first has no `members`, and ends the old roster. The second sets the new
     roster, and its `before` lists the blocks that had already completed the round.
     """

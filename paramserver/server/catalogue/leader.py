@@ -82,7 +82,8 @@ MOVED_CHECK_S = 1.0
 """How often the leader checks whether nodes have changed their addresses."""
 SEQUENCE_MAX = 2**62
 HOLD_MS = 2000
-"""How long a published version is kept after a reader last reported that it is pulling it."""
+"""A reader reports which published version it is pulling. The version is kept for this long after the last such report.
+"""
 HELD_MAX = 4
 """The maximum number of extra versions of a model that are kept because readers are pulling them."""
 NEWS_WAIT_MS_MAX = 2000
@@ -91,10 +92,10 @@ NEWS_WAIT_MS_MAX = 2000
 
 @dataclass(frozen=True, slots=True)
 class RankClaim:
-    """A granted rank.
+    """The result of a successful claim of a rank.
 
-    `view` records which lease holds each rank, and every data group has applied it. `lowest_version` is the lowest
-    version of any block, from which the rank resumes (`m` in S7 restarted-rank).
+    `view` records which lease holds each rank. Every data group has applied this view. `lowest_version` is the lowest
+    version of any of the model's blocks, and the rank resumes training from that version (`m` in S7 restarted-rank).
     """
 
     lease_epoch: int
@@ -177,11 +178,15 @@ class CatalogueLeader:
         self._leases = LeaseClock(lease_ms)
         self._leadership: Leadership | None = None
         self._held: dict[ModelId, int] = {}
-        """The *holds*: published weights that readers are pulling, each with the time (ms) until which it is kept.
+        """A *hold* keeps published weights from being dropped while a reader pulls them. This maps the id of the held
+        weights to the time (ms) at which the hold ends.
+
         Readers request their holds repeatedly, so a new leader learns of them.
         """
         self._cut: set[ModelId] = set()
-        """The published weights that the last backup needs. They take priority over other holds."""
+        """The published weights that the most recent backup needs. The number of holds is limited, and these weights
+        take priority.
+        """
         self.cutting = asyncio.Lock()
         """Blocks publishing while a backup records which published weights it needs."""
         self._news = asyncio.Event()
@@ -278,7 +283,8 @@ class CatalogueLeader:
     async def confirmed(self) -> None:
         """Confirm with a quorum that this node still leads, or raise `Refusal`.
 
-        A read that follows without an `await` reflects every response that was sent before this call.
+        If the caller then reads the catalogue without an `await` in between, the read is linearizable: it reflects
+        every response that was sent before this call.
         """
         self.require_leadership()
         if self._confirm is not None:
@@ -308,7 +314,8 @@ class CatalogueLeader:
         Weights that a backup needs come first, followed by the oldest weights that readers are pulling.
         """
         self._held = {one: until for one, until in self._held.items() if until > self._now_ms()}
-        # Older servers ignore deltas in this list, and all replicas must keep the same versions.
+        # Older servers ignore deltas in this list, so they would drop a delta that newer servers keep. All replicas
+        # must keep the same versions, so deltas are listed only if no node is that old.
         deltas = not self.lacking(CUT)
         models = (held for one in self.describe(model=model).published for held in (one.weights, one.delta * deltas))
         read = sorted((one for one in models if one in self._held), key=lambda one: one not in self._cut)
@@ -336,7 +343,8 @@ class CatalogueLeader:
             raise self._rank_taken(model, rank, refused.answer) from None
         self.renewed(LeaseKey(model, rank, answer.value))
         confirmed = await leadership.reconciler.everywhere(model, lambda group: group.view >= answer.view)
-        # Return the current view. If another rank was claimed in the meantime, the groups have that view or will soon.
+        # Another rank may have been claimed in the meantime, which creates a newer view. Return the current view in any
+        # case. The data groups either have it or will receive it soon.
         return RankClaim(
             lease_epoch=answer.value,
             view=self.describe(model=model).view,
@@ -419,8 +427,8 @@ class CatalogueLeader:
             self._renew_pins(session)
 
     async def _take_cut(self, command: TakeCut) -> None:
-        """Commit the cut, and hold its published versions for one lease period. After that, the client renews the
-        holds.
+        """Commit the cut, and keep the published versions that the backup needs for one lease period. After that, the
+        client must renew the holds on those versions itself.
         """
         async with self.cutting:
             await self.commit(command)
@@ -451,7 +459,8 @@ class CatalogueLeader:
             before = self._authenticate(caller).answered(caller.sequence)
             hands_over = isinstance(request, TransferTo) or (isinstance(request, DrainNode) and request.leaders_only)
             if before is not None and before.ok and not hands_over:
-                # This is a retry of a recorded request. A new plan would conflict with the moves that it started.
+                # The request is a retry, and its first attempt is already committed. Do not plan again, because the new
+                # plan would conflict with the moves that the first attempt started.
                 return Reshaped(PlacementPlan(steps=("recorded before",)), (before.value,) if before.value else ())
 
         async def commit(reshape: Reshape) -> CommandResult:
@@ -646,7 +655,9 @@ class CatalogueLeader:
                 log.info("%s", found.why)
 
     async def _quietly(self, command: Command) -> bool:
-        """Commit a command and return whether it succeeded. On failure, a later pass or a later leader repeats it."""
+        """Commit a command and return whether it succeeded. A failure is only logged, because this leader or a later
+        leader will propose the command again.
+        """
         try:
             return (await self._commit(CommandEnvelope(command))).ok
         except Refusal as refusal:

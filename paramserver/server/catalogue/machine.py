@@ -117,7 +117,7 @@ class CatalogueMachine:
         self.locks = locks.Locks()
 
     def reset(self) -> None:
-        """Clear the state, because a replica of group 0 was created or deleted on this node."""
+        """Clear the state. This is called when a replica of group 0 is created or deleted on this node."""
         self._sessions = Sessions()
         self._next_model = 1
         self._specs_bytes = 0
@@ -423,8 +423,8 @@ class CatalogueMachine:
             return model
         lease = model.initialization
         if model.open:
-            # The model is already open. A retry with a new sequence number still succeeds if it has the same lease
-            # epoch.
+            # The model is already open, but the client that opened it may retry with a new sequence number. Such a
+            # retry names the same lease epoch, and succeeds.
             if command.epoch == lease.epoch:
                 return CommandResult(ok=True, value=lease.epoch)
             return refusal(Reason.ALREADY_OPEN, f"the model was opened with epoch {lease.epoch}", value=lease.epoch)
@@ -436,8 +436,8 @@ class CatalogueMachine:
             return before
         if before is not None:
             self._remove(before)
-        # The initialization lease ends here. Its epoch can no longer increase, so every data group can open its shard
-        # with this epoch.
+        # The initialization lease ends here, and cannot be claimed again once the model is open. Its epoch is therefore
+        # final, and every data group can open its shard with this epoch.
         self._put(replace(model, open=True, initialization=replace(lease, session=0)))
         return CommandResult(ok=True, value=lease.epoch)
 
@@ -452,13 +452,17 @@ class CatalogueMachine:
         lease = model.leases[command.rank]
         if lease.held and lease.session != session:
             return refusal(Reason.RANK_TAKEN, f"rank {command.rank} is held", holder=lease.session, value=lease.epoch)
-        if model.spec.mode is Mode.PUBLISHED:  # Drop the previous publisher's unfinished uploads (P3 one-publisher).
+        # Claiming the rank of a published model makes the caller its publisher. Drop the previous publisher's
+        # unfinished uploads (P3 one-publisher).
+        if model.spec.mode is Mode.PUBLISHED:
             self._remove_versions(versions.staged(self.models.values(), model))
         taken = Lease(epoch=lease.epoch + 1, session=session, held=True)
         epochs = _with(model.view.lease_epochs, command.rank, taken.epoch)
         view = RankView(model.view.number + 1, model.view.first_step, epochs)
         if model.spec.mode is Mode.ROUNDS:
-            view = model.view  # The view changes only when the rank joins the roster of a round.
+            # When a model trains in rounds, a claim does not change the view. The view changes only when the rank is
+            # chosen to contribute to a round.
+            view = model.view
         self._put(replace(model, leases=_with(model.leases, command.rank, taken), view=view))
         return CommandResult(ok=True, value=taken.epoch, view=view.number)
 
@@ -481,7 +485,9 @@ class CatalogueMachine:
             if model.open or lease.session == 0 or lease.epoch != command.lease_epoch:
                 return refusal(Reason.STALE_LEASE, "the initialization lease moved on")
             if model.loading:
-                self._remove(model)  # The loading client is gone. Any previous generation is still intact.
+                # The client that was loading a checkpoint is gone, so drop the partly loaded model. If that model was
+                # going to replace another one, the old model is still intact.
+                self._remove(model)
                 return CommandResult(ok=True)
             self._put(replace(model, initialization=replace(lease, session=0)))
             return CommandResult(ok=True)
@@ -580,9 +586,10 @@ class CatalogueMachine:
         return CommandResult(ok=True)
 
     def _put_published(self, model: ModelRecord, opened: Set[ModelId] = frozenset()) -> None:
-        """Store the model, and delete the weights and deltas that its versions no longer refer to.
+        """Store a published model, and delete the weights and deltas that its versions no longer refer to.
 
-        `opened` lists uploads that were just opened for the model. They are deleted too if no version refers to them.
+        `opened` lists the uploaded weights and deltas that the current command has just opened. They are deleted too if
+        no version refers to them.
         """
         kept = {number for one in model.published for number in one.models}
         before = {number for one in self.models[model.model].published for number in one.models} | opened

@@ -67,8 +67,8 @@ class ShardReply:
     lowest_version: int = 0
     view: int = 0
     highest_version: int = 0
-    """The highest version of the model's blocks in that group. If a command named a step that has passed, this is the
-    earliest step that is still possible.
+    """The highest version of the model's blocks in that group. If the command was rejected because training has passed
+    its step, this is the earliest step that is still possible.
     """
     ahead: Runs = ()
     """For a model that is trained in rounds, the blocks that are above the lowest version."""
@@ -92,8 +92,8 @@ class Confirmed:
     view: int = 0
     lowest_version: int = 0
     held: tuple[int, int] = (0, 0)
-    """The (number, step) of the last learning rate change that the group has prepared for. The group will wait at this
-    step until it receives the new rate.
+    """A learning rate change first asks each group to hold at a step, where the group waits until it receives the new
+    rate. This is the (change number, step) of the last hold that the group has confirmed.
     """
     rate: int = 0
     """The number of the last learning rate change that the group has received."""
@@ -163,7 +163,9 @@ class ShardReconciler:
         self._signal()
 
     def _poke_some(self, models: deque[ModelId]) -> None:
-        """Call `poke` for a few models, and schedule the rest. Waiting clients call `poke` themselves, in `_wait`."""
+        """Call `poke` for a few models now, and schedule the rest for later. This does not delay a waiting client,
+        because `_wait` calls `poke` for that client's model directly.
+        """
         for _ in range(min(AT_ONCE_MAX, len(models))):
             self.poke(models.popleft())
         if models and not self._ended:
@@ -366,8 +368,8 @@ class ShardReconciler:
     async def _raise(self, command: HoldShard | PinShard, first: int) -> None:
         """Move a pin or learning rate change to a later step, because a group has passed the requested one.
 
-        The new step leaves a margin as large as the overshoot. If step 100 was requested and the group is at 103, the
-        new step is 107.
+        The new step is ahead of the group by the number of steps that the request was late, plus one. For example, if
+        step 100 was requested and the group is at 103, the new step is 107.
         """
         later = first + (first - command.step) + 1
         place = (command.model, command.generation, command.number, later)
@@ -381,7 +383,8 @@ class ShardReconciler:
     ) -> None:
         """Report the new stage if `group` was the last group to confirm.
 
-        The caller records the group's confirmation only afterwards, so a failed report is retried.
+        The caller records the group's confirmation only after this method returns. If the report fails, the group
+        therefore still counts as unconfirmed, and both the command and the report are retried.
         """
         others = (one for one in self._decided(reached.model).groups if one != group)
         if all(done(self._of(reached.model, other)) for other in others):

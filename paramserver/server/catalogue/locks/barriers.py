@@ -53,7 +53,9 @@ class BarrierParties:
         return [arrival for arrival, _ in self.polls.values()]
 
     def reached(self) -> int | None:
-        """Return the highest step that enough live parties have reached. A party also counts for all earlier steps."""
+        """Return the highest step that enough parties have reached, or None. Only parties that have echoed the latest
+        roll call count. A party that waits at one step has also reached all earlier steps.
+        """
         steps = sorted((one.step for one in self.arrivals if one.roll == self.roll), reverse=True)
         return steps[self.parties - 1] if len(steps) >= self.parties else None
 
@@ -122,7 +124,8 @@ class Barriers:
         meeting.polls[arrival.party] = arrival, self._leader.now_ms()
         if new:
             self._rolls += 1
-            meeting.roll = (term << 40 | self._rolls) % 2**64  # The term makes it unique across leaders.
+            # Including the term keeps two leaders from using the same roll call number.
+            meeting.roll = (term << 40 | self._rolls) % 2**64
             self.waiting.wake()
         return meeting
 

@@ -3,9 +3,9 @@
 A claim is a client's place in a lock's queue. Its lease runs from the last renewal on this leader, or from when this
 leader first saw the claim. Renewals are not written to the Raft log.
 
-After a successful renewal, the holder assumes that it has the lock for another lease period. Before each renewal, the
-leader therefore confirms its leadership with a quorum. It also rejects renewals once it has started to expire the
-claim.
+After a successful renewal, the holder assumes that it has the lock for another lease period. A deposed leader could not
+keep that promise, so the leader confirms its leadership with a quorum before each renewal. For the same reason, it
+rejects renewals once it has started to expire the claim.
 """
 
 from __future__ import annotations

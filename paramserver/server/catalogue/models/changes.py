@@ -115,7 +115,11 @@ class ModelChanges:
     async def _first_step(
         self, reconciler: ShardReconciler, model: ModelRecord, from_step: int | None, *, field: str, soon: int
     ) -> int:
-        """Return the step to try first: `from_step` if it is given, or else the earliest possible step plus `soon`."""
+        """Return the step at which a change or pin should first be attempted.
+
+        This is `from_step` if it is given. Otherwise it is `soon` steps after the earliest step that no data group has
+        passed.
+        """
         question = HoldShard(model=model.model, generation=model.generation, number=0, step=0, check_only=True)
         replies = await reconciler.ask_all(model, question)
         for group, reply in replies.items():

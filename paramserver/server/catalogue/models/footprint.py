@@ -59,7 +59,9 @@ class Footprints:
         total: Counter[GroupId] = Counter()
         for model in models:
             if model.spec.mode is Mode.PUBLISHED and not model.holds_version:
-                continue  # Each published version is a separate model, and is counted there.
+                # This record only lists the published versions. Each version is stored as a separate model, which this
+                # loop counts on its own.
+                continue
             entry = known.get(model.model)
             if entry is None or entry[0] is not model.spec:
                 entry = model.spec, footprint(model.spec, model.shards)
@@ -76,7 +78,9 @@ def check_memory(
     hosted: Mapping[NodeId, Iterable[GroupId]],
     capacities: Mapping[NodeId, int],
 ) -> None:
-    """Raise `Refusal` if a node cannot hold the model in addition to `others`. A capacity of 0 means unknown."""
+    """Raise `Refusal` if a node cannot hold the new model. `others` gives the bytes that the other models need in each
+    group. A node with a capacity of 0 has not reported its memory, and is not checked.
+    """
     for node, capacity in sorted(capacities.items()):
         dense, tables, taken = (
             sum(sizes.get(group, 0) for group in hosted.get(node, ())) for sizes in (new.dense, new.tables, others)

@@ -46,14 +46,17 @@ from paramserver.server.features import DISCARD, PARTS, REVISED_TABLES, SHIFTED_
 from paramserver.server.shard.commands import CheckpointOrigin, OpenShard, ReviseTables
 
 LOADING_RETRY_MS = 200
-"""The retry delay for a client that tries to create a model whose name is being loaded from a checkpoint."""
+"""A client cannot create a model while a checkpoint is being loaded under the same name. It is told to retry after this
+delay.
+"""
 
 
 UNCHECKED_BYTES = 64 * 10**6
 """Any server can hold this many bytes, so the memory check is skipped while all models together are smaller."""
 SURVEY_MS = 30_000
-"""How long a *survey*, in which all nodes report their memory, is reused for models without tables. Without reuse, each
-published version would need a survey, because it is stored as a new model. A dead node delays every survey.
+"""The memory check needs a *survey*, in which all nodes report their memory. For models without tables, a survey is
+reused for this long. Each published version is stored as a new model, so it would otherwise need a survey of its own.
+That can be slow, because a dead node delays every survey.
 """
 
 
@@ -73,8 +76,9 @@ class MemoryAdmission:
     async def check(self, spec: ModelSpec, shards: tuple[ShardRecord, ...], *, grows: bool = False) -> None:
         """Raise `Refusal` if the model would not fit in the memory of some node.
 
-        An existing model of the same name counts too, because it stays in memory until the new one is open. With
-        `grows`, the existing model is enlarged instead, and does not count separately.
+        When a checkpoint replaces a model of the same name, the old model stays in memory until the new one is open, so
+        both count. With `grows`, `spec` describes the existing model with higher row limits, so the model counts only
+        once.
         """
         new, machine = footprint(spec, shards), self._machine
 
@@ -94,7 +98,9 @@ class MemoryAdmission:
             if self._last is not None:
                 directory, at_ms, survey = self._last
                 if directory == machine.placement.directory and self._now_ms() - at_ms < SURVEY_MS:
-                    with contextlib.suppress(Refusal):  # On failure, survey again. A node may have more memory by now.
+                    # If the model does not fit according to the cached survey, take a new survey. A node may have more
+                    # memory by now.
+                    with contextlib.suppress(Refusal):
                         check(survey)
                         return
         directory, survey = machine.placement.directory, await self._survey()
@@ -207,8 +213,9 @@ class Lifecycle:
         self._check_all_nodes_know(spec)
         saved_shifts = [table.shift for table in spec.tables]
         spec = await self._grow_existing(caller, spec)
-        # The checkpoint of an asynchronous model stores push counters for each data group's part of the tables. The
-        # rows must therefore be loaded into the same parts, so the saved shifts are kept.
+        # Each data group stores one part of the tables, and the tables' shifts determine which rows belong to which
+        # part. The checkpoint of an asynchronous model stores push counters for each part. The rows must therefore be
+        # loaded into the same parts as before, so the saved shifts are kept.
         keeps_shifts = spec.tables and spec.mode.asynchronous
         spec = with_shifts(spec, saved_shifts) if keeps_shifts else self._spread(spec, shifts=shifts)
         await self._check_memory(spec, stripes=stripes)
@@ -223,7 +230,8 @@ class Lifecycle:
         lease = LeaseKey(answer.value, 0, 1, initialization=True)
         self._leader.renewed(lease)
         model = await self._complete(reconciler, answer.value)
-        self._leader.renewed(lease)  # A slow data group must not use up the lease before the caller can renew it.
+        # Renew again, because waiting for a slow data group may have used up most of the lease.
+        self._leader.renewed(lease)
         return model
 
     async def delete_model(
@@ -242,9 +250,10 @@ class Lifecycle:
         neither a published version nor a publisher.
         """
         reconciler = self._leader.require_leadership().reconciler
-        # The proposal follows this check without an `await`, so no version can be published in between. A publisher
-        # must first claim a lease. If the lease was already granted, this check sees it. If the claim is in the log but
-        # not applied yet, the state machine rejects the deletion.
+        # With `unpublished`, no version may be published between this check and the deletion. A publisher must first
+        # claim a lease. If that lease is already granted, this check sees it. If the claim is in the log but not
+        # applied yet, the state machine rejects the deletion. No other claim can come first, because there is no
+        # `await` between this check and the proposal.
         found = self._machine.models.get(model) if unpublished else None
         if found is not None and (found.published or found.leases[0].held):
             raise Refusal(Reason.CONFLICT, f"{found.spec.name!r} has a version or a publisher")
@@ -292,10 +301,10 @@ class Lifecycle:
         return with_shifts(spec, [0] * len(spec.tables))
 
     def _rule(self, spec: ModelSpec, *, stripes: bool) -> ShardingRule:
-        """Choose between striped and contiguous shards.
+        """Choose between striped shards, which assign blocks to groups round-robin, and contiguous shards.
 
-        Stripes help only if gradients arrive during a backward pass. They do not affect results, so a cluster with
-        older nodes uses contiguous shards instead of rejecting the model.
+        Stripes help only if gradients arrive during a backward pass. They do not affect results. If some node is too
+        old to support stripes, the model therefore gets contiguous shards instead of being rejected.
         """
         in_steps = spec.mode not in (Mode.ROUNDS, Mode.PUBLISHED)
         return (
@@ -398,7 +407,9 @@ class Lifecycle:
                 self._check_initialization_lease(found, caller, epoch)
             await asyncio.gather(*(self._refuse_incomplete(reconciler, *one, opens=True) for one in models))
         async with self._leader.cutting:
-            pass  # Wait for a backup's cut to finish. No other task runs between here and the proposal.
+            # A backup holds this lock while it records which published weights it needs, so wait for it. No other task
+            # runs between here and the proposal.
+            pass
         name, knows_parts = self._leader.describe(model=command.model).spec.name, not self._leader.lacking(PARTS)
         told = replace(
             command,

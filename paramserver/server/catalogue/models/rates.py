@@ -18,8 +18,8 @@ from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import ModelRecord, RateChange, RateStage
 
 RATES_KEPT = 1024
-"""The number of changes kept per model. Waiting clients, checkpoints and operators read this history. This limit
-exceeds the number of changes that can be scheduled for future steps.
+"""The number of learning rate changes that are kept per model. Checkpoints, operators and clients that wait for a
+change all read this history. The limit is higher than the number of changes that can be scheduled for future steps.
 """
 
 

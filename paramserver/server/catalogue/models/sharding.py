@@ -33,7 +33,8 @@ class ShardingRule(IntEnum):
 def place(rule: ShardingRule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[ShardRecord, ...]:
     """Return the shards of a new model. `held` maps each data group to the bytes of weights that it already holds.
 
-    A model with tables has a shard in every group. The i-th shard stores part i of the tables.
+    The rows of embedding tables are divided over all groups. A model with tables therefore has a shard in every group,
+    even in a group that gets no blocks. The i-th shard stores part i of the tables.
     """
     shards = _of_blocks(rule, spec, model, held) if spec.tensors else ()
     if not spec.tables:
@@ -122,14 +123,15 @@ def _fill(held: list[int], blocks: int, size: int) -> list[int]:
         return [max(0, level - one) // size for one in held]
 
     low, high = min(held), max(held) + blocks * size
-    while low < high:  # Search for the highest level to which the blocks can fill the groups.
+    while low < high:  # Binary search for the highest byte total (level) to which the blocks can fill the groups.
         middle = (low + high + 1) // 2
         if sum(below(middle)) <= blocks:
             low = middle
         else:
             high = middle - 1
     counts = below(low)
-    for _ in range(blocks - sum(counts)):  # Fewer blocks than groups remain.
+    # Fewer blocks than groups remain. Give each remaining block to the emptiest group.
+    for _ in range(blocks - sum(counts)):
         lowest = min(range(len(held)), key=lambda i: held[i] + counts[i] * size)
         counts[lowest] += 1
     return counts

@@ -55,8 +55,8 @@ def being_loaded(models: Iterable[ModelRecord], name: str) -> ModelRecord | None
 def known_as(models: Iterable[ModelRecord], name: str) -> str:
     """Return the stored name that equals `name` after Unicode normalization, or else the normalized name.
 
-    The state machine must not call this. Like older servers, it compares names exactly, so a cluster may hold names
-    that are not normalized.
+    The state machine must not call this function, because it has to compare names exactly, as older servers do. A
+    cluster may therefore hold names that are not normalized.
     """
     if name.isascii():
         return name

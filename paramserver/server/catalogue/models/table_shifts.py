@@ -16,8 +16,8 @@ from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.spec import BUCKET_ROWS_MIN
 
 GAIN_MIN = 1.1
-"""Shifts are used only if they reduce the busiest group's load by at least this factor, because older clients cannot
-open a model with shifts.
+"""Older clients cannot open a model with shifts. Shifts are therefore used only if they reduce the busiest group's load
+by at least this factor.
 """
 
 

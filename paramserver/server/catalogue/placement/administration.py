@@ -197,7 +197,8 @@ class Administration:
         observed, voters = regroup.observed, regroup.voters
         try:
             if observed.leader not in voters:
-                # Only the metadata group shrinks, so the leader that would be removed is this node.
+                # The current leader is among the voters to remove, so transfer its leadership first. Only the metadata
+                # group ever shrinks, so that leader is this node.
                 await self._node_client.transfer(observed, max(voters, key=lambda one: observed.match.get(one, 0)))
                 raise Refusal(Reason.NOT_READY, "its leadership was transferred first")
             await self._node_client.change(observed, voters=voters, learners=observed.configuration.learners)

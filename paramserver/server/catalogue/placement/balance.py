@@ -11,8 +11,8 @@ reduce:
 6. the imbalance of bytes, and then the imbalance of leaders.
 
 Each round improves one goal without harming an earlier one. A rebalance therefore terminates, and can be resumed
-without a stored plan. The changes of one round are safe in any order, because a round never relies on memory that it
-frees itself.
+without a stored plan. When a replica moves off a node, the freed memory is not used until the next round. The changes
+of one round are therefore safe in any order.
 """
 
 from __future__ import annotations
@@ -126,10 +126,10 @@ class Balance:
         return None if best is None else (best[0], best[2], best[3])
 
     def shrunk(self, voters: Voters, *, leaving_first: bool = False) -> Voters:
-        """Choose the three voters to keep.
+        """Choose the three voters to keep when a group shrinks.
 
-        The others are removed in a single change, to skip the state with four voters. With four voters in three zones,
-        one zone holds two of them, and losing that zone would cost the quorum.
+        The other voters are removed in a single change, so that the group does not pass through a state with four
+        voters. With four voters in three zones, one zone holds two of them, and losing that zone would cost the quorum.
         """
 
         def faults(kept: Voters) -> tuple[int, ...]:

@@ -38,8 +38,9 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan
             best = balance.best_move(group, (number,))
             if len(voters) > DATA_REPLICAS and len(balance.targets) >= DATA_REPLICAS:
                 kept = balance.shrunk(voters, leaving_first=True)
-                # Shrink the group if the move would put too many voters in one zone. For example, with voters in the
-                # zones (a, a, b, b, c), moving a voter from a to b would make the quorum depend on zone b.
+                # If the move would put too many voters in one zone, shrink the group to three voters instead. For
+                # example, with voters in the zones (a, a, b, b, c), moving a voter from a to b would make the quorum
+                # depend on zone b.
                 crowds = best is not None and best[0] > 0 and not balance.crowding(kept) and survey.up >= set(kept)
                 if number not in kept and (len(voters) > staying or crowds):
                     regroups.append(planning.regroup(observed, kept))

@@ -35,7 +35,9 @@ class LeaderTransfer:
 
 @dataclass(frozen=True, slots=True)
 class Regroup:
-    """Reorders a group's voters or removes some. This copies no data, so it is done immediately and not recorded."""
+    """A change that reorders a group's voters or removes some of them. It copies no data, so it is carried out
+    immediately and is not recorded as a move.
+    """
 
     observed: ObservedGroup
     voters: tuple[ReplicaId, ...]
@@ -418,7 +420,9 @@ def all_groups(survey: Survey) -> list[tuple[GroupId, ObservedGroup]]:
 
 
 def one_at_a_time(placement: Placement, group: GroupId) -> None:
-    """Raise `Refusal` if the group already has a move. The state machine checks this too, but not in a dry run."""
+    """Raise `Refusal` if one of the group's replicas is already being moved. The state machine checks this too, but a
+    dry run never reaches the state machine.
+    """
     moving = placement.move_of(group)
     if moving is not None:
         raise Refusal(
@@ -431,7 +435,9 @@ def one_at_a_time(placement: Placement, group: GroupId) -> None:
 
 
 def nothing_arrives(placement: Placement, number: NodeId) -> None:
-    """Raise `Refusal` if a replica is moving to this node, because that replica would remain after a drain."""
+    """Raise `Refusal` if a replica is being moved to this node. A drain moves only the replicas that the node has now,
+    so the arriving replica would be left behind.
+    """
     for move in placement.moves.values():
         if move.to_node == number and not move.cancelled:
             one_at_a_time(placement, move.group)
@@ -489,7 +495,9 @@ def _unchanged(survey: Survey) -> tuple[str, ...]:
 
 
 def _replaced_already(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
-    """Return the plan for a repeated request to replace a data directory. Any necessary moves are already recorded."""
+    """Return the plan for replacing a node's data directory when the new directory is already registered. An earlier
+    request has then recorded any necessary moves, so the plan only reports on them.
+    """
     moving = [one.group for one in placement.moves.values() if one.from_node == one.to_node == number]
     if moving:
         return PlacementPlan(steps=tuple(f"group {group}: its replica is already being replaced" for group in moving))

@@ -35,8 +35,8 @@ FIRST_REPLICA: ReplicaId = 1 << 16
 NODES_MAX = 1024
 MOVES_MAX = 1024
 LEFTOVERS_MAX = 4096
-"""The maximum number of replicas that await deletion. At the limit, the oldest record is dropped. That is safe, because
-the group has already told that replica about its removal.
+"""The maximum number of removed replicas that await deletion. At the limit, the oldest `Leftover` record is dropped.
+That is safe, because the replica's group has already told it that it was removed.
 """
 WHY_CHARACTERS_MAX = 200
 ADDRESS_CHARACTERS_MAX = 255
@@ -149,7 +149,7 @@ class LeftoverDeleted:
 
 @dataclass(frozen=True, slots=True)
 class NodeRemoved:
-    """Remove a node that was marked with `then_remove` and no longer holds any replica."""
+    """Remove a node after its drain has finished. The node's record must have `then_remove` set."""
 
     node: NodeId
     node_uuid: bytes

@@ -194,7 +194,8 @@ class Mover:
             await self._advance(move, Stage.LEARN)
             return await self._swap(move, observed)
         elif move.replica < observed.next_replica:
-            # The replica was removed again, or its id was skipped, so it can never become a member.
+            # The replica is not a member, and the group has already moved past its id. Either the replica was added and
+            # then removed, or its id was skipped. In both cases it can never become a member, so abandon the move.
             await self._end(move, observed, done=False)
         else:
             await self._create(move, observed)
@@ -231,9 +232,10 @@ class Mover:
         return True
 
     def _successor(self, move: Move, observed: ObservedGroup) -> ReplicaId:
-        """Return the best voter to take over from the departing leader, or 0 if there is none.
+        """Return the best voter to take over from a leader whose replica is being moved, or 0 if there is none.
 
-        Without a successor, the consensus core makes the leader step down after its removal.
+        Without a successor, the move still continues. The Raft implementation makes the leader step down once it has
+        been removed.
         """
         nodes = self._placement().nodes
         others = [voter for voter in observed.configuration.voters if voter not in (move.old, move.replica)]
@@ -248,7 +250,8 @@ class Mover:
     async def _handed_over(self, observed: ObservedGroup, to: ReplicaId) -> bool:
         """Try to transfer the leadership, at most once per term, and return whether that succeeded.
 
-        After a failure, the old leader removes itself, which the consensus core also supports.
+        If the transfer fails, the old leader commits its own removal from the group. The Raft implementation supports
+        that too.
         """
         if (observed.group, observed.term) in self._handed:
             return False

@@ -197,7 +197,8 @@ def roll_back_together(
         published = one.published
         if published and published[-1].version > command.version:
             there = available(published)
-            # A part without a publisher may lack the version. Such a part is left over from a run with more parts.
+            # An earlier run may have used more parts. Its extra parts are left over and have no publisher, so they are
+            # allowed to lack the version.
             if command.version not in there and (one.leases[0].held or whole_name(one.spec.name) == one.spec.name):
                 return refusal(Reason.GONE, f"version {command.version} of {one.spec.name!r} is not kept")
             published = _up_to(published, command.version)
@@ -211,8 +212,8 @@ def discard_parts(
 ) -> tuple[ModelRecord, ...] | CommandResult:
     """Drop the versions of parts that are newer than the combined model, and return the parts (P1 whole-versions).
 
-    Readers are not affected. The leases of all parts except `model` end, so that a delayed request from a dead process
-    cannot add a part afterwards.
+    Readers see only the versions of the combined model, so they are not affected. A request from a dead publisher could
+    still arrive and add a version to a part afterwards. To prevent that, the leases of all parts except `model` end.
     """
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced

@@ -1,12 +1,12 @@
 """Coordinates the rounds of elastic training on the metadata group's leader (E2 roster-first, E4 lost-members).
 
-In a round, each member (worker) trains locally and then contributes one update. Members report that they are ready for
-a round, and a background task proposes its roster, which is the list of members that contribute. A member's call
-returns as soon as the round has a roster, whether or not the member is on it. If the call times out first, it returns
-the members that the round is waiting for.
+In a round, each member (worker) trains locally and then contributes one update. Members call `ready` to report that
+they are ready for a round. A background task then proposes the round's roster, which is the list of members that
+contribute. A member's call returns as soon as the round has a roster, whether or not the member is on it. If the call
+times out first, it returns the members that the round is waiting for.
 
-If a member is lost during a round, the task replaces the roster. It first asks the data groups whether the round has
-already finished.
+If a member is lost during a round, the task asks the data groups whether the round has already finished. If it has not,
+the task replaces the roster.
 """
 
 from __future__ import annotations
