@@ -106,8 +106,9 @@ class CertificateFiles:
     client: ssl.SSLContext
     server: ssl.SSLContext
     probe: ssl.SSLContext
-    """A client context for diagnosing failures. It is limited to TLS 1.2, because with later versions a gRPC server
-    does not log why a client rejected its certificate.
+    """A client context for diagnosing failed handshakes. When this client rejects a server's certificate, the server
+    should log the reason too. A gRPC server does not log it with versions after TLS 1.2, so this context is limited to
+    TLS 1.2.
     """
 
 
@@ -138,8 +139,8 @@ class Certificates:
             return self._loaded
 
     def require_node(self, host: str | None = None) -> None:
-        """Require a node certificate, now and at each renewal. Raise `BadCertificates` if the current certificate is
-        not a node certificate.
+        """Require a node certificate, which identifies a server instead of a client. Raise `BadCertificates` if the
+        current certificate is not a node certificate. Each renewed certificate is checked too.
 
         If the certificate is valid for `host` now, renewed certificates must be valid for that host too.
         """
@@ -147,8 +148,8 @@ class Certificates:
             self._node = True
             self._check_node(self._loaded)
             if host is not None:
-                # The certificate need not be valid for `host`, because peers may dial another name. Peers that do dial
-                # `host` report the error themselves.
+                # A certificate that is not valid for `host` is accepted, because peers may connect to this node under
+                # another name. Peers that do use `host` report the error themselves.
                 with contextlib.suppress(ssl.SSLError):
                     _handshake(self._loaded.client, self._loaded.server, host)
                     self._host = host
@@ -160,7 +161,8 @@ class Certificates:
             return
         try:
             self._loaded = self._load()
-        # The next check retries, because the process may only have run out of file descriptors.
+        # Keep the previous certificates, and load the same files again at the next check. The files may be valid, and
+        # the process may only have run out of file descriptors.
         except (BadCertificates, OSError) as error:
             self.rejected = f"the new certificate files were rejected, and the previous ones stay in use: {error}"
             if stamp != self._refused:

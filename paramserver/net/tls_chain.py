@@ -44,7 +44,9 @@ def problem(cert: bytes, ca: bytes) -> str:
     """Return why gRPC cannot use the certificate, as the end of a sentence, or "" if gRPC can use it."""
     found = chain(cert, ca)
     if not found:
-        return ""  # OpenSSL either reports the error, or accepts an encoding that `cryptography` does not.
+        # `cryptography` cannot parse the certificate, so leave the decision to OpenSSL. It either reports the error or
+        # accepts the encoding.
+        return ""
     if key := _unsupported_key(found[0], of_ca=False):
         return f"has a key of type {key}, which gRPC does not support; issue it with an RSA, P-256 or P-384 key"
     if _parsed(ca) == found[:1] and not _issued(found[0], found[0]):
@@ -89,7 +91,8 @@ def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     except InvalidSignature:
         return False
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        return True  # The names match, and the signature algorithm cannot be checked here.
+        # The signature's algorithm cannot be checked here. The names match, so assume that this is the issuer.
+        return True
     return True
 
 

@@ -19,8 +19,8 @@ EXPLAIN_S = 2.0
 ANSWER_S = 0.5
 HOW = "see docs/operate/security.md"
 I_SPEAK_TLS = "/paramserver.v1.Security/ISpeakTls"
-"""A TLS client calls this method, without data, on a server that does not use TLS. The call makes the server log the
-mismatch too.
+"""When a TLS client finds that a server does not use TLS, it calls this method on that server, unencrypted and without
+data. The call makes the server log the mismatch too.
 """
 
 _ALERTS = {

@@ -78,7 +78,9 @@ class TlsSocket:
 
     def _receive(self, wanted: int, flags: int) -> int:
         """Pass ciphertext from the socket to OpenSSL, and return the number of bytes. Socket errors propagate."""
-        surely = wanted - RECORD_BYTES  # OpenSSL may already hold almost a complete record.
+        # With MSG_WAITALL, request only bytes that are certain to arrive. OpenSSL may already hold almost a complete
+        # record of the wanted data.
+        surely = wanted - RECORD_BYTES
         if surely <= 0 or not flags & socket.MSG_WAITALL:
             surely, flags = len(self._received), flags & ~socket.MSG_WAITALL
         elif len(self._received) < WHOLE_BYTES:

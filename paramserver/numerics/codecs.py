@@ -388,8 +388,9 @@ def canonicalise(values: Flat) -> None:
 
     The bit pattern of a computed NaN depends on the processor.
     """
-    # The maximum is NaN if any element is NaN, and takes half the time of building a mask. Reductions are normally
-    # avoided because their order varies, but this one only detects NaN and cannot change a result.
+    # The maximum is NaN if any element is NaN, and computing it takes half the time of building a mask. The numerical
+    # code normally avoids reductions, because their order of operations varies between machines. This reduction only
+    # detects NaN, so it cannot change a result.
     if values.size and np.isnan(np.maximum.reduce(values)):
         values[np.isnan(values)] = _NAN
 
@@ -399,7 +400,8 @@ def finite(values: Values) -> bool:
     if compiled(values):
         return math.isfinite(kernels.native.scan(*raw(values), False)[0])
     if not isinstance(values, Encoded):
-        # Using `max` and `min`, or a sum, is no faster. Fusing this pass with the CRC and the copy saves at most 10%.
+        # Two alternatives are not worthwhile. Testing `max` and `min`, or a sum, is no faster. Combining this pass with
+        # the passes that checksum and copy the block saves at most 10%.
         return bool(np.isfinite(values).all())
     exponent = SCHEMES[values.codec].exponent
     for start in range(0, values.size, PIECE_ELEMENTS):

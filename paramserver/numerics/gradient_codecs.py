@@ -47,9 +47,10 @@ LARGEST_SCALE = np.nextafter(np.finfo(FLOAT).max / np.float32(LARGEST_BYTE), np.
 
 _SHORT, _WORD = np.dtype("<u2"), np.dtype("<u4")
 _MAGNITUDE = np.uint32(0x7FFFFFFF & ~(GROUP - 1))
-"""The float32 bits that `topk` compares.
+"""The mask of the float32 bits that `topk` compares.
 
-The sign is cleared, and so are the lowest ten bits, to make room for an index.
+The mask clears the sign. It also clears the lowest ten bits, which the sort key uses for the value's index in its
+group.
 """
 if TYPE_CHECKING:
     Array: TypeAlias = np.ndarray[Any, np.dtype[Any]]
@@ -160,7 +161,7 @@ def _int8_parts(payload: Array, elements: int) -> tuple[Array, Array]:
 def _encode_int8(rows: Array, scales: Array, out: Array) -> None:
     """Quantize each row as one group. If a group contains NaN or infinity, all its values will decode to NaN."""
     np.divide(np.maximum(rows.max(axis=1), -rows.min(axis=1)), np.float32(LARGEST_BYTE), out=scales)
-    np.abs(scales, out=scales)  # the maximum of 0.0 and -0.0 depends on the CPU
+    np.abs(scales, out=scales)  # The maximum of 0.0 and -0.0 depends on the CPU, so remove the sign.
     lost = ~np.isfinite(scales)
     np.minimum(scales, LARGEST_SCALE, out=scales)
     scales[lost] = np.nan

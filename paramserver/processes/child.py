@@ -25,9 +25,10 @@ POLL_S = 0.005
 LOG_TAIL_LINES = 8
 TERMINATE_TIMEOUT_S = 10.0
 
-# This script runs in the child before its command. It requests SIGKILL on the parent's exit, and checks that the parent
-# is still alive. It also resets all signal handlers, because a shell ignores SIGINT in background jobs and Python
-# ignores SIGPIPE.
+# This script runs in the child before its command. It asks the kernel to kill the child when the parent exits. The
+# parent may have exited before that request, so the script then checks that it is still alive. The script also resets
+# all signal handlers, because the child would inherit ignored signals: a shell ignores SIGINT in background jobs, and
+# Python ignores SIGPIPE.
 _BECOME = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, signal.SIGKILL)

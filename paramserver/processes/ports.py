@@ -29,7 +29,8 @@ class ReservedPorts:
                 if preferred:
                     with contextlib.suppress(OSError):
                         holder.bind((self.host, preferred[index]))
-            # Bind the replacements last, so that none of them takes a preferred port.
+            # Choose free ports only after all preferred ports are bound. Otherwise the kernel could hand out one of the
+            # preferred ports as a free port.
             for holder in self._sockets:
                 if not holder.getsockname()[1]:
                     holder.bind((self.host, 0))

@@ -250,7 +250,9 @@ class Assembly:
             on_alarm=self._on_alarm,
             on_leading=lambda term: self._on_leading(group, term),
         )
-        counts = leader.counters  # The leader itself must not be referenced: it would keep a deleted replica in memory.
+        # The callback below must capture only the counters. Capturing the leader would keep its replica in memory after
+        # the replica is deleted.
+        counts = leader.counters
         self._counters.include("", lambda: counts)
         return machine, LeadershipListener(group, leader, self.board)
 

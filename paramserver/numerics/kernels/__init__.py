@@ -20,7 +20,9 @@ from paramserver.numerics.kernels.build import DIRECTORY, binary_name
 from paramserver.numerics.kernels.build import VARIABLE as VARIABLE
 
 CHOICES = ("auto", "numpy", "baseline", "avx2", "avx512")
-"""The valid values of PARAMSERVER_KERNELS. An instruction set is an upper limit, because the CPU may not support it."""
+"""The valid values of PARAMSERVER_KERNELS. Naming an instruction set only sets an upper limit. If the CPU does not
+support that set, a lower one is used.
+"""
 _BUILD = "install a C compiler and Python's headers, then run `python -m paramserver.wire.kernels`"
 
 

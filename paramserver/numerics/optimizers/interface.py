@@ -222,10 +222,10 @@ def decimal(value: float) -> float:
 
 
 class _Scratch(threading.local):
-    """Two temporary arrays per thread.
+    """Two temporary arrays per thread, which all optimizers share.
 
-    They do not belong to the optimizers, because there is one optimizer per model and Raft group. A thousand optimizers
-    with their own arrays would need a gigabyte.
+    A server has one optimizer per model and Raft group. If each of a thousand optimizers had its own arrays, they would
+    need a gigabyte.
     """
 
     def __init__(self) -> None:

@@ -174,7 +174,7 @@ class RowUpdateRule(NamedTuple):
     rate: float
     weight_decay: float = 0.0
     epsilon: float = 0.0
-    """For FTRL, beta."""
+    """The optimizer's `epsilon`. For FTRL, this field holds `beta` instead."""
     initial: float = 0.0
     first: float = 0.0
     """For Adam, 1 - beta1. For FTRL, the L1 penalty."""
@@ -187,12 +187,13 @@ def rule_of(
 ) -> RowUpdateRule:
     """Return the rule for the next update of a table that has been updated in `updates` earlier steps.
 
-    Gradients are divided by `divisor`. If `revised` is false, the rule matches that of older servers. A table keeps the
-    older rules until all servers have been upgraded.
+    Gradients are divided by `divisor`. Older servers compute FTRL differently, and all replicas must get the same
+    result. `revised` is therefore false until all servers have been upgraded, which selects the older rule.
     """
     rate = optimizer.learning_rate if learning_rate is None else float32(learning_rate)
     if isinstance(optimizer, Ftrl):
-        if rate <= (_FTRL_RATE_MIN if revised else 0.0):  # the formula divides by the rate
+        # The FTRL formula divides by the rate. Use an SGD step with a rate of 0 instead, which changes nothing.
+        if rate <= (_FTRL_RATE_MIN if revised else 0.0):
             return RowUpdateRule(Formula.SGD, divisor, 0.0)
         formula, initial = Formula.FTRL_ANY_RATE if revised else Formula.FTRL, optimizer.initial_accumulator_value
         return RowUpdateRule(formula, divisor, rate, 0.0, optimizer.beta, initial, optimizer.l1, optimizer.l2)

@@ -38,8 +38,8 @@ class Page:
     values: Flat
     """The rows. The shape is (rows, width) if they include the optimizer state, and otherwise (rows, dim)."""
     evicted: Hashes = field(default_factory=lambda: np.empty(0, HASH))
-    """The hashes of keys whose rows were evicted and not recreated. It is empty unless the page holds only changed
-    rows.
+    """The hashes of keys whose rows were evicted and not recreated. Only a page that lists changes since an earlier
+    step has such hashes. In other pages, this is empty.
     """
     next: int | None = None
     """The hash at which the next page starts, or None if this is the last page of a Raft group's rows."""

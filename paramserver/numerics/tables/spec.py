@@ -42,7 +42,9 @@ EXPIRE_AFTER_MAX = 1 << 48
 SHIFT_MAX = 255
 SEED_MAX = (1 << 64) - 1
 COUNTERS_PER_BLOCK = 64
-"""The size in bytes of a block of the admission filter. Each key is counted within a single block."""
+"""The admission filter is an array of one-byte counters, divided into blocks of this size. All counters of one key are
+in the same block.
+"""
 
 
 @dataclass(frozen=True)

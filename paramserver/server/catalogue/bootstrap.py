@@ -14,7 +14,9 @@ from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 
 CATALOGUE_GROUP: GroupId = 0
 CATALOGUE_VOTERS_MAX = 5
-"""More voters would slow down every decision without making a cluster of this size safer."""
+"""The maximum number of voters in the metadata group (group 0). More voters would slow down every decision without
+making a cluster of this size safer.
+"""
 DATA_REPLICAS = 3
 NODES_MAX = 64
 """The maximum length of the member list."""
@@ -22,8 +24,8 @@ CLUSTER_ID_BYTES = 16
 GROUPS_MAX = 256
 """The maximum number of data groups. Each group adds heartbeats, timers and work in every flush."""
 GROWTH_SERVERS = 12
-"""The number of servers that a new cluster creates enough groups for. It is the default of `--grow-to` in `launch
---hosts` and in the Helm chart.
+"""The number of data groups is fixed when a cluster is created, so a new cluster creates enough groups to grow to this
+many servers. This is the default of `--grow-to` in `launch --hosts` and in the Helm chart.
 """
 
 

@@ -97,7 +97,8 @@ class Cuts:
                 await asyncio.wait([resuming])
             if failed := resuming.result():
                 raise _again(str(failed[0]))
-            # Wait for one model at a time, because each command of the reconciler wakes every waiter.
+            # The pause is over, so now wait for the pins of the idle models. Wait for one model at a time, because each
+            # command that the reconciler completes wakes every waiting task.
             for one in pinned:
                 await self._placed(one)
             return cut
@@ -157,10 +158,10 @@ def _trained(models: Mapping[ModelId, ModelRecord]) -> list[ModelRecord]:
 
 
 def _may_advance(model: ModelRecord) -> bool:
-    """Return whether the model's pin must be placed during the pause.
+    """Return whether the model may be training, in which case its pin must be placed during the pause.
 
-    This is always true for an asynchronous model. Its pin names no version, so a pin that was placed too late could not
-    be detected (Y4 one-moment).
+    A synchronous model may be training if a worker holds one of its ranks. An asynchronous model is always treated as
+    training. Its pin names no version, so `_placed` could not detect that the pin was placed too late (Y4 one-moment).
     """
     return model.spec.mode.asynchronous or any(lease.held for lease in model.leases)
 
