@@ -42,9 +42,7 @@ EXPIRE_AFTER_MAX = 1 << 48
 SHIFT_MAX = 255
 SEED_MAX = (1 << 64) - 1
 COUNTERS_PER_BLOCK = 64
-"""The admission filter is an array of one-byte counters, divided into blocks of this size. All counters of one key are
-in the same block.
-"""
+"""The admission filter is divided into blocks of this many bytes. Each key is counted within a single block."""
 
 
 @dataclass(frozen=True)
