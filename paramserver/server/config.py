@@ -36,8 +36,9 @@ WINDOW_BYTES_MIN = 64 << 10
 READER_TIMEOUT_MS_MIN = 10
 NUMBER_MAX = 2**40
 FOLLOWER_BEHIND_BYTES = 32 << 20
-"""Extra room for uncommitted entries on a follower, which learns of commits later than its leader. The value is twice
-the amount of data that can be in flight to the follower.
+"""A follower learns of commits later than its leader, so it holds more entries that it considers uncommitted. It may
+therefore exceed `uncommitted_bytes_max` by this much. The value is twice the amount of data that can be in flight to
+the follower.
 """
 
 TOKEN_TRUST_MS_MIN = 30_000
@@ -99,14 +100,14 @@ class NodeConfig:
     election_timeout_ms: int = defaults.ELECTION_TIMEOUT_MS
     """A follower starts an election after it has heard nothing for this long, plus a random delay."""
     prefer_after_ms: int = defaults.PREFER_AFTER_MS
-    """A leader transfers leadership to its group's first voter once that voter has been healthy for this long. 0
-    disables the transfer.
+    """Each group prefers the first voter in its configuration as its leader. Once that voter has been healthy for this
+    long, the current leader transfers leadership to it. 0 disables the transfer.
     """
     lease_ms: int = defaults.LEASE_MS
     """How long a silent worker keeps its rank."""
     token_trust_ms: int = defaults.TOKEN_TRUST_MS
-    """How long this node keeps accepting access tokens without a message from the metadata group's leader. The tokens
-    may have been revoked in the meantime. 0 means forever.
+    """The metadata group's leader regularly sends the list of access tokens to this node. If its messages stop, this
+    node cannot know whether a token has been revoked. It keeps accepting the tokens for this long. 0 means forever.
     """
     zone: str = ""
     """This server's location, which lets workers pull from nearby replicas. It may be empty."""
@@ -122,8 +123,9 @@ class NodeConfig:
     snapshot_log_bytes_min: int = defaults.SNAPSHOT_LOG_BYTES_MIN
     """No snapshot is taken until the log has grown by this much since the last snapshot."""
     snapshot_log_bytes_max: int = defaults.SNAPSHOT_LOG_BYTES_MAX
-    """A snapshot is normally taken when the log has grown to eight times the state. It is taken earlier if the log
-    reaches both this size and the size of the state. This limits a group's disk use, and how much log a restart reads.
+    """A group normally takes a snapshot when its log has grown to eight times the size of its state. It takes the
+    snapshot earlier if the log is at least this large and also at least as large as the state. This limits a group's
+    disk use, and how much log a restart reads.
     """
     window_blocks: int = defaults.WINDOW_BLOCKS
     """The number of blocks (slices of a model) per model and group whose gradients may be summed at once. A rank that
@@ -172,7 +174,9 @@ class NodeConfig:
 
     @property
     def open_to_all(self) -> bool:
-        """Whether a port other than loopback lacks TLS, so that anyone who reaches it can read and change all data."""
+        """Whether this node listens without TLS on an address other than loopback. Anyone who can reach that address
+        can read and change all data.
+        """
         binds = (split_address(bind) for bind in (self.bind, self.peer_listen, self.lane_listen))
         return self.tls is None and any(host is not None and not is_loopback(host[0]) for host in binds)
 
@@ -260,8 +264,9 @@ class NodeConfig:
             election_spread_ms=max(1, round(usual.election_spread_ms * scale)),
             place_delay_ms=max(1, round(usual.place_delay_ms * scale)),
             recover_after_ms=max(1, round(usual.recover_after_ms * scale)),
-            # On a slow link, a second candidate hears of the first candidate's election only after one and a half round
-            # trips. If it waited for less time before starting its own, the two would keep splitting the vote.
+            # When one replica starts an election on a slow link, a second replica hears of it only after one and a half
+            # round trips. The second replica must wait at least that long before it starts its own election. Otherwise,
+            # the two would keep splitting the vote.
             hint_delay_ms=max(usual.hint_delay_ms, (self.election_timeout_ms - usual.election_timeout_ms) // 2),
             uncommitted_bytes_max=self.uncommitted_bytes_max,
             follower_bytes_max=self.uncommitted_bytes_max + FOLLOWER_BEHIND_BYTES,
@@ -367,7 +372,8 @@ class NodeConfig:
         try:
             self.wal_options().validate()
         except ValueError as error:
-            # Omit `reserve_bytes`, which is derived from `segment_bytes`.
+            # Remove the part of the message about `reserve_bytes`. Users cannot set that option, because it is derived
+            # from `segment_bytes`.
             return [str(error).partition("; reserve_bytes")[0]]
         return []
 

@@ -50,9 +50,12 @@ class Disk:
     def cluster(self) -> ClusterIdentity:
         """Return the cluster identity against which incoming calls are checked.
 
-        A recreated cluster has the same id as the old cluster, so only the UUIDs of the data directories distinguish
-        the two. The identity omits these UUIDs until this node is activated, which means that every member has stored
-        this node's UUID. Before then, the node does not know which of the two clusters it will join.
+        If a cluster is deleted and created again, the new cluster has the same id as the old cluster. Only the UUIDs of
+        their data directories distinguish the two, so the identity includes these UUIDs.
+
+        The exception is a node that has not been activated yet. A node is activated once every member has stored its
+        UUID. Before then, the node does not know which of the two clusters it will join, so the identity omits the
+        UUIDs.
         """
         folder = self.identity
         folders = {folder.uuid, *folder.peers.values()} if folder.activated else ()

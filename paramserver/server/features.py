@@ -29,8 +29,8 @@ GROUPS = "parameter groups"
 TABLES = "tables"
 """Models with embedding tables."""
 REVISED_TABLES = "revised tables"
-"""The command `ReviseTables`. After this command, a model's embedding tables support a changing learning rate, and also
-count the steps in which they received no gradient.
+"""The command `ReviseTables`, which upgrades a model's embedding tables. The upgraded tables support a changing
+learning rate. They also count the steps in which they received no gradient.
 """
 
 # Features that add only commands or fields.
@@ -42,8 +42,8 @@ RESTORED = "restored"
 CUT = "cut"
 """Pinning many models at once for a backup, and publishing deltas."""
 PARTS = "parts"
-"""For weights that several processes publish in parts: rolling back all parts together, and keeping each part for as
-long as the complete version is kept.
+"""Two operations on weights that several processes publish in parts. The first rolls back all parts together. The
+second keeps each part for as long as the complete version is kept.
 """
 DISCARD = "discard parts"
 """Discarding published parts that are newer than the newest complete version."""
@@ -56,7 +56,9 @@ STRIPES = "stripes"
 MANY_RANKS = "more than 64 ranks"
 """Models with more than 64 ranks."""
 SHIFTED_TABLES = "shifted tables"
-"""Embedding tables whose first range of keys is stored in a shard other than the model's first."""
+"""Shifted embedding tables. A table's keys are split into ranges, which are spread over the model's shards. In a
+shifted table, the first range is not stored in the first shard.
+"""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 

@@ -20,8 +20,8 @@ log = logging.getLogger("paramserver")
 
 LOOK_S = 0.5
 TOLD_S = 10.0
-"""How long the alarm stays after the shortage ends. A status request needs a descriptor too, so it may get through only
-after the shortage.
+"""How long the alarm stays after the shortage ends. Operators see the alarm through a status request, which needs a
+descriptor too. Such a request may therefore succeed only after the shortage has ended.
 """
 RESERVED = 32
 """The descriptors that are reserved for the log, snapshots and other nodes."""

@@ -39,7 +39,9 @@ class Growth:
         self._config = config
         self._directory = Path(config.data_dir)
         self._before: set[Path] | None = None
-        """The files that a new data directory contained before this start, or None if `--grow-to` was not applied."""
+        """The files that the data directory contained before this start. A restart deletes all other files. This is
+        None unless `--grow-to` chose the number of groups for a new data directory.
+        """
 
     def chosen(self) -> NodeConfig:
         """Return the configuration with its number of groups filled in. Raises `StorageError`."""
@@ -50,7 +52,8 @@ class Growth:
             stored = re.search(r"groups (\d+)", read_identity(OsFileSystem(), config.data_dir).get("terms", ""))
             return replace(config, groups=int(stored[1]) if stored else 0)
         self._before = set()
-        with contextlib.suppress(OSError):  # Opening the directory reports the problem.
+        # An error can be ignored here, because the server reports it later, when it opens the directory.
+        with contextlib.suppress(OSError):
             self._before = set(self._directory.iterdir())
         return replace(config, groups=groups_for(len(config.members), config.grow_to))
 

@@ -104,8 +104,9 @@ class Hosting:
         """Set once group 0 has admitted this node to the cluster, now or before a restart."""
         self._begun = False
         self._repeats = False
-        """Whether group 0 resends the directory periodically, according to the saved directory. An upgrade of group 0's
-        leader can change this flag without changing the directory's version.
+        """Whether group 0 resends the directory periodically, according to the saved directory. When group 0's leader
+        is upgraded, this flag can change while the directory's version stays the same. The flag is therefore compared
+        separately.
         """
         self._under_way: dict[GroupId, tuple[int, asyncio.Task[None]]] = {}
         """The one operation in progress per group, as (replica id, task). A negative id means a deletion."""
@@ -314,7 +315,9 @@ class Hosting:
                 await self._peers.admit(node.node, node.address, node.node_uuid)
 
     def _follow(self, configuration: Configuration, _committed: bool) -> None:
-        """Connect to the members of a configuration that group 0 has not announced to this node yet."""
+        """Connect to any node that a group's Raft configuration lists, but that group 0 has not announced to this node
+        yet.
+        """
         for home in configuration.homes:
             known = self._groups.nodes.get(home.node)
             if known is None and home.uuid and home.address and home.node != self._groups.node:

@@ -133,15 +133,19 @@ def _finite(seed: int) -> Flat:
 
 
 def _numbers(seed: int) -> Flat:
-    """Return a writable copy of the inputs for `seed`. They are cached, because server startup uses them over 100
-    times.
+    """Return a writable copy of the inputs for `seed`.
+
+    The inputs are cached, because a starting server uses them over 100 times.
     """
     return _drawn(seed).copy()
 
 
 @cache
 def _drawn(seed: int) -> Flat:
-    """Generate floats of all magnitudes from a fixed integer sequence. A library's generator could change."""
+    """Generate floats of all magnitudes from a fixed integer sequence.
+
+    This avoids a library's random number generator, whose output could change in a later release.
+    """
     state = np.arange(_ELEMENTS, dtype=np.uint64) + np.uint64(seed * 0x9E3779B97F4A7C15 % 2**64)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
         state = (state ^ (state >> np.uint64(shift))) * np.uint64(factor)

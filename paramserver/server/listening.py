@@ -54,7 +54,10 @@ def reachable(config: NodeConfig) -> NodeConfig:
 
 
 def _loopback_behind(address: str) -> str:
-    """Return the loopback address to which an ordinary host name resolves exclusively, or ""."""
+    """If the host name in `address` resolves only to loopback addresses, return the first of them.
+
+    Otherwise, return "". The result is also "" if the host is explicitly loopback, such as `localhost` or 127.0.0.1.
+    """
     if is_loopback(split(address)[0]):
         return ""
     found = _resolve(address)

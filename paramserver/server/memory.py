@@ -30,7 +30,8 @@ SLACK_PERCENT = 25
 """The allocator's overhead on top of the state, from temporary buffers and fragmentation."""
 RETURN_AFTER_S = 2.0
 """The delay between a replica's deletion and the return of its memory. Streams and snapshot transfers briefly keep a
-deleted replica alive, and deletions come in bursts.
+deleted replica alive, so its memory is not free immediately. Deletions also come in bursts, and the delay lets one pass
+cover a whole burst.
 """
 
 
@@ -41,7 +42,9 @@ async def return_after(deleted: asyncio.Event) -> None:
         while deleted.is_set():
             deleted.clear()
             await asyncio.sleep(RETURN_AFTER_S)
-        gc.collect()  # A replica's parts refer to each other, and servers rarely collect cycles.
+        # A replica's objects refer to each other, so only the cycle collector can free them. A server rarely runs that
+        # collector automatically.
+        gc.collect()
         await asyncio.to_thread(give_back_free_memory)
 
 
@@ -107,8 +110,10 @@ def log_bytes(config: NodeConfig, *, peers: int) -> int:
     """Return the memory for the applied entries in one group's log.
 
     Most payloads stay on disk only. The newest payloads stay in memory for followers that lag slightly, and older
-    payloads are read back for followers that lag more. The caller adds the per-entry overhead, which is up to an eighth
-    of a large state. Uncommitted and unapplied entries have their own term.
+    payloads are read back for followers that lag more.
+
+    The result excludes the overhead of each entry, which the caller adds. For a large state, that overhead totals up to
+    an eighth of the state's size. Uncommitted and unapplied entries have their own term in `bound`.
     """
     runtime = config.runtime_options()
     raft = runtime.raft

@@ -315,8 +315,9 @@ class Node:
     async def serve(self, stop: asyncio.Event) -> None:
         """Run until `stop` is set.
 
-        A member that was unreachable at startup may later report that it has seen a newer state of this data directory.
-        This node must then not participate, so the method raises `CannotStart`.
+        A member that was unreachable at startup may connect later, and report that it has seen a newer state of this
+        node's data directory. The directory is then outdated, and this node must not participate in the cluster. In
+        that case, the method raises `CannotStart`.
         """
         stopped = asyncio.create_task(stop.wait())
         outdated = asyncio.create_task(self._transport.outdated())
@@ -329,7 +330,8 @@ class Node:
     async def _peers_connected(self) -> None:
         """Wait briefly for connections to the peers.
 
-        If the first election reached no peer, the next election would be delayed, and the preferred node could lose it.
+        Without this wait, the node could start its first election before it can reach any peer. That election would
+        fail, and the next attempt would be delayed. The group's preferred leader could then lose to another node.
         """
         peers = set(self._groups.addresses) - {self._config.node}
         for _ in range(CONNECT_MS // CONNECT_CHECK_MS):
@@ -350,7 +352,8 @@ class Node:
         if self._watchers is not None:
             self._watchers.close()
         await self._server.stop(STOP_GRACE_S)
-        # Stop the ticker only now. Ending streams may wait for mailbox items that only a tick delivers.
+        # Stop the ticker only after the gRPC server. A stream that is closing may be waiting for an item in the
+        # mailbox, and some items are delivered only by a tick.
         self._ticker.stop()
         await self._transport.close()
         await self._unary.close()
@@ -383,7 +386,10 @@ class Node:
             raise CannotStart(str(error)) from None
 
     async def _admitted(self) -> None:
-        """Wait until the metadata group admits this node, whose data directory is not one of the founding ones."""
+        """Wait until the metadata group admits this node.
+
+        A node needs admission if its data directory was not part of the cluster when the cluster was created.
+        """
         config = self._config
         what = f"replace {config.node}" if config.node in config.members else "add"
         others = ",".join(address for node, address in sorted(config.members.items()) if node != config.node)

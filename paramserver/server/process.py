@@ -48,8 +48,8 @@ MESSAGE_BYTES_MAX = (4 << 20) + (64 << 10)
 """The largest gRPC message: 4 MiB of content plus a header. Larger messages are rejected before they are buffered."""
 CALLS_MAX = 8192
 """gRPC's limit on concurrent calls and streams, including calls from other nodes. Clients have the lower limit
-`NodeConfig.calls_max`, at which they are told to retry later. The difference ensures that nodes can always reach each
-other.
+`NodeConfig.calls_max`, at which they are told to retry later. Clients therefore cannot use up gRPC's limit, and nodes
+can always reach each other.
 """
 HELPERS = 6
 IDLE_MS = 600_000
@@ -115,7 +115,10 @@ def _say(problems: Iterable[str]) -> None:
 
 
 def _helpers() -> ThreadPoolExecutor:
-    """Return a thread pool for blocking work. All threads start now, because the thread limit may be reached later."""
+    """Return a thread pool for blocking work.
+
+    All threads start now. If they started on demand, the process might have reached its thread limit by then.
+    """
     pool = ThreadPoolExecutor(HELPERS, "helper")
     together = threading.Barrier(HELPERS + 1)
     for _ in range(HELPERS):

@@ -23,7 +23,7 @@ from paramserver.server.catalogue.state import SessionId
 SESSIONS_MAX = 8192
 """The maximum number of sessions."""
 ANSWERS_MAX = 16
-"""The number of results stored per session, which is also how many commands a client may have in flight."""
+"""The number of results that are stored per session. A client may have at most this many commands in flight."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Limits the number of commands in flight from the metadata group's leader to the data groups.
 
-Models that a client is waiting for have priority. After a failover, the new leader has commands to send for every
-model, and clients must not have to wait for all of them.
+After a failover, the new leader has commands to send for every model. A client that needs one model should not have to
+wait for all of those commands. A model therefore has priority while a client is waiting for it.
 """
 
 from __future__ import annotations

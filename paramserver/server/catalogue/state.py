@@ -116,9 +116,13 @@ class RateStage(IntEnum):
     """The progress of a learning rate change."""
 
     HOLDING = 1
-    """The data groups are being told to pause when they reach the change's step. That step may still be postponed."""
+    """Each data group is being told to pause when it reaches `RateChange.step`. In this stage, the change may still
+    move to a later step.
+    """
     SETTLED = 2
-    """All groups will pause at the change's step. The step is now final, and the groups are being sent the new rate."""
+    """Every data group has agreed to pause at `RateChange.step`, so that step is final. The groups are being sent the
+    new rate.
+    """
     DONE = 3
     """All groups have the new rate."""
 
@@ -195,8 +199,9 @@ class Member:
 class RoundRecord:
     """The roster of a round: the `members` that contribute to it, ordered by rank.
 
-    `view` is the number of the view that the roster created. `late` lists the ranks that held a lease but were not
-    ready. `before` lists the blocks that had completed the round under an earlier roster.
+    Each roster creates a new view of the model, and `view` is that view's number. `late` lists the ranks that held a
+    lease but were not ready. A roster can replace an earlier roster in the middle of a round. In that case, `before`
+    lists the blocks that had already completed the round.
     """
 
     round: int
@@ -243,7 +248,9 @@ class ModelRecord:
     published: tuple[VersionRecord, ...] = ()
     """The versions that a PUBLISHED model keeps, oldest first."""
     rollbacks: int = 0
-    """The number of rollbacks. If a model is published in parts, each part also counts the rollbacks of the others."""
+    """The number of rollbacks. Weights can be published in parts, each of which is a separate model. The count of a
+    part then includes the rollbacks of the other parts.
+    """
     rounds: tuple[RoundRecord, ...] = ()
     """The latest rounds. A round whose roster was replaced has one entry per roster."""
 

@@ -4,8 +4,9 @@
 the wall clock for log timestamps and for the expiry of tokens and certificates. Timeouts use the monotonic clock, which
 stays unchanged, as it does when an operator sets the system time.
 
-gRPC's Python code keeps the real clock. It computes deadlines, and gRPC's C code compares them with the kernel's clock.
-A real change of the system time would affect both clocks equally, so they must not differ here.
+gRPC's Python code keeps the real clock. That code computes deadlines, which gRPC's C code then compares with the
+kernel's clock. When the system time really changes, the Python code and the C code both see the change. An injected
+fault cannot reach the C code, so it must not reach gRPC's Python code either.
 """
 
 from __future__ import annotations

@@ -22,8 +22,8 @@ from paramserver.server.shard.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
 
 MODELS_MAX = 200
-"""The most models that a node reports, in order of recent activity. The page shows fewer, because it merges the
-fragments of a DiLoCo run into one model.
+"""The most models that a node reports, in order of recent activity. The page shows fewer. A DiLoCo run stores each
+fragment of its weights as a separate model, and the page merges these into one.
 """
 USES_MAX = 2000
 VERSIONS_MAX = 5
@@ -77,8 +77,9 @@ class Contribution:
         """Record the step counts and commit times in the history. Call this about once per second."""
         counts = {model: local.steps for model, local in self._models().items()}
         replayed, self._replaying = self._replaying, set(self._groups_replaying())
-        # Replayed log entries must not count as new steps. Exclude only the models of the replaying groups, and not all
-        # models, because a group without a leader can count as replaying indefinitely.
+        # After a restart, a replica replays its log, which raises its step counts. These increases must not count as
+        # new steps. A group without a leader can appear to be replaying indefinitely, so exclude only the models of the
+        # replaying groups.
         groups = replayed | self._replaying
         stale = {shard.info.create.model for group in groups - {0} for shard in self._shards_of(group)}
         if 0 in groups:

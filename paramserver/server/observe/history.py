@@ -25,7 +25,9 @@ class Track:
         self._points = deque([(now_s, count)])
         """The (time, count) of the first sample and of each change. There is always at least one point."""
         self.stepped = False
-        """Whether the count has changed since tracking began. If not, `idle_s` is only a lower limit."""
+        """Whether the count has changed since tracking began. If it has not, the model may have been idle for longer
+        than `idle_s` reports.
+        """
 
     def add(self, previous_s: float, now_s: float, count: int) -> None:
         """Record the count at `now_s`. `previous_s` is the time of the previous sample."""

@@ -115,8 +115,9 @@ class Metrics:
         )
 
     def _models(self) -> Iterator[Metric]:
-        """Yield the per-model metrics, labelled with the model's name. No two models have the same name at the same
-        time.
+        """Yield the per-model metrics, labelled with the model's name.
+
+        The name is a sufficient label, because no two models have the same name at the same time.
         """
         names: dict[int, str] = {}
         streams: dict[tuple[str, str], int] = {}
@@ -125,7 +126,8 @@ class Metrics:
             create = shard.info.create
             name, done = create.spec.name, shard.published[-1].version
             if create.spec.mode is Mode.PUBLISHED and not may_be_published(name):
-                # This internal model holds one published version. A series per version would grow without limit.
+                # Each published version is stored in an internal model such as this one. Skip it, because the number of
+                # series would otherwise grow with every version.
                 continue
             if create.model in names or len(names) < MODELS_MAX:
                 names[create.model] = name

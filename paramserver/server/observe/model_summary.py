@@ -48,8 +48,8 @@ def _summary(replicas: list[pb.ModelProgress], use: pb.ModelUse | None) -> Summa
     first, steps = replicas[0], max(one.steps for one in replicas)
     mode = next((pb.Mode.Name(one.mode).lower() for one in replicas if one.mode), None)
     straggler = max(replicas, key=lambda one: one.late_seconds)
-    # Estimate the time since the model's last step. A lagging replica applies that step late, so the longest idle time
-    # is the most accurate.
+    # Estimate the time since the model's last step. Each replica reports how long ago it applied that step. A lagging
+    # replica applied it late and reports too short a time, so use the longest time.
     timed = [one for one in replicas if one.steps == steps and one.HasField("idle_seconds")]
     witness = max(timed, key=lambda one: one.idle_seconds, default=None)
     recent = witness is not None and witness.stepped and witness.idle_seconds < WINDOW_S

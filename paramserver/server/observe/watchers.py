@@ -120,9 +120,11 @@ class Watchers:
 
 
 def policy(page: bytes) -> str:
-    """Return the page's Content-Security-Policy, which allows only its own script and style, and requests to this node.
+    """Return the page's Content-Security-Policy.
 
-    A model name could therefore not run a script even if it were interpreted as markup by mistake.
+    The policy allows only the page's own script and style, and allows requests only to this node. The page displays
+    model names, which clients choose. Even if a bug made the browser interpret a name as markup, the name could not run
+    a script.
     """
 
     def of(tag: bytes) -> str:

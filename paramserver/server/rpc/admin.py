@@ -33,7 +33,7 @@ from paramserver.wire.messages import build
 
 SERVICE = "paramserver.v1.Admin"
 BLOCKS_MAX = 20_000
-"""The most blocks that one status lists. An alarm in the status reports that the list was truncated."""
+"""The most blocks that one status lists. If the list is truncated, the status includes an alarm that reports this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -29,7 +29,9 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
 
 NUMBER_MAX = 2**62
-"""The limit on restored view numbers and lease epochs, which keep increasing after the restore."""
+"""The limit on restored view numbers and lease epochs. These counters keep increasing after the restore, so they need
+room to grow.
+"""
 
 
 class BackupService:
@@ -58,7 +60,8 @@ class BackupService:
             if model.loading or (model.spec.mode is Mode.PUBLISHED and not model.published):
                 continue
             one = response.models.add(model=protos.from_model(model))
-            # Omit the spec, because it never changes and the specs of all models might not fit in one response.
+            # Omit the model's spec, because the specs of all models might not fit in one response. A spec never
+            # changes, so it need not be captured at the same moment as the other data.
             one.model.ClearField("spec")
             if number in cut.pinned and model.pin is not None:
                 one.pin, one.step = model.pin.number, model.pin.step

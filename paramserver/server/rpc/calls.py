@@ -97,8 +97,8 @@ class MethodHandlers:
         async def call(data: bytes, context: Context) -> bytes:
             async def work() -> bytes:
                 if len(data) > UNARY_BYTES_MAX:
-                    # Reject it before parsing, because parsing a million tiny fields would delay votes on this event
-                    # loop.
+                    # Reject an oversized request before parsing it. It could contain a million tiny fields, and parsing
+                    # them would delay the Raft votes that this event loop also handles.
                     received = f"{len(data)} bytes"
                     raise invalid("request", f"at most {UNARY_BYTES_MAX} bytes", received, reason=Reason.TOO_LARGE)
                 async with _Deadline():

@@ -26,7 +26,9 @@ SILENT_MS_MIN = 500
 """A member on a roster counts as lost once it has been silent for this long, or for the grace period if that is longer.
 """
 STANDS_BY_MS = 1000
-"""A late member that is waiting for the next weights reports at least this often."""
+"""A member is late if the latest roster was made without it. While a late member waits for the next weights, it reports
+at least this often.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +67,12 @@ class RoundReadiness:
         self._offers: dict[ModelId, dict[int, ReadyNotice]] = {}
         """The latest report of each member, by model and rank."""
         self._enough: dict[ModelId, tuple[int, int]] = {}
-        """The next round, and the time since which enough members have been ready for it."""
+        """For each model, the number of its next round, and the time at which `min_workers` members became ready for
+        that round.
+        """
         self._view: dict[ModelId, tuple[int, int]] = {}
-        """The number of the model's current view, which changes with each roster, and the time from which the members'
-        silence is measured.
+        """For each model, the number of its current view, and the time from which its members' silence is measured.
+        Each new roster creates a new view.
         """
         self._begun: dict[ModelId, RoundStart] = {}
         """The latest round that has a roster."""
@@ -144,11 +148,13 @@ class RoundReadiness:
     def begin_with(self, model: ModelRecord, rank: int, now_ms: int) -> int:
         """Return the version of the weights from which a late member should train, to be in time for a later round.
 
-        Normally this is the version that the latest round produces. If that round began more than the grace period ago,
-        the member would be late again, so it gets the following version.
+        A member is late if the latest roster was made without it. Normally it should train from the version that the
+        latest round produces. If that round began more than the grace period ago, the member would be late again, so it
+        gets the following version.
 
         A return value of 0 tells the member to start from any newer version. This happens if the other members cannot
-        continue without the late member, or if they take longer than in the previous round.
+        continue without the late member. It also happens if the latest round is taking longer than the previous round
+        did.
         """
         self._look(model, now_ms)
         if not model.rounds or stands_still(model):
@@ -174,8 +180,9 @@ class RoundReadiness:
     def due(self, model: ModelRecord, now_ms: int) -> SetRoster | None:
         """Return the roster to propose now, if any.
 
-        A roster for the current round replaces the existing roster, and omits the lost members. Before proposing it,
-        the caller must check that the round has not finished.
+        The roster is usually for the next round. If the current round has lost members, the result is instead a
+        replacement roster that omits them. Before the caller proposes a replacement, it must check that the round has
+        not finished.
         """
         ready = self._look(model, now_ms)
         if stands_still(model) and (roster := self._without_lost(model, now_ms)):
