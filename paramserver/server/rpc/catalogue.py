@@ -45,7 +45,9 @@ SPEC_BYTES_LARGE = 32 << 10
 would delay votes and heartbeats on the event loop.
 """
 WITHIN = ("publish", "roll_back")
-"""The request fields that hold a nested message with the model's id."""
+"""Most requests have the model's id as a field of their own. In the others, the id is in a nested message, which is
+stored in one of these fields.
+"""
 LISTED_MAX = 100
 """The most models in one `ListModels` response."""
 CLIENT_BYTES = 16
@@ -103,7 +105,9 @@ class CatalogueService:
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     def _scoped(self, serve: Unary[Any]) -> Unary[Any]:
-        """Wrap a handler to check the request if the caller's token is restricted to certain models."""
+        """Wrap a handler with an access check. If the caller's token is restricted to certain models, the wrapper
+        rejects requests for other models.
+        """
 
         async def call(request: Any, context: Context) -> Message:
             if limited():
@@ -153,8 +157,9 @@ class CatalogueService:
     async def _describe_cluster(self, _: pb.DescribeClusterRequest, context: Context) -> pb.ClusterDescription:
         """Describe the cluster from this node's local knowledge. Any node can serve this call."""
         registered = {**self._members(), **self._groups.nodes}
-        # A restarted node replays its log. Until it has caught up, its replica has an older list of nodes than the one
-        # that group 0's leader sent (the directory).
+        # This node has two lists of nodes: one in its own replica of group 0, and one that group 0's leader sent (the
+        # directory). After a restart, the replica's list is older until the replica has replayed its log. Use that list
+        # only if it is at least as new as the directory.
         if self._machine is not None and self._machine.placement.directory >= self._groups.directory:
             registered.update(self._machine.nodes)
         nodes = [

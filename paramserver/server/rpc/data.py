@@ -59,7 +59,9 @@ HELLO_TIMEOUT_MS = 10_000
 """A stream is terminated if its first frame (the hello) does not arrive within this time."""
 PULL_REQUEST_BYTES = 1024
 PULL_BLOCK_BYTES = 6
-"""A pull request may have PULL_REQUEST_BYTES, plus this many bytes for each block that it is allowed to list."""
+"""Limits the size of a pull request. The limit is PULL_REQUEST_BYTES, plus this many bytes for each block that a pull
+may list.
+"""
 
 WAIT = BlockFrame(block=0, step=0, version=0, status=BlockStatus.WAIT)
 
@@ -141,7 +143,8 @@ class DataService:
     # --- Pushes
 
     async def _push_pull(self, context: Context) -> None:
-        # Read the hello before checking the limit, because a client that is still writing may miss the error.
+        # Read the hello before checking the limit on streams. If the server rejected the stream while the client was
+        # still writing its hello, the client could miss the error.
         hello = await self._hello(context)
         with self.streams.one():
             self._load.push_streams[hello.model] += 1
@@ -246,7 +249,8 @@ class DataService:
         """Raise `Refusal` if the caller's token is restricted to other models.
 
         If this node does not host the group, the check is left to the node that does. If the local replica does not
-        know the model, the error has the reason `unknown`. The client may retry that error, regardless of the reason.
+        know the model, the token cannot be checked. The method then raises a retryable error, whose reason is given by
+        the argument `unknown`.
         """
         hosted = self._groups.hosted.get(group)
         if hosted is not None and group and limited():
@@ -317,7 +321,9 @@ class DataService:
     # --- Pulls
 
     def _check_pull_bytes(self, data: bytes) -> None:
-        """Reject an oversized request before parsing, which would delay votes on this event loop."""
+        """Reject an oversized request before it is parsed. Parsing it would delay the Raft votes that this event loop
+        also handles.
+        """
         most = self._limits.pull_blocks_max
         if len(data) > PULL_REQUEST_BYTES + PULL_BLOCK_BYTES * most:
             raise invalid("blocks", f"at most {most}", f"a request of {len(data)} bytes")
@@ -325,7 +331,8 @@ class DataService:
     async def _pull(self, request: pb.PullRequest, context: Context) -> None:
         if request.cluster != self._cluster:
             raise Refusal(Reason.WRONG_CLUSTER, "the request is for another cluster", field="cluster")
-        # After NOT_FOUND, the client checks whether the model was deleted.
+        # If this replica does not know the model, report NOT_FOUND. That reason makes the client check whether the
+        # model was deleted.
         self._check_model(request.group, request.model, Reason.NOT_FOUND)
         which = request.WhichOneof("want")
         if which is None:
@@ -392,8 +399,11 @@ class DataService:
             raise self._busy.not_reading(self._limits.reader_patience_ms) from None
 
     async def _write_pulled(self, wanted: PullRequirement, frame: BlockFrame, replies: PullResponses) -> None:
-        # Only groups that this node hosts reach this point, so a client cannot create arbitrarily many counters. Count
-        # before writing, because a client that has received everything may cancel during the last write.
+        # This creates counters for the group if it has none. A client cannot create counters for arbitrary groups,
+        # because only groups that this node hosts reach this point.
+        #
+        # Count the block before writing it. A client may cancel the call as soon as it has received the last block, and
+        # code after that write might then never run.
         self._load.stream(wanted.group, wanted.model).pulled(len(frame.payload))
         try:
             async with self._writing.room(len(frame.payload)), self._writing.write():

@@ -118,10 +118,11 @@ class Executor:
         raise last
 
     def _known(self, group: GroupId, command: commands.Small) -> ShardReply | None:
-        """Return the group's earlier reply if its replica on this node has already applied the command.
+        """If this node's replica of the group has already applied the command, return the reply that the command
+        received. Otherwise return None.
 
-        Without this shortcut, a new leader of group 0 would commit two commands per model only to learn that they took
-        effect long ago.
+        A new leader of group 0 resends two commands per model, although most of them took effect long ago. This
+        shortcut avoids committing them again.
         """
         hosted = self._groups.hosted.get(group)
         if hosted is None or hosted.handle.distrusted:

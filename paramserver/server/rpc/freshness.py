@@ -84,7 +84,10 @@ class Freshness:
         return found
 
     def holds(self, group: GroupId, known: Confirmation) -> bool:
-        """Return whether the confirmation is still valid. The replica or its state may have been replaced since."""
+        """Return whether the confirmation is still valid.
+
+        It becomes invalid if the replica, or the replica's state, is replaced after the confirmation was made.
+        """
         hosted = self._groups.hosted.get(group)
         if hosted is None or hosted.replica != known.replica:
             return False

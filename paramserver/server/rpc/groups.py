@@ -54,7 +54,9 @@ class Groups:
         self.nodes: dict[NodeId, NodeRecord] = {}
         """The nodes in the latest directory."""
         self.moved: dict[NodeId, tuple[bytes, str]] = {}
-        """The data directory id and new address of each node that has moved, until group 0 records that address."""
+        """The nodes whose address has changed, each with (data directory id, new address). An entry is removed once
+        group 0 has recorded the new address.
+        """
         self._members: Mapping[GroupId, GroupMembers] = {}
         self._announced: dict[GroupId, tuple[int, NodeId]] = {}
 
@@ -83,8 +85,8 @@ class Groups:
     def with_current_address(self, node: NodeRecord) -> NodeRecord:
         """Return the node's record, with its new address if it has moved."""
         uuid, address = self.moved.get(node.node, (b"", ""))
-        # Check the address too. While a cluster starts, a record's uuid is empty, so it would match the default `b""`
-        # above.
+        # Comparing the uuids is not enough. While a cluster starts, a record's uuid is empty, and would match the
+        # default `b""` of a node that has not moved. So also require an address.
         return replace(node, address=address) if address and uuid == node.node_uuid else node
 
     def adopt_reported_address(self, node: NodeId, address: str) -> None:

@@ -164,8 +164,9 @@ class _Shared:
             self._readable()
 
     def _readable(self) -> None:
-        # Stop watching the socket only if more data arrives before the server has taken the last frame. Usually no data
-        # arrives, so this saves two system calls.
+        # The server has not taken the last frame yet, so reading must pause. The poller stops watching the socket only
+        # here, when more data has actually arrived. Usually the server takes the frame first, which saves the two
+        # system calls that unregister and register the socket.
         if self._full:
             self._stop_reading()
             return

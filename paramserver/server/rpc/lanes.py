@@ -123,7 +123,11 @@ class LaneListener:
         return offer
 
     def withdraw(self, offer: lanes.LaneOffer) -> None:
-        """Invalidate the offer's key, and close its lane if `opened` has not returned that lane."""
+        """Invalidate the offer's key.
+
+        The client may already have connected with the key. If `opened` has not returned that lane to a caller, close
+        the lane.
+        """
         waiting = self._offered.pop(offer.key, None)
         if waiting is not None:
             if waiting.done() and not waiting.cancelled() and waiting.exception() is None:
@@ -184,7 +188,9 @@ class LaneListener:
             self._refuse(first_of_most({one: unknown.host for one, unknown in self._unknown.items()}))
         self._unknown[connection] = UnidentifiedConnection(host, loop.call_later(KEY_LIFE_S, self._refuse, connection))
         loop.add_reader(connection.fileno(), self._hello, connection)
-        if getattr(connection, "pending", lambda: 0)():  # The hello arrived with the end of the TLS handshake.
+        # The hello may have arrived with the end of the TLS handshake. TLS has then buffered it, and the selector will
+        # not report it.
+        if getattr(connection, "pending", lambda: 0)():
             self._hello(connection)
 
     def _hello(self, connection: socket.socket) -> None:
@@ -248,8 +254,8 @@ class PushLane:
         self._stalled = stalled
         self._closed = False
         self._pressed = False
-        """Whether each sent reply should wake the event loop. Otherwise the loop processes sent replies the next time
-        that it wakes for another reason.
+        """Whether the sending thread should wake the event loop after each reply that it has sent. If this is false,
+        the loop learns of sent replies the next time that it wakes for another reason.
         """
         self._threads = threads.carrier(
             lane, LaneCallbacks(received=self._received, sent=self._sent, ended=self._ended)

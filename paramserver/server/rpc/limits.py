@@ -14,8 +14,9 @@ from paramserver.server import defaults
 
 MIB = 1 << 20
 SHARE_MIN = 64
-"""Each identity (a token, certificate or host) may use at least this much of a limit. A node with lower limits is
-assumed to serve a single job.
+"""An identity (a token, certificate or host) may normally use only a share of each limit. That share is never less than
+this number. A node whose limit is even lower is assumed to serve a single job, so one identity may use the entire
+limit.
 """
 
 
@@ -50,13 +51,15 @@ class Limits:
     replies omit their weights and the worker pulls them separately.
     """
     stream_replies_bytes_max: int = 64 * MIB
-    """The same limit for a single stream, so that one slow client cannot use up the node's limit."""
+    """Like `replies_bytes_max`, but for a single stream, so that one slow client cannot use up the node's limit."""
     reader_timeout_ms: int = defaults.READER_TIMEOUT_MS
     """A call is terminated if its client reads no pending data for this long. If the client then does not read the
     error within the same time, its connection is closed.
     """
     reader_patience_ms: int = 1000
-    """The shorter timeout for a stalled pull while other pulls are waiting for its memory."""
+    """While other pulls are waiting for memory, a pull whose client has stopped reading is terminated after this time
+    instead of `reader_timeout_ms`.
+    """
     retry_after_ms: int = 100
     retry_after_ms_max: int = 5000
     """The suggested retry delay grows with the load, from `retry_after_ms` up to this value."""

@@ -79,8 +79,9 @@ class LocksService:
         meeting = await self._leader.barriers.arrive(arrival, request.wait_ms)
         if meeting is None:
             return pb.ArriveResponse(passed=True)
-        # If an earlier call of this client timed out, it stays in `arrivals` briefly. Skip it. Live calls echo the
-        # barrier's current roll-call number (`roll`) in each poll, and the abandoned call does not.
+        # If an earlier call of this client timed out, that call stays in `arrivals` briefly, and must not be counted.
+        # It can be recognized by its roll-call number (`roll`). A live call repeats the barrier's current number in
+        # each poll, but an abandoned call no longer does.
         live = (one for one in meeting.arrivals if one.client != arrival.client or one.roll == meeting.roll)
         others = (one for one in live if one.party != arrival.party and one.step >= request.step)
         present = sorted([arrival.client, *(one.client for one in others)])
@@ -108,8 +109,9 @@ class LocksService:
     async def raise_tokens(self, floor: int) -> None:
         """Make future fencing tokens exceed both `floor` and the Unix time in microseconds. May raise `Refusal`.
 
-        A cluster issues less than one token per microsecond, so its tokens do not overtake the clock. The new tokens
-        therefore also exceed the tokens of every earlier cluster (L3 rising-tokens).
+        The new tokens must also exceed those of any earlier cluster that this cluster replaces (L3 rising-tokens). The
+        clock ensures that. A cluster issues less than one token per microsecond, so the earlier cluster's tokens are
+        all below the current time.
         """
         _within("lock_token", floor, 0, NUMBER_MAX)
         self._leader.require_leadership()

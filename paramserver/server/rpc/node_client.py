@@ -230,7 +230,11 @@ def observed_group(state: pb.GroupState) -> ObservedGroup | None:
 
 
 def _newer(seen: ObservedGroup, known: ObservedGroup | None) -> bool:
-    """Return whether `seen` is the better report: from a leader of a higher term, or with a newer configuration."""
+    """Return whether `seen` is a better report of the group than `known`.
+
+    A leader's report is better than a follower's. Between two leaders, the higher term wins. Otherwise, the newer
+    configuration wins.
+    """
     if known is None:
         return True
     return (bool(seen.leader), seen.term if seen.leader else 0, seen.index) > (

@@ -187,7 +187,8 @@ class Orders:
 
     async def _resume(self, resume: pb.ResumeSteps) -> None:
         leader = self._leaders.get(resume.group)
-        # Confirm leadership. If this leader was replaced without noticing, its group did not stay paused.
+        # The sender needs to know that the group stayed paused until now. Another replica may have become the leader
+        # without this node noticing, and would have continued training. So confirm that this node still leads.
         confirmed = leader is not None and await result_of(leader.confirm)
         if leader is None or not leader.resume(resume.cut) or not confirmed:
             raise Refusal(

@@ -32,7 +32,9 @@ class StreamOutbox:
         self.finished = False
         """Whether the client has sent its last frame."""
         self._rewound = False
-        """Whether the leader has dropped frames without replying, which leaves `unanswered` too high."""
+        """Whether the leader has dropped frames and asked the client to resend them. The dropped frames never get a
+        reply, so `unanswered` is too high from then on.
+        """
         self.bare = 0
         """The number of replies whose weights were omitted."""
         self.changed = asyncio.Event()
@@ -56,8 +58,9 @@ class StreamOutbox:
         self._rewound |= frame.status is BlockStatus.RESEND
         if frame.status not in (BlockStatus.STREAM_OPEN, BlockStatus.SUMMED):
             self.unanswered -= 1
-        # A gradient sum is never omitted, because the worker cannot pull it and the leader keeps it in memory anyway.
-        # REPLIES_MAX limits the number of queued sums.
+        # A reply may carry a gradient sum instead of weights. A sum is never omitted, because the worker could not pull
+        # it later. Omitting it would not save memory either, because the leader keeps it anyway. REPLIES_MAX limits the
+        # number of queued sums.
         has_weights = len(frame.payload) > 0 and frame.status is not BlockStatus.SUMMED
         counted = has_weights and self._hold(frame)
         if has_weights and not counted and self._replies:

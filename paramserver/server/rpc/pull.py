@@ -139,7 +139,7 @@ class PullService:
 
     def _replica(self, group: GroupId) -> ShardLeader:
         replica = self._leaders.get(group)
-        # The replica may be in the process of being created or deleted.
+        # While a replica is being created or deleted, it may be in `_leaders` but not in `hosted`.
         if replica is None or group not in self._groups.hosted:
             if group not in self._groups.layout or group == 0:
                 raise Refusal(Reason.NOT_FOUND, f"data group {group} does not exist", field="group")
@@ -185,7 +185,8 @@ class PullService:
             if shard is not None:
                 return shard.info.numbers
             try:
-                replica.read(wanted.of(0), _nothing)  # This raises the reason why the model is missing.
+                # The replica does not have the model, so this read raises a `Refusal` that explains why.
+                replica.read(wanted.of(0), _nothing)
             except Refusal as refusal:
                 await _later(refusal, deadline)
             else:
@@ -232,11 +233,15 @@ class PullService:
 
 
 async def _later(refusal: Refusal, deadline: float) -> None:
-    """Sleep briefly if the replica may only be lagging and there is time left. Otherwise raise the refusal."""
+    """Sleep before a retry of a rejected read, or raise `refusal`.
+
+    A retry is worthwhile only if the rejection may be due to a lagging replica, and the deadline leaves time for it.
+    """
     waiting_helps = refusal.reason in (Reason.NOT_READY, Reason.NOT_OPEN)
     if not waiting_helps or _now_s() + NOT_YET_MS / 1000 >= deadline:
         if refusal.field == "placement_epoch" and refusal.reason is Reason.NOT_READY:
-            # The replica had time to catch up, so the requested epoch does not exist.
+            # The request names a placement epoch that this replica does not know. The replica has had until the
+            # deadline to catch up, so report that the epoch does not exist.
             raise stale_epoch(refusal.epoch, refusal.received)
         raise refusal
     await asyncio.sleep(NOT_YET_MS / 1000)

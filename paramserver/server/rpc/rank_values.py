@@ -86,7 +86,8 @@ class RankValuesService:
     async def get_state(self, request: pb.GetStateRequest, context: Context) -> pb.GetStateResponse:
         leader = self._leader_for(request.cluster, request.group, request.model)
         leader.serving(request.model, request.generation)
-        # Once its leadership is confirmed, a serving leader has applied every record that was ever acknowledged.
+        # A replaced leader could return an outdated record, so confirm leadership first. A confirmed leader that is
+        # serving has applied every record that was ever acknowledged.
         if not await result_of(leader.confirm):
             raise leader.not_leader()
         values = leader.serving(request.model, request.generation).shard.values

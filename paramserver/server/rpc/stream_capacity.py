@@ -1,6 +1,7 @@
 """Checks that the nodes' limits allow all push streams of a model to be open at once.
 
-Otherwise no step could complete, so the new model, the rank claim or the drain of a node is rejected.
+If some streams could not open, no step could complete. Three operations are rejected if they would cause this: creating
+a model, claiming a rank, and draining a node.
 
 Each rank needs one stream per Raft group of its model. For example, 100 ranks of a model with 6 groups on 3 nodes need
 at least 200 streams per node. The check assumes the best case, in which leadership is spread evenly. It also assumes
@@ -78,13 +79,16 @@ class StreamCapacity:
         self._identities = {model: known for model, known in self._identities.items() if exists(model)}
 
     def _holders(self, model: ModelRecord) -> dict[int, str]:
-        """Map each held or claimed rank to its caller's identity. An identity that this node does not know is empty."""
+        """Map each held or claimed rank to its caller's identity.
+
+        If this node does not know which caller claimed a rank, the identity is an empty string.
+        """
         known = self._identities.get(model.model, {})
         holders = {rank: known.get(rank, "") for rank, lease in enumerate(model.leases) if lease.held}
         return holders | {rank: caller for of, rank, caller in self._claiming if of == model.model}
 
     def _led(self, shards: int, groups: Sequence[GroupId]) -> int:
-        """Return the minimum number of the model's groups that the busiest node must lead."""
+        """Return how many of the model's groups the busiest node leads, if leadership is spread evenly."""
         nodes = {node for group in groups for node in self._nodes_of(group)}
         return -(-shards // max(1, len(nodes)))
 

@@ -57,7 +57,9 @@ def read_page(shard: TableShard, wanted: pb.PageRequest, head: BlockFrame) -> li
     store = stores[wanted.table]
     view = views[wanted.table] if views and views[0].step == head.version else None
     if view is None and pin is not None and head.version == pin.step - 1:
-        view = store.previous_view(head.version)  # The job ended before all blocks reached the pinned version.
+        # The pull returned the version before the pinned one. This happens if the job ended before all blocks reached
+        # the pinned version.
+        view = store.previous_view(head.version)
     try:
         if view is None:
             raise ViewLost(f"this replica has no pinned rows of table {store.spec.name!r} at version {head.version}")
@@ -149,8 +151,9 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
             check_hashes(table, keys, buckets)
         except ValueError as error:
             return invalid("keys", "ascending hashes of this group's part", str(error))
-    # `head` is the pulled placeholder block. In asynchronous training, more pushes may have been applied since that
-    # pull, so its version is only a minimum.
+    # `head` is the placeholder block that the lookup pulled. It has clocks only in asynchronous training. In that mode,
+    # more pushes may have been applied since the pull, so read the current rows instead of the rows at exactly
+    # `head.version`.
     rows = shard.lookup(hashes, None if head.clocks else head.version)
     if rows is None:
         now = shard.published[-1].version
@@ -169,8 +172,9 @@ async def load_rows(
     if len(command.page) > PAGE_BYTES_MAX:
         raise invalid("page", f"at most {PAGE_BYTES_MAX} bytes", len(command.page), reason=Reason.TOO_LARGE)
     leader = leader_for(request.cluster, request.group, command.model)
-    # Older releases cannot apply this command. A model with tables can exist only if every replica supports the
-    # command, so check that the model has tables.
+    # A server of an older release cannot apply `LoadRows`, so the command must not enter the log of such a server. A
+    # model with tables can be created only if every replica supports the command. It is therefore enough to check that
+    # this model has tables.
     if not isinstance(leader.serving(command.model, command.generation).shard, TableShard):
         raise invalid("model", "a model with tables", "one without")
     await commit(leader, command)

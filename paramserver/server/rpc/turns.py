@@ -76,5 +76,6 @@ class Turns:
             if not waiting.done():
                 self._turn = waiting
                 waiting.set_result(None)
-                # Start the timer now, because the woken pull may be stuck in `tell` if its client is not reading.
+                # Start the turn's timer now, and not when the woken pull resumes. That pull may be blocked in `tell`
+                # because its client is not reading, and would then keep the turn from the other pulls.
                 asyncio.get_running_loop().call_later(SLOW_S, self._end, waiting)

@@ -36,7 +36,9 @@ class WatchStream:
     def __init__(self) -> None:
         self.pending: dict[GroupId, LeadershipNotice] = {}
         self.directory = 0
-        """The version of the directory (the list of nodes and members) to announce, or 0 if there is nothing new."""
+        """The directory is the versioned list of nodes and group members. This is its new version that must still be
+        announced, or 0 if there is none.
+        """
         self.wake = asyncio.Event()
 
     def put(self, leads: LeadershipNotice) -> None:

@@ -1,7 +1,8 @@
 """Computes the cluster time, the median of the nodes' wall clocks, which decides when access tokens expire.
 
-Each node polls the clocks of the others and advances their readings with its own monotonic clock. The reading of a node
-that is down therefore still counts.
+Each node polls the clocks of the others. Between polls, it estimates each of those clocks by adding the time that has
+passed on its own monotonic clock. If a node goes down, the estimate of its clock therefore keeps running and still
+counts.
 
 A minority of wrong clocks cannot move the cluster time outside the range of the correct clocks. For example, if three
 nodes read 12:00:00, 12:00:01 and 18:00:00, the cluster time is 12:00:01.

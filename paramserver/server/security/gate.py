@@ -27,8 +27,8 @@ from paramserver.server.security.tokens import CALLER, Caller, Tokens, audit
 CHANGE_TOKENS = ("/paramserver.v1.Admin/Tokens", "/paramserver.v1.Admin/Restore")
 OF_NODES = ("/consensus.v1.Peer/", "/paramserver.v1.Internal/", READ_CLOCK)
 CLEANS_UP = "/paramserver.v1.Catalogue/DeleteModel"
-"""Workers may call this admin method to delete models that were never initialized. The service rejects a worker's
-request to delete any other model.
+"""This method normally requires the admin role, but workers may call it to delete models that were never initialized.
+The gate therefore admits workers, and the service rejects their requests to delete any other model.
 """
 ALLOWED = {
     TokenRole.READER: (
@@ -139,7 +139,8 @@ class Gate(grpc.aio.ServerInterceptor):
         needed = LEAST.get(method, TokenRole.ADMIN)
         certificate = f"certificate {shown.get('x509_common_name', [b'?'])[0].decode(errors='replace')!r}"
         if is_node(shown.get("x509_pem_cert", [b""])[0]):
-            # Nodes never call admin methods, so a person is using a node's certificate.
+            # Nodes never call admin methods. Such a call must come from a person who is using a node's certificate, so
+            # record it in the audit log.
             if needed is TokenRole.ADMIN and not of_nodes:
                 audit.info("%s (node) from %s calls %s", certificate, host, method)
             return None

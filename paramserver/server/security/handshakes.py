@@ -42,7 +42,9 @@ def follow(tell: Callable[[str], object]) -> None:
     libc.fdopen.restype = ctypes.c_void_p
     stream = ctypes.c_void_p(libc.fdopen(writing, b"w"))
     libc.setvbuf(stream, None, UNBUFFERED, 0)
-    # The interpreter's own crash message would be lost in the pipe, because the reader dies with the process.
+    # If the interpreter crashes, it writes its message to the C stream that is redirected below. That message would be
+    # lost, because the thread that reads the pipe dies with the process. `faulthandler` reports the crash on file
+    # descriptor 2 instead.
     faulthandler.enable()
     ctypes.c_void_p.in_dll(libc, "stderr").value = stream.value
     threading.Thread(target=_read, args=(reading, tell, wanted in CHATTY), name="lines of gRPC", daemon=True).start()

@@ -36,7 +36,9 @@ from paramserver.server.security.clock import ClusterClock
 audit = logging.getLogger("paramserver.audit")
 
 NOBODY = AccessToken("", bytes(32), TokenRole.READER)
-"""A dummy token to compare with when the id is unknown, so that the check takes the same time."""
+"""If a caller presents an unknown token id, its secret is compared with this dummy token. The check then takes as long
+as it does for a known id.
+"""
 GUESSES_MAX = 10
 GUESSES_S = 60.0
 GUESSERS_MAX = 1024
@@ -143,8 +145,9 @@ class FailedAttempts:
 class Tokens:
     """This node's copy of the cluster's tokens.
 
-    The copy stays valid for `trust_s` seconds after each update from the leader of group 0. The time is limited because
-    the leader may have revoked a token since. If `trust_s` is 0, the copy never becomes invalid.
+    The leader of group 0 sends updates regularly. If they stop, this node cannot know whether a token has been revoked.
+    The copy therefore stays valid for only `trust_s` seconds after each update. If `trust_s` is 0, the copy never
+    becomes invalid.
     """
 
     def __init__(

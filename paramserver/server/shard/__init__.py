@@ -1,7 +1,7 @@
-"""Implements a data group: a replicated state machine that stores blocks of model weights, and the leader that feeds
-it.
+"""Implements a data group, which is a Raft group that stores blocks of model weights.
 
-A shard is the set of one model's blocks in one group. A gradient passes through these modules, in this order:
+The package contains the group's replicated state machine and the logic of its leader. A shard is the set of one model's
+blocks in one group. A gradient passes through these modules, in this order:
 
     streams.py       queues the frames that one worker (rank) sends
     leader.py        accepts streams while this replica leads

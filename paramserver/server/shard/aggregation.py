@@ -47,7 +47,9 @@ from paramserver.server.shard.streams import RankStream, StreamState
 from paramserver.wire.frames import BlockStatus, Hello, PushFrame, PushKind
 
 OF_OLD_STATE = frozenset({Reason.FAR_AHEAD, Reason.OUT_OF_ORDER})
-"""Errors that an outdated leader could raise by mistake. The leader confirms its leadership before it sends them."""
+"""A leader that was replaced without noticing has outdated state, and could raise these errors for a valid frame. A
+leader therefore confirms its leadership before it sends them.
+"""
 
 
 class GradientAggregator(PushResponder):
@@ -180,7 +182,8 @@ class GradientAggregator(PushResponder):
     def _confirm_leadership(self, stream: RankStream, frame: PushFrame) -> None:
         """Confirm leadership with the group before rejecting `frame`.
 
-        Either the rank made a mistake, or the rank has advanced under a newer leader.
+        The frame does not fit this leader's state. The rank may have made a mistake. It may also have advanced
+        correctly under a newer leader, in which case this leader's state is outdated.
         """
         if stream.doubted is frame:
             return
@@ -214,12 +217,14 @@ class GradientAggregator(PushResponder):
         elif step > version + 1:
             raise self._far_ahead(frame, version)
         elif step == version + 1:
-            # The rank read this version from another replica, so it will be applied here too (S2 judge-after-no-op).
+            # The rank is one step ahead of this leader, because it read the newer version from another replica. That
+            # version is committed and will be applied here too, so the frame waits (S2 judge-after-no-op).
             return False
         else:
             round_ = self._rounds[index]
             if round_ is not None and stream in round_.waiting:
-                # A block gets only one response per stream. A worker that expects a second response would wait forever.
+                # The stream has already sent this block and is waiting for the response. A block gets only one response
+                # per stream, so reject the repeat. Otherwise, the worker could wait forever for a second response.
                 raise invalid("block", "each block of a step once on a stream", f"block {frame.block} again")
             if round_ is not None and (round_.proposed or round_.contributors >> stream.rank & 1):
                 self._leader.count("pushes_repeated")
@@ -227,8 +232,9 @@ class GradientAggregator(PushResponder):
                 self._report_sum(round_, [stream])
             elif round_ is not None and round_.contributors and round_.plan != frame.plan:
                 if round_.carried and all(outlives_views(one.hello, self.info) for one in self.streams.values()):
-                    # The sum's plan (its hyperparameters) may come from a job that has died. Ask all ranks to resend,
-                    # and report a conflict only if their plans still differ.
+                    # The frame's plan (its hyperparameters) differs from the sum's plan. The sum was carried over from
+                    # an earlier view, so its plan may come from a job that has died. Ask all ranks to resend, and
+                    # report a conflict only if their plans still differ.
                     self._start_over(self.info, self._all_ranks)
                     return False
                 other = round_.contributors.bit_length() - 1
@@ -241,10 +247,12 @@ class GradientAggregator(PushResponder):
                 self._take(stream, frame, index, wants)
         stream.position = (step, index)
         if frame.block == 0 and self._may_skip_gathers(stream.rank, step):
-            # Record which gathers this rank has passed (see `past`). Normally, a rank may push a step early and still
-            # join that step's gathers. A restarted rank is different: it pushes the step that it resumes only to get
-            # the sums back. Unless the rank tracks its state, it may have restarted after that step's gathers. It
-            # therefore counts as having passed them.
+            # A gather collects one small value from every rank. It must not wait for a rank that has already moved past
+            # it, so record how far this rank has come (see `past`).
+            #
+            # Normally, a rank may push a step early and still join that step's gathers. A restarted rank is different:
+            # it pushes the step at which it resumes only to get the sums back. Unless the rank tracks its state, it may
+            # have restarted after that step's gathers. It therefore counts as having passed them.
             exact = frame.hold and bool(decode_plan(frame.plan, self.info.create.spec).tracked)
             resumed = step == stream.hello.resumed_step and not exact
             self._passed.note(stream.rank, (step + 1, 0) if resumed else (step, step))
@@ -281,8 +289,9 @@ class GradientAggregator(PushResponder):
         """Record that the rank allows the step to be applied, and propose the sums that all ranks have now released."""
         if not self._leader.takes:
             return False
-        # Ignore a release from another view, because its norm was computed from other sums. The rank releases the step
-        # again after it has received the sums of this view.
+        # A release carries a gradient norm, which the rank computed from the sums that it received. If the release is
+        # from another view, its norm is based on other sums, so ignore it. The rank releases the step again after it
+        # has received the sums of this view.
         if frame.view in (0, self.info.view.number):
             self._releases.add(stream.rank, frame.step, frame.norm, of_view=bool(frame.view))
             for round_ in self._rounds:
@@ -361,7 +370,8 @@ class GradientAggregator(PushResponder):
 
     def _take(self, stream: RankStream, frame: PushFrame, index: int, wants: bool) -> None:
         round_ = self._rounds[index]
-        # An existing sum with a different plan has no contributors left, so it can be replaced.
+        # If the block already has a sum with a different plan, that sum has no contributors left. Otherwise, `_judge`
+        # would not have accepted this frame. The sum can therefore be replaced.
         if round_ is None or round_.plan != frame.plan:
             info = self.info
             clips = decode_plan(frame.plan, info.create.spec).max_grad_norm is not None
@@ -440,7 +450,9 @@ class GradientAggregator(PushResponder):
         for stream in [stream for stream in round_.waiting if stream.rank == outcome.rank]:
             del round_.waiting[stream]
             self._leader.end(stream, outcome.refusal)
-        self._drop_incomplete()  # The sum may have been complete until this contribution was rejected.
+        # The sum may have been complete before this contribution was rejected. It is incomplete now, and must be freed
+        # if no stream is left.
+        self._drop_incomplete()
 
     def _propose(self, round_: BlockSum, complete: SumCommand) -> None:
         if complete.more:
@@ -460,8 +472,9 @@ class GradientAggregator(PushResponder):
     def _handle_proposal(self, round_: BlockSum, complete: SumCommand, outcome: Outcome) -> None:
         """Handle a proposal that the log rejected. The results of committed proposals arrive in `applied` instead.
 
-        If the outcome is unknown, the sum stays proposed until the term ends. A second command would only be treated as
-        a duplicate (bug: retry_applies_twice).
+        The outcome of a proposal can also be unknown. The command may then still commit, so the sum stays marked as
+        proposed until the term ends. Proposing it again would not help, because the state machine would treat the
+        second command as a duplicate (bug: retry_applies_twice).
         """
         if round_.alive and isinstance(outcome, Refused):
             round_.logged = False
@@ -485,9 +498,10 @@ class GradientAggregator(PushResponder):
         self._released.propose_again()
 
     def awaited(self, *, gathering: bool) -> tuple[int, str, int] | None:
-        """Return what delays the model, as (step, block or gather, bit mask of the late ranks), or None.
+        """Return what the model is waiting for, or None.
 
-        `gathering` is true if a call to this leader is waiting for a gather.
+        The result is (step, name of the block or gather, bit mask of the late ranks). `gathering` is true if a call to
+        this leader is waiting for a gather.
         """
         gathers = self.shard.values.gathered.values() if gathering else ()
         for gather in sorted((one for one in gathers if not one.complete), key=lambda one: one.order):
@@ -588,8 +602,8 @@ class GradientAggregator(PushResponder):
     def _sums_carry_over(self, staying: int) -> bool:
         """Return whether the open sums remain valid in the next view.
 
-        The model must have fixed ranks, and all contributors must be in the bit mask `staying`. No sum may be complete,
-        because its command and norm would refer to the old view.
+        This requires a model with fixed ranks, and all contributors must be in the bit mask `staying`. All sums must
+        also still be incomplete. The command and norm of a complete sum would refer to the old view.
         """
         rounds = filter(None, self._rounds)
         return self.info.create.spec.mode is Mode.FIXED and not any(
@@ -639,9 +653,9 @@ class GradientAggregator(PushResponder):
 
 
 def outlives_views(hello: Hello, info: ShardInfo) -> bool:
-    """Return whether the stream stays valid across views as long as its lease is unchanged.
+    """Return whether the stream can stay open when the view changes, provided that its rank keeps the same lease.
 
-    This is never true for a model that trains in rounds, because each round has its own list of members (E2
-    roster-first).
+    This is never true for a model that trains in rounds (`Mode.ROUNDS`, unrelated to this module's "rounds"). Each of
+    its training rounds has its own list of members (E2 roster-first).
     """
     return hello.resends and info.create.spec.mode is not Mode.ROUNDS

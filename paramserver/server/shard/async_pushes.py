@@ -133,7 +133,7 @@ class AsyncPushes(GradientAggregator):
     def _admits(self, index: int, step: int, now: clocks.Clocks, in_flight: int) -> bool:
         """Return whether the push may be logged now, and if so reserve memory for it.
 
-        The node's memory limit always allows one block per rank.
+        A rank that has no block in progress can always reserve memory, even if the node has reached its memory limit.
         """
         if not self._leader.takes or in_flight >= self._window or min(now) < clocks.floor(self.info.create.spec, step):
             return False
@@ -151,7 +151,11 @@ class AsyncPushes(GradientAggregator):
         )
 
     def _info_of(self, rank: int) -> ShardInfo:
-        """Return a `ShardInfo` whose only member is `rank`, so that one contribution completes a sum."""
+        """Return a `ShardInfo` whose only member is `rank`.
+
+        A push is encoded by the same code that sums synchronous gradients. With only one member, that code treats the
+        single push as a complete sum.
+        """
         if rank not in self._alone:
             view = self.info.view
             epochs = tuple(epoch if other == rank else 0 for other, epoch in enumerate(view.lease_epochs))
