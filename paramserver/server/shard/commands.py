@@ -144,7 +144,11 @@ class InitialBlock:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointOrigin:
-    """The checkpoint that a shard starts from. `step` is its version, and `rates` has ascending (step, rate) pairs."""
+    """The checkpoint that a shard starts from.
+
+    `step` is the checkpoint's version. `rates` lists the changes of the learning rate as (step, rate) pairs, in
+    ascending order of steps.
+    """
 
     step: int
     rates: tuple[tuple[int, float], ...] = ()
@@ -187,8 +191,10 @@ class LoadRows:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReviseTables:
-    """Switches the tables to the revised update rules, and raises each table's `max_rows` to at least the given number
-    (T5 revised-together).
+    """Upgrades a model's embedding tables (T5 revised-together).
+
+    The tables switch to the revised update rules, which `features.REVISED_TABLES` describes. `max_rows` has one row
+    limit per table. A table whose current limit is lower gets the new limit.
     """
 
     model: int
@@ -198,7 +204,11 @@ class ReviseTables:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteShard:
-    """Deletes a model's shard. Every model with an id below `settled` has been created in all its groups."""
+    """Deletes a model's shard.
+
+    Every model with an id below `settled` has already been created in all its groups. The group can therefore reject
+    any later command to create such a model, without remembering each deleted id (`deleted_models.py`).
+    """
 
     model: int
     generation: int

@@ -3,8 +3,9 @@
 A snapshot borrows each block's buffers instead of copying them. Weights are immutable (R6 immutable-buffers). Optimizer
 arrays are normally updated in place, but the apply thread writes to new memory while they are borrowed.
 
-A borrowed buffer costs nothing while the state also uses it. It counts from the moment that the state drops it until
-the snapshot has written its block. The count is exact. A written block costs nothing and may be updated in place again.
+A borrowed buffer needs no extra memory while the replica's state also uses it. When an update replaces the buffer, only
+the snapshot keeps it alive. The buffer counts as extra memory from then until the snapshot has written its block. The
+count is exact. Once a block is written, it needs no extra memory and may be updated in place again.
 
 Both the apply thread and the snapshot's writer call these methods, so each method takes a lock.
 """

@@ -19,7 +19,10 @@ class Deleted:
     models: frozenset[int] = frozenset()
 
     def has(self, model: int) -> bool:
-        """Return whether this group must never create the model. This applies only to models that it does not store."""
+        """Return whether this group must never create the model.
+
+        Call this only for a model that the group does not store. An existing model may also have an id below `settled`.
+        """
         return model < self.settled or model in self.models
 
     def and_also(self, model: int, settled: int) -> Deleted:

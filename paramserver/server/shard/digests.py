@@ -43,7 +43,9 @@ _VERDICT = struct.Struct(f"<QIQ{DIGEST_BYTES}sQ")
 QUESTIONS_MAX = 4
 """The maximum number of versions in doubt that the leader asks about at a time."""
 ALARMS_MAX = 1024
-"""The maximum number of (replica, block) pairs whose alarm is remembered. At this limit, alarms may repeat."""
+"""The leader remembers each (replica, block) pair for which it has raised an alarm, so that it does not repeat the
+alarm. This is the maximum number of remembered pairs. At this limit, alarms may repeat.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,8 +112,8 @@ class DigestExchange:
         self._reported: set[tuple[ReplicaId, int, int]] = set()
         self._doubts: dict[Key, None] = {}
         self._odd_ones: dict[tuple[ReplicaId, int, int], DigestVerdict] = {}
-        """The (replica, model, block) triples that have diverged and not matched since. Their later versions are
-        expected to differ, so they put no version in doubt.
+        """The verdict for each (replica, model, block) that has diverged and has not matched since. The replica's later
+        versions of that block are expected to differ too. Such a difference therefore does not put a version in doubt.
         """
 
     @property
@@ -229,7 +231,8 @@ class DigestExchange:
         if own is not None:
             self._compare(replica, key, digest, own)
             if seen is None and digest == own:
-                # The voters agreed on this version earlier. The follower's periodic memory check reported it again.
+                # The voters already agreed on this version, and its entry was removed. The follower's periodic memory
+                # check has now reported the same digest again, so there is nothing to decide.
                 return
         seen = self._remember(key)
         if seen is None:
@@ -240,7 +243,10 @@ class DigestExchange:
         self._judge(key)
 
     def _remember(self, key: Key) -> dict[ReplicaId, bytes] | None:
-        """Return a version's digests, creating an entry if needed. Return None if entries in doubt fill the table."""
+        """Return the digests collected for a version, creating an empty entry if needed.
+
+        If the table is full, the oldest entry that is not in doubt is dropped. Return None if every entry is in doubt.
+        """
         seen = self._seen.get(key)
         if seen is not None:
             return seen
@@ -266,7 +272,8 @@ class DigestExchange:
                 self._in_doubt(key, everybody=all(voter in seen for voter in voters))
             return
         if self._doubts:
-            # Matching digests imply that all earlier versions of the block matched too.
+            # A majority agrees on this version. Matching digests imply that all earlier versions of the block matched
+            # too, so those versions are no longer in doubt either.
             for older in [known for known in self._doubts if known[:2] == key[:2] and known[2] <= key[2]]:
                 del self._doubts[older]
         for replica, digest in tuple(seen.items()):

@@ -29,7 +29,9 @@ from paramserver.server.shard.results import Updated
 from paramserver.server.shard.scrubbing import Finding, Scrubber
 
 NOTES_A_TICK = 4
-"""The maximum number of digest notes that a follower sends as separate messages per tick."""
+"""A follower normally attaches its digests, as a "note", to a response to the leader. On each tick, it sends the
+remaining digests as separate messages. This is the maximum number of such messages per tick.
+"""
 
 
 class MonitorHost(Protocol):
@@ -61,7 +63,8 @@ class DivergenceMonitor:
         self._leading = False
         self._leader: ReplicaId = 0
         self._sound_from: dict[tuple[int, int], int] = {}
-        """The version of each (model, block) in the last installed snapshot. Verdicts up to that version are obsolete.
+        """The version of each (model, block) in the last installed snapshot. A verdict about that version or an earlier
+        one concerns the state that the snapshot replaced, so it is ignored.
         """
         self._digests = DigestExchange(
             lambda: machine.shards,
@@ -150,8 +153,9 @@ class DivergenceMonitor:
     # --- verdicts ---------------------------------------------------------------------------------------------------
 
     def _found_odd(self, replica: ReplicaId, verdict: DigestVerdict) -> None:
-        """Deliver a verdict to a replica that differs from the majority. This runs on the leader, which may be that
-        replica.
+        """Deliver a verdict to a replica that differs from the majority.
+
+        This runs on the leader. If the leader itself is the replica that differs, it handles the verdict directly.
         """
         if replica == self._replica:
             self._handle_verdict(verdict)

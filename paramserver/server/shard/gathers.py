@@ -39,7 +39,10 @@ class PushPositions:
 
 
 class GatherWaiters:
-    """The calls that wait, indexed by gather. Waking every call for each new value would take quadratic time."""
+    """The calls that are waiting for gathers to complete.
+
+    The calls are indexed by gather, because waking every call for each new value would take quadratic time.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[tuple[int, int, str], dict[Wake, None]] = {}

@@ -45,7 +45,9 @@ T = TypeVar("T")
 ALARMS_KEPT = 64
 """The number of recent alarms that are kept for the status page."""
 PAUSE_TICKS = 6
-"""The longest pause, in ticks of about one second. The limit is needed because the pause's requester may die."""
+"""A backup can ask this leader to pause training (see `pause`). The requester may die before it resumes training, so a
+pause ends automatically after this many ticks. A tick is about one second.
+"""
 
 
 class ShardLeader:
@@ -196,7 +198,7 @@ class ShardLeader:
         return aggregator
 
     def values_changed(self) -> None:
-        """Wake the calls whose gather is complete or can be completed."""
+        """Wake the calls that wait for a gather, if that gather is no longer missing any rank's value."""
         for wake in self.gathers.due(self._lacks_values):
             self.effects.post(wake)
 
@@ -493,7 +495,8 @@ class ShardLeader:
     def _expect_leadership(self) -> None:
         """Raise `Refusal` unless this replica has won the election.
 
-        A client should wait here only if this replica is the leader and has yet to apply its no-op.
+        This is called when the replica cannot serve a request yet. Waiting here is worthwhile only if the replica is
+        the elected leader, which may still have to apply its no-op. Any other replica redirects the client.
         """
         if self._leader != self._replica:
             raise self.not_leader()

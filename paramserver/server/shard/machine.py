@@ -145,7 +145,9 @@ class ShardMachine:
         return self.snapshot_cost.bytes + (0 if entry is None else self._would_cost(entry.payload))
 
     def _would_cost(self, payload: Payload) -> int:
-        """Return the most extra memory that the snapshot in progress could retain after this command."""
+        """Return an upper limit on the additional memory that the snapshot in progress would retain if this command
+        were applied.
+        """
         cost = 0
         for target in targets_of(payload):
             shard = self.shards.get(target.model)
@@ -213,7 +215,8 @@ class ShardMachine:
         if not info.is_open:
             return _rejected(command, RejectReason.NOT_OPEN)
         version, ticks = found.published[index].version, found.published[index].clocks
-        # An update of an asynchronous model has only this one contributor.
+        # Only the blocks of asynchronous models have clocks (`ticks`). An update of such a model must have exactly one
+        # contributor, which is `rank`.
         rank = command.contributors.bit_length() - 1
         if ticks and (command.contributors.bit_count() != 1 or rank >= len(ticks)):
             return _rejected(command, RejectReason.CONTRIBUTORS, version)
@@ -420,8 +423,8 @@ class ShardMachine:
     def repeated_answer(self, command: Small) -> StatusResult | None:
         """Return the result of a command that has already taken effect here, or None if the command must be proposed.
 
-        The four kinds of commands checked below are never undone, so the earlier result still holds. Any thread may
-        call this.
+        This recognizes only the four kinds of commands below. Their effects are never undone, so the earlier result is
+        still valid. Any thread may call this.
         """
         shard = self.shards.get(command.model)
         if shard is None or shard.info.create.generation != command.generation:
@@ -454,9 +457,11 @@ class ShardMachine:
         if command.number <= steps.rate_number:
             return self._answer(found, ok=True)  # The rate change that ends this hold has already been applied.
         same = steps.hold if steps.hold is not None and steps.hold.number == command.number else None
-        # A hold blocks the updates from its step onward until a rate change arrives. A hold never moves to an earlier
-        # step, because another group may already have passed the earlier step. An asynchronous model blocks no updates,
-        # and its rate changes take effect on arrival.
+        # A hold blocks the updates from its step onward until a rate change arrives. The same hold may be sent again
+        # with a later step, but never moves to an earlier step. Another group may already have passed the earlier step.
+        #
+        # These checks do not apply to an asynchronous model. It blocks no updates, and its rate changes take effect on
+        # arrival.
         earliest = max(found.highest_version, same.step if same is not None else 0)
         if command.step < earliest and not found.info.create.spec.mode.asynchronous:
             answer = self._answer(

@@ -1,10 +1,12 @@
 """Represents sets of ranks as bit masks, and converts them for the header of an update.
 
-A header has room for 64 bits. It stores the mask's highest nonzero 64-bit word and that word's number. For example, the
-ranks {3, 70} are stored as word 1 with bit 6 set, and rank 3 is lost.
+The header records which ranks contributed to the update, but has room for only 64 bits. It stores the mask's highest
+nonzero 64-bit word and that word's number. For example, the ranks {3, 70} are stored as word 1 with bit 6 set, and rank
+3 is lost.
 
-The stored word is exact for up to 64 ranks, and for the single contributor of an asynchronous update. In all other
-cases the model's current members are the contributors, and the word serves only as a check.
+Nothing is lost if the model has at most 64 ranks, or if the update is asynchronous and so has a single contributor. In
+all other cases, the contributors are always the model's current members, which every replica already knows. The stored
+word then serves only as a check.
 """
 
 from __future__ import annotations

@@ -88,7 +88,10 @@ class HeaderlessSum:
         return replace(self, command=replace(self.command, staged=True)).complete()
 
     def complete(self, norm: float = NO_NORM) -> SumCommand:
-        """Return the command, given the norm of the model's entire gradient. Call this once. It reads no values."""
+        """Write the header and return the finished command.
+
+        `norm` is the norm of the model's entire gradient. Call this only once. It does not read the sum's values.
+        """
         command, buffer = self.command, self.buffer
         if command.grouped is not None:
             if command.kind is PushKind.SKIP and norm == NO_NORM:
@@ -124,8 +127,8 @@ class OpenSum:
         """A bit mask of the tensors for which no rank has sent a value so far. -1 means all tensors."""
         self._buffers: dict[int, SentBuffers] = {}
         self.info = info
-        """The shard's metadata. If the workers change but the ranks stay the same, the event loop may replace it while
-        the sum is incomplete.
+        """The shard's metadata. When a new worker takes over a rank, the model's set of ranks stays the same. An
+        incomplete sum can then continue, and the event loop replaces this attribute with the new metadata.
         """
         self._block = block
         self._step = step
@@ -309,7 +312,10 @@ class OpenSum:
 
 
 def check_crc(rank: int, frame: PushFrame, found: int) -> None:
-    """Raise `Refusal` if `found` differs from the frame's CRC. This end-to-end check backs up TCP's weak checksum."""
+    """Raise `Refusal` if the computed CRC `found` differs from the frame's CRC.
+
+    This end-to-end check catches corruption that TCP's weak checksum misses.
+    """
     if found != frame.crc:
         raise Refusal(
             Reason.CHECKSUM,

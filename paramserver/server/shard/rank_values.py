@@ -21,15 +21,17 @@ from paramserver.wire.frames import mask_bytes
 from paramserver.wire.records import GATHER_BYTES_MAX, KEY_BYTES_MAX, STATE_BYTES_MAX, Record
 
 GATHER_STEPS_KEPT = 2
-"""The number of past steps whose gathers are kept, counted from the version of the model's first block. That block may
-be one version ahead of the model's slowest block. A restarted rank repeats the step before the slowest block's version,
-which makes two steps.
+"""The number of past steps whose gathers are kept, counted back from the version of the model's first block. A
+restarted rank may need the gathers of two steps ago. For example, the first block may be at version 8 while the slowest
+block is still at version 7. A restarted rank repeats the step before the slowest block's version, which is step 6.
 """
 GATHERS_MAX = 4096
 GATHERS_BYTES_MAX = 64 << 20
 """GATHERS_MAX and GATHERS_BYTES_MAX apply per model, across all steps that are kept."""
 GATHER_RESPONSE_BYTES_MAX = 64 * GATHER_BYTES_MAX
-"""The limit for all values of a gather, which are sent in one message. Above 64 ranks, each value must be smaller."""
+"""The limit on the total size of a gather's values, which are sent in one message. If a model has more than 64 ranks,
+the limit per value is therefore lower than GATHER_BYTES_MAX.
+"""
 RECORDS_KEPT = 2
 """The number of records kept per key and rank, in addition to any record that a pinned version needs."""
 KEYS_MAX = 8
@@ -93,7 +95,8 @@ class GatherState:
     def with_value(self, rank: int, value: bytes) -> Self:
         """Return a copy with the rank's value added.
 
-        A rank's first value is final, because other ranks cannot tell whether the rank has restarted since.
+        If the rank already has a value, the new value is ignored. A rank may send a different value after a restart,
+        and the other ranks cannot tell whether it has restarted. Its first value is therefore final.
         """
         if rank in self.values:
             return self
@@ -197,7 +200,10 @@ NO_VALUES = RankValues({})
 
 
 def order_of(position: int, key: str) -> tuple[int, int]:
-    """Return a gather's sort key: its position, then the step number that `Model.gather` puts at the start of `key`."""
+    """Return the sort key that orders gathers as they occur in the training loop.
+
+    The sort key is (position, step number). `Model.gather` puts the step number at the start of `key`.
+    """
     step = key[:KEY_BYTES_MAX].partition("/")[0]
     return position, int(step) if step.isdecimal() else 0
 

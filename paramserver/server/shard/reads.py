@@ -44,7 +44,9 @@ class BlockRead:
     pin: int = 0
     """For an asynchronous model, the number of the pin to read."""
     current: bool = False
-    """Read `part` and the optimizer's scalars although `version` is not pinned."""
+    """If true, read `part` and the optimizer's scalars without a pin. This works only while `version` is the block's
+    current version.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,7 +272,11 @@ class ShardReads:
 
 
 def unknown_model(group: int, model: int, generation: int, *, field: str = "model") -> Refusal:
-    """Build the error for an unknown model. `group` 0 prints as "this group". `field` is the request's model field."""
+    """Build the error for an unknown model.
+
+    If `group` is 0, the message reads "this group" instead of a number. `field` is the name of the request's field that
+    holds the model's id.
+    """
     return Refusal(
         Reason.NOT_FOUND,
         f"model {model} generation {generation} is not in {f'group {group}' if group else 'this group'}",
@@ -297,7 +303,10 @@ def not_open(model: int) -> Refusal:
 
 
 def _pinned(shard: Shard, index: int, want: BlockRead) -> Value | None:
-    """Return the pinned value if it has the requested version, or else None. Raises `Refusal` for an invalid `part`."""
+    """Return the block's pinned value, or None if the requested version is not pinned.
+
+    Raises `Refusal` for an invalid `part`.
+    """
     kept = shard.kept[index]
     _check_part(shard, index, want.part)
     return None if kept is None or kept.version != want.version else _part_of(shard, kept, want.part)

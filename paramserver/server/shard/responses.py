@@ -26,8 +26,9 @@ class PushResponder:
     def __init__(self, shard: Shard, leader: AggregatorHost) -> None:
         self.shard = shard
         self.info: ShardInfo = shard.info
-        """The shard's info as of the last result that the leader handled. `shard.info` may already have the next view
-        (set of workers), and a contribution from one view must never enter a sum of the next.
+        """The shard's info as of the last result that the leader handled. The apply thread runs ahead of the leader, so
+        `shard.info` may already have the next view (set of workers). The leader uses this copy instead, because a
+        contribution from one view must never enter a sum of the next.
         """
         self._leader = leader
 
