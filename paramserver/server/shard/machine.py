@@ -460,7 +460,7 @@ class ShardMachine:
         # A hold blocks the updates from its step onward until a rate change arrives. The same hold may be sent again
         # with a later step, but never moves to an earlier step. Another group may already have passed the earlier step.
         #
-        # These checks do not apply to an asynchronous model. It blocks no updates, and its rate changes take effect on
+        # An asynchronous model is exempt from this rule. It blocks no updates, and its rate changes take effect on
         # arrival.
         earliest = max(found.highest_version, same.step if same is not None else 0)
         if command.step < earliest and not found.info.create.spec.mode.asynchronous:
