@@ -91,9 +91,9 @@ class VersionFollower:
             try:
                 for weights in subscriber.follow():
                     self._replicas.take(weights)
-                    del weights  # a rejected version must not stay in memory
+                    del weights  # If the version was rejected, this variable must not keep it in memory.
                     self._caught_up()
-            except Exception as error:  # This includes MemoryError, because the next version may fit.
+            except Exception as error:  # Retry even after a MemoryError, because the next version may fit.
                 if self._ended.is_set() or subscriber is not self._subscriber:
                     return
                 failed = f"{type(error).__name__}: {error}"

@@ -80,7 +80,9 @@ class LoadedVersions:
 
     @property
     def rows_lost(self) -> bool:
-        """Whether the served version reads its rows from a model that was replaced."""
+        """Whether the model was replaced on the servers while the served version still reads embedding rows from the
+        old model.
+        """
         serving = self.serving
         return bool(self.problem and serving is not None and serving.caches and serving.caches != self._caches)
 

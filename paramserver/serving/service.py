@@ -155,8 +155,8 @@ class Service:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._there.wait(), FIRST_S)
         begun = time.monotonic()
-        # Drop a request for a disconnected client only if the request had to queue. A client that has merely
-        # half-closed its connection looks disconnected too.
+        # A client that has only half-closed its connection looks disconnected, although it still waits for the
+        # response. So check for a disconnect only if all threads are busy and the request has to queue.
         left = client_left.get() if self._pending >= self._threads else None
         self._pending += 1
         try:

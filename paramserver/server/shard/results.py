@@ -29,7 +29,9 @@ class RejectReason(StrEnum):
     NOT_OPEN = "NOT_OPEN"
     ALREADY_OPEN = "ALREADY_OPEN"
     EPOCH = "EPOCH"
-    """The epoch belongs to an older initialization lease, or differs from the epoch that opened the shard."""
+    """The command's epoch identifies the lease of the client that writes the initial values. That lease has been
+    superseded, or the shard was opened under a different lease.
+    """
     NOT_COMPLETE = "NOT_COMPLETE"
     """Some block has no initial values from this epoch."""
     VIEW = "VIEW"
@@ -43,8 +45,9 @@ class RejectReason(StrEnum):
     NOT_STAGED = "NOT_STAGED"
     """The block has no staged sum for this view and step."""
     NUMBER = "NUMBER"
-    """Numbers identify holds and pins. Either a rate change has no hold with its number, or the command's hold or pin
-    has been superseded by one with a higher number.
+    """Every hold (a barrier before a learning rate change) and every pin (a version kept for a checkpoint) has a
+    number. This reason has two causes. A rate change found no hold with its number, or a hold or pin with a higher
+    number has superseded the one in the command.
     """
     TOO_MANY = "TOO_MANY"
     SPEC = "SPEC"

@@ -31,7 +31,9 @@ class BlockSum:
     holders: int = 0
     """A bit mask of the ranks that asked to delay the update until they release it (S15 held-sums)."""
     summed: HeaderlessSum | None = None
-    """The complete sum while it waits for `holders`. It already counts as proposed, so later blocks can be summed."""
+    """The complete sum, while it waits for the ranks in `holders` to release it. A waiting sum counts as proposed, so
+    that the leader can continue with the sums of later blocks.
+    """
     proposed: bool = False
     alive: bool = True
     carried: bool = False

@@ -20,8 +20,8 @@ from paramserver.server.shard.proposer import ShardProposer
 from paramserver.server.shard.rounds import BlockSum
 
 COMMAND_BYTES_MAX = 16 << 20
-"""The maximum bytes of weights that one command updates. The limit exists because a snapshot in progress must be able
-to retain the old versions of those weights.
+"""The maximum bytes of weights that one command updates. If a snapshot is in progress, it retains the old version of
+every weight that a command changes. This limit keeps that amount small enough for the snapshot.
 """
 
 

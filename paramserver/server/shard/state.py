@@ -168,8 +168,8 @@ class BlockVersion:
     copy of the block's first scalar.
     """
     clocks: tuple[int, ...] = ()
-    """For an asynchronous model, the number of each rank's pushes in this version. The values are copies of the block's
-    last scalars.
+    """For an asynchronous model, how many pushes of each rank have been applied up to this version. The values are
+    copies of the block's last scalars.
     """
 
     def __post_init__(self) -> None:
@@ -246,16 +246,18 @@ class Shard:
         self.published: list[BlockVersion] = [BlockVersion(info.first_version) for _ in range(info.size)]
         self.private: list[ApplyOnlyState] = [ApplyOnlyState() for _ in range(info.size)]
         self.kept: list[PinnedBlock | None] = [None] * info.size
-        """Each block's pinned version, which any thread may read. While a block is one step short of the pinned
-        version, this holds the block's current version, in case that step never finishes.
+        """Each block's pinned version, which any thread may read. A block may still be one step short of the pinned
+        version, and that step may never finish. Until the step does finish, this list holds the block's current version
+        instead.
         """
         self.staged: list[Staged | None] = [None] * info.size
         """For each block, the sum that its next update will apply, if it was logged early (S19 staged-sums)."""
         self._borrowed: list[BorrowedBlock] | None = None
         """The buffers of each block that the snapshot in progress has borrowed."""
         self.wanted: frozenset[Codec] = frozenset()
-        """The codecs in which ranks want the next version. The apply thread encodes new weights while they are still in
-        the CPU cache. The event loop replaces this set, which does not affect the replicated state.
+        """The codecs in which ranks want the next version. Knowing them, the apply thread can encode new weights while
+        the weights are still in the CPU cache. This set is not part of the replicated state, so the event loop may
+        replace it.
         """
         self.values: RankValues = NO_VALUES
         """Small values that the ranks replicate in addition to gradients (see `rank_values.py`). Any thread may read
@@ -333,9 +335,10 @@ class Shard:
         return True
 
     def advance(self, index: int, values: Flat, epoch: int) -> bool:
-        """Store the weights from a checkpoint's unfinished step as the block's next version.
+        """Store `values` as the block's next version. This is needed when a checkpoint was taken during an unfinished
+        step, which this block had already applied.
 
-        Return False unless all other parts have arrived under the same epoch.
+        Return False unless all other parts of the block's initial values have arrived under the same epoch.
         """
         if not self.whole(index, epoch):
             return False
@@ -352,7 +355,7 @@ class Shard:
     def initialise(self, index: int, values: Flat, epoch: int, scalars: tuple[float, ...] = ()) -> None:
         """Set a block's first version to a copy of `values`. Other parts from the same epoch are preserved."""
         if self.published[index].version > self.info.first_version and self.private[index].initial_epoch == epoch:
-            return  # A late duplicate must not undo `advance`.
+            return  # `advance` has already run, and a late duplicate of the initial values must not undo it.
         weights = values.astype(FLOAT)
         weights.flags.writeable = False
         before = self.private[index]
@@ -466,7 +469,7 @@ class Shard:
         return self._publish(index, block.weights, block.crc, block.encodings)
 
     def _tick(self, index: int, contributors: int) -> None:
-        """In an asynchronous model, count the push of the only contributor."""
+        """If the model is asynchronous, add one to the push count of the rank that sent this update."""
         if self.published[index].clocks:
             scalars = list(self.private[index].scalars)
             scalars[contributors.bit_length() - 1 - self.info.create.spec.ranks] += 1
@@ -538,7 +541,9 @@ class Shard:
         self._borrowed = None
 
     def drop(self) -> None:
-        """Release the buffers of a deleted model. A snapshot in progress now counts them as its own memory."""
+        """Release the buffers of a deleted model. If a snapshot in progress still needs them, they now count toward the
+        snapshot's memory.
+        """
         for index, (seen, own) in enumerate(zip(self.published, self.private, strict=True)):
             self._release(index, (*_buffers(seen), *own.slots, *_payloads(self.staged[index])))
 

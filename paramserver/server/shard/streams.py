@@ -86,7 +86,7 @@ class Stream:
 class ArrivedFrames:
     """Queues the frames from a connection, and offers them to the leader one at a time.
 
-    A rank that is ahead therefore has to wait (S5 one-block-order).
+    If a rank sends blocks before the leader can accept them, its frames wait in this queue (S5 one-block-order).
 
     Args:
         may: Returns whether the next frame may be offered. Call `go_on` when it becomes true.
@@ -133,7 +133,9 @@ class RankStream(Stream):
     doubted: PushFrame | None = None
     """The frame that the leader will reject once it has confirmed that it still leads."""
     rewinding = False
-    """True after the leader has sent RESEND. The rank's frames are dropped up to and including its REWIND."""
+    """True after the leader has asked the rank to send its frames again (RESEND). The rank marks the new start with a
+    REWIND frame. All frames up to and including that REWIND are dropped.
+    """
     _begun: Sequence[PushFrame] = ()
     _begun_bytes = 0
 

@@ -1,8 +1,8 @@
 """Limits the memory that a node uses for gradients in open sums, across all its groups and models.
 
-A model's lowest open block is always accepted, even above the limit (S5 one-block-order). One model therefore never
-stalls because another model uses all the memory. A caller that finds no room is called back once when there is room
-again.
+A block's sum is open while the leader is still collecting or applying its gradients. Gradients for a model's lowest
+open block are always accepted, even above the limit (S5 one-block-order). One model therefore never stalls because
+another model uses all the memory. A caller that finds no room is called back once when there is room again.
 """
 
 from __future__ import annotations

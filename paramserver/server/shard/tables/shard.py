@@ -71,8 +71,8 @@ class TableShard(Shard):
         """One store per table, in the order of the spec."""
         self.pinned_views: tuple[PartView, ...] = ()
         """Read-only views of the stores at the version that is pinned for a checkpoint. While the stores are one step
-        short of that version, the views show their current version. Snapshots omit the views, so a replica that is
-        restored to a version after the pin has none.
+        short of that version, the views show the stores' current version. Snapshots do not contain the views. If a
+        replica restores a snapshot that is already past the pinned version, it therefore has no views.
         """
         self._pieces: dict[int, dict[int, UpdateRows]] = {}
         """The pieces of each unfinished update, by `_sender`."""
@@ -116,7 +116,8 @@ class TableShard(Shard):
             spec = grown(create.spec, max_rows)
         except ValueError as error:
             raise MalformedCommand(str(error)) from None
-        # A shard that would not change is not marked as revised, so that older servers can still read it.
+        # Older servers cannot read a shard that is marked as revised. Set the mark only if the revision changes a
+        # table's size limit or rules.
         if spec != create.spec or any(table.has_revised_rules for table in spec.tables):
             for store, table in zip(self.stores, spec.tables, strict=True):
                 store.revise(table)
@@ -160,7 +161,9 @@ class TableShard(Shard):
 
     def set_view(self, view: RankView) -> None:
         if self._asynchronous:
-            self._pieces = {}  # These updates can no longer be completed, and their ranks may never push again.
+            # The workers have changed, so the pending updates can no longer be completed. Drop their pieces now,
+            # because their ranks may never push again.
+            self._pieces = {}
         super().set_view(view)
 
     def apply_rows(self, command: UpdateRows, rows: Sequence[Bytes]) -> None:

@@ -83,8 +83,8 @@ class AdmissionFilter:
         totals[keys] += slots[places[keys], columns] >> _TAG_BITS
         slots[places[keys], columns] = _EMPTY
         passed: Passed = totals >= self._spec.admit_after
-        # If a block overflows, the highest counts stay. Ties are broken differently in each step, so no key always
-        # loses.
+        # If a block has more keys than slots, it keeps the keys with the highest counts. Ties are broken differently in
+        # each step, so that the same key does not lose every time.
         waiting = np.flatnonzero(~passed)
         draws = (mixed(hashes[waiting] ^ np.uint64(step)) >> np.uint64(40)).view(np.int64)
         order = places[waiting] << 32 | (ADMIT_AFTER_MAX - totals[waiting].astype(np.int64)) << 24 | draws

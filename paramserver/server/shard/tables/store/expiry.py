@@ -32,7 +32,9 @@ class Expiry:
         self._scanned_below = 0
 
     def due(self, step: int) -> Positions:
-        """Return the rows that expire at the end of `step`. Call this for every tick of the store's clock."""
+        """Return the rows that expire at the end of `step`. The store measures a row's age in steps or in updates, and
+        must call this each time that count advances.
+        """
         after = self._arrays.spec.expire_after_steps
         oldest, steps = step - after, self._arrays.steps[: self._arrays.used]
         if oldest >= self._scanned_below:

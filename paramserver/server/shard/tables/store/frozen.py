@@ -1,10 +1,10 @@
 """Preserves a table's rows as they were at one moment, while training updates them in place.
 
-The store calls `keep` before it changes a row, and `keep` copies the row the first time. Rows are copied individually.
-Copying chunks of rows would not help, because one step touches nearly every chunk.
+The store calls `keep` before it changes a row, and `keep` copies the row before its first change. Rows are copied
+individually. Copying chunks of rows would not help, because one step touches nearly every chunk.
 
-Readers take no lock. A reader first reads the live arrays, and then replaces every row that has a copy. Any row that
-changed during the read has a copy by then.
+Readers take no lock. A reader first reads rows from the live arrays. If a row has a copy, the reader then uses the copy
+instead. This is safe because a row that changed during the read was copied before the change.
 """
 
 from __future__ import annotations

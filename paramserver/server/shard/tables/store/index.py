@@ -67,7 +67,8 @@ class Index:
         return result
 
     def _homes(self, hashes: Hashes) -> npt.NDArray[np.int64]:
-        # The top bits of a hash select the group and so vary little here. Mix in the other bits first.
+        # The top bits of a hash select the data group, so they are similar for all keys in this index. Mix in the other
+        # bits before choosing a cell.
         top = (hashes * GOLDEN) >> np.uint64(32)
         return ((top * np.uint64(len(self.cells))) >> np.uint64(32)).view(np.int64)
 

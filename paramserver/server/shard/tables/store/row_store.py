@@ -238,9 +238,9 @@ class PartView:
             if since not in orders:
                 if len(orders) >= _ORDERS_KEPT:
                     del orders[next(iter(orders))]
-                # `since` is a step, but rows may be stamped with the number of updates instead. In that case, subtract
-                # all steps that had no update. The update count advances at most once per step, so no changed row is
-                # missed.
+                # `since` is a step, but each row may record the table's update count instead of a step. In that case,
+                # convert `since` by subtracting all steps that had no update. The result may be too low but is never
+                # too high, so no changed row is missed.
                 behind = self.step - self.counters.updates if self._counts_updates else 0
                 order = orders[since] = _Order(self.spec, frozen, max(0, (since or 0) - behind))
                 recent = [hashes for step, hashes in self.evictions if since is not None and step >= since]
@@ -303,7 +303,9 @@ class RowStore:
 
     @property
     def turns_keys_away(self) -> bool:
-        """Whether gradients of new keys are being dropped, even if expiry has freed a few rows since the last drop."""
+        """Whether gradients of new keys are being dropped for lack of room. This stays true if expiry has freed a few
+        rows since the last drop.
+        """
         return self.rejecting or (self.full and self.counters.rejected > 0)
 
     @property
@@ -453,7 +455,8 @@ class RowStore:
             self._count(filtered=len(new) - len(passed))
             new = passed
         if len(new) + self._bucket_rows.max() > self.spec.bucket_rows:
-            # In a bucket that fills up, the lowest hashes get the remaining rows.
+            # If a bucket has too little room for all its new keys, the keys with the lowest hashes get the remaining
+            # rows.
             buckets = buckets_of(self.spec, hashes[new])
             earlier = np.arange(len(new)) - buckets.searchsorted(buckets)
             fitting = new[self._bucket_rows[buckets] + earlier < self.spec.bucket_rows]

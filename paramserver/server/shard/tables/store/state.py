@@ -52,7 +52,11 @@ class OldRows(NamedTuple):
 
 @dataclass(slots=True)
 class Undo:
-    """Everything that the last step replaced. A checkpoint needs it if a job ends before all groups apply that step."""
+    """Everything that the last step replaced.
+
+    A job may end when only some groups have applied a step. A checkpoint then needs this record to read the rows as
+    they were before that step.
+    """
 
     counters: PartCounters
     fingerprint: int
