@@ -57,10 +57,11 @@ def update(client: Any, version: int, *, timeout: float | None = None) -> None:
         client.update_weights({"version": version, "timeout": timeout})
     except BaseException:
         with contextlib.suppress(Exception):
-            # Workers that did not fail would reject the next update while this one is open.
+            # The update is still open on the workers that did not fail. Close it, or they would reject the next update.
             client.finish_weight_update()
         if intact:
-            # vLLM 0.35 reports "not ready" until an update succeeds, so run an empty update.
+            # The old weights are intact, but after a failed update vLLM 0.35 reports "not ready" until another update
+            # succeeds. Run an empty update to make it ready again.
             with contextlib.suppress(Exception):
                 client.start_weight_update()
                 client.finish_weight_update()

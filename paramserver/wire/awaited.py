@@ -20,8 +20,9 @@ class AwaitedStep(NamedTuple):
 def awaited(statuses: Sequence[pb.NodeStatus]) -> dict[int, AwaitedStep]:
     """Return the stalled step of each model, keyed by model id.
 
-    Only the leaders that wait at the model's earliest step are considered. A rank is reported only if all of them are
-    waiting for it. A rank that only some leaders miss may itself be blocked by the late rank. For example, if one
+    A model is spread over several Raft groups, and each group's leader reports the ranks that it is waiting for. Only
+    the leaders that wait at the model's earliest step are considered. A rank is reported only if all of these leaders
+    are waiting for it. If only some of them are, the rank may itself be blocked by the late rank. For example, if one
     leader waits for rank 2 and another for ranks 1 and 2, only rank 2 is reported.
     """
     found = {}

@@ -37,9 +37,10 @@ HEADER_BYTES_MAX = 32_768
 MESSAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + HEADER_BYTES_MAX + 16
 """The maximum size of an encoded frame, for gRPC's receive limit."""
 NEXT_WEIGHTS_PART = 255
-"""A special value of `PushFrame.part`, for loading a checkpoint that contains a step that only some blocks had applied.
+"""A special value of `PushFrame.part`, for loading a checkpoint that was taken in the middle of a step.
 
-For each of those blocks, this part holds the weights after that step. It is sent after the block's other parts.
+Some blocks in such a checkpoint had already applied the step. For each of those blocks, this part holds the weights
+after the step. It is sent after the block's other parts.
 """
 SCALARS_MAX = 1 + BLOCK_TENSORS_MAX + RANKS_MAX
 """The most scalars that a block stores alongside its arrays. With parameter groups, it stores a norm and a count per
@@ -116,7 +117,9 @@ class Hello:
     want_sums: bool = False
     """The rank updates its own copy of the model, so it needs each sum and the digest of each new version."""
     resends: bool = False
-    """The rank responds to RESEND, so its stream can stay open for as long as its lease is unchanged."""
+    """Whether the rank can handle RESEND. If it can, its stream stays open when the view changes, as long as the rank's
+    own lease is unchanged.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,8 +144,9 @@ class PushFrame:
     """Bit n is set if the rank has no value for the block's n-th tensor."""
     hold: bool = False
     norm: float = NO_NORM
-    """In a RELEASE frame, the norm of the entire mean gradient. The rank computed it from the sums of the view numbered
-    `view`. If `view` is 0, the norm is valid in any view.
+    """In a RELEASE frame, the norm of the entire mean gradient. The rank computed the norm from the sums that it
+    received, and `view` is the number of the view in which those sums were made. If `view` is 0, the norm is valid in
+    any view.
     """
     view: int = 0
     base_version: int | None = None

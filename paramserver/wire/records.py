@@ -13,8 +13,8 @@ GATHER_BYTES_MAX = 64 << 10
 """The maximum size of one rank's value in a `gather()` call."""
 KEY_BYTES_MAX = 256
 RUN_KEY = "run"
-"""The key of the records that identify a training run. Checkpoints omit these records, because loading a checkpoint
-means that the user intends to continue it in another run.
+"""The key of the records that identify a training run. A user who loads a checkpoint intends to continue it in another
+run, so checkpoints omit these records.
 """
 
 

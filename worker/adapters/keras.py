@@ -189,7 +189,7 @@ class DiLoCo(keras.callbacks.Callback):
         """
         if not self._joined or self._run is None:
             raise FailedPrecondition("reset() was called outside fit()", "the next fit() starts from the run's weights")
-        self.model  # noqa: B018 - as above
+        self.model  # noqa: B018  # on JAX, this property copies the training state into the variables
         self._run.reset()
 
     def _reset_optimizer(self) -> None:

@@ -44,7 +44,8 @@ RETRY_S = 0.5
 _started: set[tuple[str, str]] = set()
 """The runs that this process has started, as (cluster, name).
 
-A real restart happens in a new process, so starting one of these runs again is not a restart.
+A real restart happens in a new process. If this process starts a finished run again, the call is therefore rejected as
+a new experiment that reuses the name.
 """
 
 

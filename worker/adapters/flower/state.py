@@ -234,7 +234,8 @@ class StrategyState:
                 continue
             if path not in self._changed:
                 log.warning("%s differs from the stored run; the run continues with the new value", path)
-            # Rebuilt objects, such as an unseeded generator or a new module, always differ, so they get no warning.
+            # Objects that the constructor recreates, such as an unseeded generator or a new module, start with a
+            # different value in every process. Do not warn about them.
             elif self._rebuilt[path] is None:
                 log.warning("%s has a new initial value, which is ignored because the run has changed it", path)
         random.setstate(stored["python"])

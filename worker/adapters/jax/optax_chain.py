@@ -138,7 +138,8 @@ class Recipe:
         import jax
 
         mask = self._decay.get("mask", True)
-        # The mask may be a module that is callable but is really a tree of booleans, so check its leaves too.
+        # The mask is either a function or a tree of booleans. Such a tree can be a module, which is callable too. Treat
+        # the mask as a function only if its leaves are also callable.
         if callable(mask) and all(map(callable, jax.tree.leaves(mask))):
             mask = mask(tree)
         spread = jax.tree.map(lambda decays, part: jax.tree.map(lambda _: bool(decays), part), mask, tree)

@@ -270,8 +270,8 @@ class Optimizer:
                 f"params: {difference(expected, form)}", "expected the structure that was passed to init()"
             )
         values = form.host(params)
-        # If the state belongs to a different step, skip the check. The push then reports the wrong step, which is the
-        # more likely mistake.
+        # If the state belongs to a different step, do not compare `params` with the servers' weights. The wrong step is
+        # the more likely mistake, and the push reports it.
         magnitudes = self._check_params(values) if _step_of(state, "update") == self.model.step else {}
         weights = self._push_pull(grads, state, None, "update", hyperparameters)
         self._magnitudes = magnitudes

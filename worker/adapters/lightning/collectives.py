@@ -3,10 +3,10 @@
 Each call has a key that identifies its position in the script. The servers store the result under that key, so a
 restarted rank that repeats the call receives the stored result.
 
-Each result belongs to a step of a model, and the servers keep it only while a restart could repeat that step. That is
-enough for calls inside the training loop, which use the model that is being trained. Calls outside the loop are
-repeated after every restart, so they use an auxiliary model, `NAME.lightning`. That model never advances to a new step,
-and therefore keeps all its results.
+Each result belongs to a step of a model, and the servers keep the result only while a restart could repeat that step.
+Calls inside the training loop need nothing more, so they store their results with the model that is being trained.
+Calls outside the loop are repeated after every restart, so their results must last longer. They use an auxiliary model,
+`NAME.lightning`, which never advances to a new step and therefore keeps all its results.
 """
 
 from __future__ import annotations

@@ -27,7 +27,11 @@ class DataPosition:
         self.state: dict[str, Any] = {}
 
     def loader_added(self, loader: object) -> None:
-        """Record the random state, because Lightning creates the first iterator right after it prepares the loaders."""
+        """Remember a training loader, and record the current random state.
+
+        Lightning creates the first iterator right after it prepares the loaders, so that iterator starts from this
+        state.
+        """
         self._loaders.append(loader)
         self._mark(self._loaders)
 
@@ -74,7 +78,7 @@ def _generators(loaders: list[Any]) -> list[torch.Generator]:
     owners = []
     for loader in loaders:
         sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
-        # A DistributedSamplerWrapper keeps the original sampler here.
+        # If Lightning wrapped the sampler in a DistributedSamplerWrapper, the original sampler is `dataset._sampler`.
         wrapped = getattr(getattr(sampler, "dataset", None), "_sampler", None)
         owners += [loader, sampler, wrapped]
     return [one.generator for one in owners if isinstance(getattr(one, "generator", None), torch.Generator)]

@@ -175,11 +175,12 @@ class ParamServerStrategy(ParallelStrategy):
                 "the ranks have different weights to evaluate",
                 "call seed_everything() before creating the module, or load the same checkpoint on every rank",
             )
-        # Key later calls by the digest, so that they never reuse results stored for different weights.
+        # Put the digest of the weights into the keys of later collective calls. Those calls then never reuse results
+        # that were stored for different weights.
         self._phase = own[:16]
 
     def _setup_fit(self, trainer: pl.Trainer, progress: FitProgress) -> None:
-        # Lightning's checkpoints would not contain the rows of embedding tables.
+        # Reject embedding tables, because Lightning's checkpoints would not contain their rows.
         check_no_tables(self.lightning_module, "the Lightning strategy")
         if checkpoint := trainer._checkpoint_connector._loaded_checkpoint:
             checks.check_checkpoint(self._client, self._name, trainer.ckpt_path, checkpoint.get("global_step", 0))
@@ -258,7 +259,8 @@ class ParamServerStrategy(ParallelStrategy):
         for owner in filter(None, (self.lightning_module, trainer.datamodule)):
             run.note({f"hparams.{key}": value for key, value in plain_settings(owner.hparams).items()})
         run.note({key: getattr(trainer, key) for key in ("gradient_clip_val", "limit_train_batches")})
-        # If the loaders are reloaded, each epoch may have different data.
+        # Compare the data with the stored run's only if the loaders are never reloaded. Reloaded loaders may have
+        # different data in each epoch.
         if not trainer.reload_dataloaders_every_n_epochs:
             loaders = trainer.fit_loop._combined_loader.flattened
             sizes = [getattr(one, "batch_size", None) for one in loaders]
@@ -369,8 +371,8 @@ class ParamServerStrategy(ParallelStrategy):
             InvalidArgument: an argument is not supported.
             DeadlineExceeded: a rank did not make the call.
         """
-        # Lightning sums the lengths of each new loader over the ranks, only to report an empty loader. Skip that call
-        # for the same reason as in `barrier`.
+        # Lightning sums the lengths of each new loader over the ranks, only to report an empty loader. Skip that call.
+        # A restarted rank creates its loaders at a different time than the other ranks, so the calls would not match.
         if not torch.is_tensor(tensor) or sys._getframe(1).f_code is has_len_all_ranks.__code__:
             return tensor
         operation = "sum" if reduce_op is None else str(getattr(reduce_op, "name", reduce_op)).lower()
@@ -395,7 +397,8 @@ class ParamServerStrategy(ParallelStrategy):
         if trainer is None or self.distributed_optimizer is None:
             values = self._collectives.outside_steps(f"{self._phase}/{operation}", value)
         elif (epochs := trainer.fit_loop.epoch_progress.current).ready != epochs.started:
-            # This call comes from an `on_train_epoch_start` hook, which every restart within the epoch repeats.
+            # This call comes from an `on_train_epoch_start` hook. A rank that restarts anywhere in the epoch runs the
+            # hook again, so the result must outlast the current step.
             values = self._collectives.outside_steps(f"epoch{epochs.started}/{operation}", value)
         elif self._begun is None:
             values = self._collectives.outside_steps(f"{self._phase}/{operation}", value)

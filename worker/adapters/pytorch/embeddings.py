@@ -105,8 +105,9 @@ class TableModule(torch.nn.Module):
         self._unstored_padding: Flat | None = None
         """The initial row of the padding key, which a lookup returns while the table does not store that key.
 
-        If a lookup returns exactly this row, the module uses zeros instead. If this is None, the module always uses
-        zeros for the padding key.
+        The padding row must be zero unless it was pretrained. If a lookup returns exactly this initial row, no
+        pretrained row is stored, so the module uses zeros instead. If this is None, the module always uses zeros for
+        the padding key.
         """
         self._notify: Callable[[], None] | None = None
         """The callback that reports a new gradient to the optimizer that trains the table."""
@@ -205,7 +206,8 @@ class TableModule(torch.nn.Module):
     def _batch(self, gradient: torch.Tensor) -> RowGradients:
         """Pair the gradient's rows with their keys. `gradient` is the result of `_gradient`, copied to host memory."""
         hashes, counts, rows = self._hashes, self._counts, gradient.float().contiguous().numpy()
-        # Add a zero gradient for the padding key, so that its row does not expire.
+        # A row expires unless it is updated, and the padding key never has a gradient. Add a zero gradient for that key
+        # to keep its row.
         if self.padding_idx is not None and self._expires:
             padding = hashed(np.array([self.padding_idx]))
             at = hashes.searchsorted(padding)
@@ -316,7 +318,8 @@ class _Rows(torch.autograd.Function):
     def backward(context: Any, *gradients: torch.Tensor) -> tuple[None, None, None]:
         try:
             torch._C._will_engine_execute_node(context.next_functions[0][0])
-        except RuntimeError:  # For a parameter, PyTorch raises this error only inside torch.autograd.grad.
+        # The call above is only a probe. For a parameter, it raises this error only inside torch.autograd.grad.
+        except RuntimeError:
             raise InvalidArgument(
                 "torch.autograd.grad cannot return the gradient of an embedding table",
                 "use backward(), or differentiate with respect to the module's output",

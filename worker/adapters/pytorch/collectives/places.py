@@ -1,8 +1,9 @@
 """Gives each collective call a key that a restarted rank can compute again.
 
 A restarted rank runs the set-up code again, jumps to the beginning of a step, and continues from there. A single call
-counter would therefore differ between ranks. Instead, the script is divided into sections whose beginnings every
-process sees. The *place* of a call is its section and its number within that section.
+counter would therefore differ between ranks. Instead, the script is divided into sections, and the counter starts again
+in each section. Every process, restarted or not, enters a section at its beginning. The *place* of a call is its
+section and its number within that section.
 
 For example, the second `all_reduce` in step 40 has the place "call 2 in step 40". A rank that restarts at step 40
 computes the same place, although it has not made the calls of steps 0 to 39.
@@ -62,7 +63,9 @@ class Places:
         self._unmarked = False
         """Whether the script pushed a gradient without first marking the beginning of the step."""
         self._explicit: ModelSteps | None = None
-        """The model whose loop explicitly marks its steps. For that model, fetching a batch does not begin a step."""
+        """The model whose training loop marks its steps with `steps()` or `begin_step()`. Fetching a batch normally
+        begins a step too, but not for this model.
+        """
         self._early = False
         """Whether the script made a call after it fetched its first batch and before it marked its first step."""
 
