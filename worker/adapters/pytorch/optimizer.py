@@ -216,7 +216,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Return whether the script ignores the run's progress: it has not called `track` or read `model`."""
         if self._participant.tracker is not None or "model" in vars(self):
             return False
-        # A script with a scheduler is excluded, because a separate check rejects it if it resumes without `track`.
+        # Return False for a script with a scheduler. If such a script resumes without `track`, a separate check rejects
+        # it.
         return self._stock is None or "initial_lr" not in self.param_groups[0]
 
     def _after_step(self) -> None:

@@ -81,7 +81,8 @@ class OwnOptimizers:
     def defaults(self) -> dict[str, Any]:
         """The first optimizer's defaults, limited to the keys that exist in every parameter group.
 
-        PyTorch would add any other key to the groups that lack it.
+        PyTorch copies each default into every group that lacks it. Without the limit, the first optimizer's options
+        would leak into the groups of the other optimizers.
         """
         groups = self.param_groups
         return {key: value for key, value in self.members[0].defaults.items() if all(key in one for one in groups)}
@@ -288,7 +289,8 @@ def _attributes(optimizer: torch.optim.Optimizer, initial: Mapping[str, bytes | 
             continue
         if isinstance(value, Mapping):
             ids = {id(one) for group in optimizer.param_groups for one in group["params"]}
-            if any(torch.is_tensor(key) or key in ids for key in value):  # These keys would differ after a restart.
+            # The mapping is keyed by tensors or by parameter ids, which would differ after a restart.
+            if any(torch.is_tensor(key) or key in ids for key in value):
                 raise InvalidArgument(
                     f"{type(optimizer).__name__}.{name} holds state that is missing from state_dict()",
                     "keep it in self.state",

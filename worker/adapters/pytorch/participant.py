@@ -196,7 +196,8 @@ class Participant(abc.ABC):
 
 
 def _check_tracked(run: RunIdentity, objects: dict[str, Any]) -> None:
-    # Compare the script's hyperparameters now, because the stored values are about to replace them.
+    # Check now that the script's hyperparameters match the stored run's. Restoring the tracked state is about to
+    # overwrite them.
     run.require_hyperparameters()
     if loaders := [one for _, one in sorted(objects.items()) if issubclass(type(one), torch.utils.data.DataLoader)]:
         run.expect({DATA: data_digest(*loaders)})

@@ -224,7 +224,8 @@ class TorchGroup(WorkerGroup):
             store.wait(keys, timedelta(seconds=seconds))
         found = [store.get(key) if store.check([key]) else _GAVE_UP for key in keys]
         if missing := [index for index, one in enumerate(found) if one == _GAVE_UP]:
-            store.set(keys[self.index], _GAVE_UP)  # This makes a process that arrives later fail too.
+            # Record that this process gave up, so that a process that arrives later fails too.
+            store.set(keys[self.index], _GAVE_UP)
             raise FailedPrecondition(
                 f"the processes {missing} of the process group did not create {what} within {seconds:g} s",
                 "a DDP or FSDP2 group is one worker: create it in every process, not only in rank 0",

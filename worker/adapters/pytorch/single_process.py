@@ -212,8 +212,9 @@ class SingleProcess(Participant):
         if not self.started and wrappers_around(self._weights.parameters.values()):
             if self._tables.specs:
                 raise InvalidArgument("DistributedDataParallel does not support embedding tables", "remove the wrapper")
-            # Each DDP process is a separate rank here. DDP overwrites the gradients with their mean, which is an
-            # allowed change.
+            # The module is wrapped in DDP, but each of its processes is a separate rank here. DDP overwrites the
+            # gradients with their mean after the hooks have seen them. That change is allowed, so stop checking for
+            # changes.
             self.gradients.stop_watching()
 
     def _prepare_to_send(self) -> None:
@@ -266,8 +267,8 @@ class SingleProcess(Participant):
 
     def rewind(self) -> None:
         self.rewind_to(self.model.step - 1)
-        # The repeated step can be pushed again. This rank has not submitted a later step, so the servers still have the
-        # result.
+        # `rewind_to` may have decided that the repeated step must not be pushed. Here pushing is safe: this rank has
+        # not submitted a later step, so the servers still have the step's result.
         self._applied = 0
 
     def rewind_to(self, step: int) -> None:
@@ -337,8 +338,9 @@ class SingleProcess(Participant):
         parameters, buffers = weights.changed()
         if not parameters:
             return buffers
-        # A model with tables is never replaced, because that would discard their rows. An asynchronous model is never
-        # replaced either, because that would discard the steps of other ranks.
+        # Before the first step, the changed parameters are installed by replacing the model on the servers. Never
+        # replace a model with tables, because their rows would be lost. Never replace an asynchronous model, because
+        # the steps of other ranks would be lost.
         if not (self.started or self._opened_at or self._tables.specs or self._asynchronous):
             if self.tracker is not None:
                 self.tracker.wait()

@@ -37,7 +37,9 @@ FLAGS = "paramserver.flags"
 A rank sets a parameter's flag to 1 if it has a gradient for that parameter.
 """
 UNUSED = "unused"
-"""The key of a record that a rank stores if it exits after exchanges that no optimizer step has used."""
+"""The key of the record that `report_unused` stores. A script may exit after backward passes without calling `step()`,
+and the record tells the next run to ignore the means of those passes.
+"""
 ALL_RANKS = "every rank must make the same backward passes; put any extra backward pass under optimizer.no_sync()"
 
 
@@ -116,8 +118,8 @@ class AllReduce:
         self.local = False
         """Whether the script is inside `no_sync()`."""
         self.detached = False
-        """Whether a resumed script has yet to reach its next step. While this is true, backward passes exchange
-        nothing.
+        """True from the moment a restarted script resumes until it reaches its next step. Backward passes in between
+        exchange nothing.
         """
         self.waiting = False
         """Whether an exchange has been submitted and has not finished."""
@@ -126,7 +128,9 @@ class AllReduce:
         self.skipped = False
         """Whether a rank had an overflow in this step. The step's remaining backward passes then exchange nothing."""
         self.changed_buffers: set[str] = set()
-        """The buffers that exchanges have changed, and that `WorkerUpdate` has not yet stored in the trained model."""
+        """The names of the module's buffers that exchanges have changed. `WorkerUpdate` still has to store these
+        buffers in the main model, which holds the weights.
+        """
         self._averaged = self._irregular = self._superseded = False
         self._rejected: NonFinite | None = None
         self._register()
@@ -262,7 +266,8 @@ class AllReduce:
         with self._lock:
             if self.skipped or self._averaged:
                 return
-            # The script has made fewer backward passes than before the restart, so use the newest mean.
+            # This rank is repeating the step after a restart, with fewer backward passes than before. The mean of its
+            # last pass has been overwritten on the servers, so use the newest mean instead.
             if self._superseded:
                 self.position = self.connect().step - 1
             self._computing()

@@ -123,7 +123,7 @@ class GradientCollector:
         self.replaying = False
         """Whether a restarted script is recomputing a step that the servers have already applied."""
         self.scale_lost = False
-        """Whether a step with a GradScaler has failed, so it is unknown whether the gradients are still scaled."""
+        """True after a step with a GradScaler has failed. It is then unknown whether the gradients are still scaled."""
         self.tracker: Tracker | SecondaryOptimizer | None = None
         self._sent_with: Any = None
         """The hyperparameters at the time when the early send began."""
@@ -360,8 +360,8 @@ class GradientCollector:
         on_devices = {}
         for name in names:
             gradient = self._parameters[name].grad
-            # `grad_dtype` lets a gradient have a different type from its parameter. The half-precision codecs could
-            # then lose bits, so do not use them.
+            # PyTorch's `grad_dtype` lets a gradient have a different type from its parameter. The half-precision codecs
+            # were chosen for the parameters' types and could lose bits of such a gradient, so stop using them.
             if gradient is not None and gradient.dtype is not self._parameters[name].dtype:
                 self._out.selection.codecs.clear()
             if gradient is None or _dense(name, gradient).is_cpu:

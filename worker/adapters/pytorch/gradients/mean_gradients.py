@@ -145,9 +145,9 @@ class MeanGradients(GradientCollector):
 
     @torch.no_grad()
     def _restore(self) -> None:
-        """Replace the means in `.grad` with this rank's own gradients, because the step that was sent is out of date.
+        """Replace the means in `.grad` with this rank's own gradients, because the step must be sent again.
 
-        A gradient that the script has changed in the meantime keeps its new value.
+        If the script has changed a gradient since it received the mean, that gradient keeps its new value.
         """
         opened, averaged, self._averaged = self.open, self._averaged, []
         self._sealed, self.irregular, self._cause = False, True, ""

@@ -109,8 +109,9 @@ class GroupTracker(Tracker):
         return [record.step, record is own, stored.get("processes", [record.value])]
 
     def computing(self) -> None:
-        # Stop the base class from storing the record now. Storing makes collective calls, which are not allowed during
-        # the backward pass.
+        # The base class would store the tracked state now, during the backward pass. In a group, storing makes
+        # collective calls, which are not allowed at that time. Prevent it by pretending that the state is already
+        # stored.
         stored, self._stored = self._stored, True
         try:
             super().computing()

@@ -118,7 +118,8 @@ class GroupWeights:
         self._exchange = ShareExchange(self._group, self._tensors, share)
         self._gradients, self._weights = share.split(steps.gradient), share.split(steps.weights)
         self._names = [share.names_in(block) for block in range(share.layout.blocks)]
-        # Clipping produces float32 values, which half precision cannot represent.
+        # With `clip_norm`, do not send gradients in half precision. Clipping produces float32 values, which would lose
+        # bits.
         self._narrows = "codec" not in options and options.get("clip_norm") is None
         self._own_blocks = [block for block in share.blocks if block < share.layout.trained_blocks]
         codecs = {block: self._codec_of(block) for block in range(share.layout.trained_blocks)}
@@ -153,7 +154,8 @@ class GroupWeights:
     def changed(self) -> tuple[list[str], list[str]]:
         """Return the names of the tensors that any process has changed since `copy_in`.
 
-        The result has the same format as the result of `ModuleWeights.changed`.
+        The first list has the parameters that are trainable or belong to the optimizer. The second list has all other
+        tensors, such as buffers. `ModuleWeights.changed` returns the same format.
         """
         tensors = self._tensors
 

@@ -361,7 +361,8 @@ class MultiProcess(Participant):
         parameters, buffers = weights.changed()
         if not parameters:
             return buffers
-        # An asynchronous model is never replaced, because that would discard the steps of other ranks.
+        # Before the first step, the changed parameters are installed by replacing the model on the servers. Never do
+        # that to an asynchronous model, because other ranks may already have made steps that would be lost.
         if not (self.started or self._opened_at or self._asynchronous):
             loader = replace_model(self._connections, self._steps, weights, timeout)
             self._steps.close()

@@ -67,12 +67,14 @@ class SecondaryOptimizer:
         self._spent: tuple[int, int] | None = None
         """The `id` and the version counter of the sample gradient, as of the last `step()` or `zero_grad()`.
 
-        The sample gradient is the gradient of the first parameter that has one (`_gradient`).
+        To detect gradient accumulation, this class watches a single gradient as a sample. It is the gradient of the
+        first parameter that has one (`_gradient`).
         """
         self._carried: weakref.ref[torch.Tensor] | None = None
-        """The sample gradient, if it had changed since the last `step()` or `zero_grad()` when the record was captured.
+        """The sample gradient, if the follower is accumulating it across steps of the lead. Otherwise None.
 
-        Such a gradient is being accumulated across steps of the lead.
+        `capture` sets this when it finds that the gradient has changed since the follower's last `step()` or
+        `zero_grad()`.
         """
         self._warned = False
         self.begin, self.epochs, self.enumerate = tracker.begin, tracker.epochs, tracker.enumerate
@@ -131,7 +133,9 @@ class SecondaryOptimizer:
     # --- the same step callbacks as in `Tracker`
 
     def computing(self) -> None:
-        """Do nothing. The backward pass of another optimizer may compute this follower's gradients too."""
+        """Do nothing. A backward pass that is meant for another optimizer may also compute this follower's gradients,
+        so a new gradient does not show that the follower's step has begun.
+        """
 
     def zeroed(self) -> None:
         gradient = self._gradient()

@@ -84,7 +84,8 @@ class SharingTracker(Tracker):
     def _set_state(self, name: str, state: Any) -> None:
         if name in self._stored_objects:
             self._set_large(name, state, self._stored_objects[name])
-        # A record of step 0 has no stored large part, because the script creates that state.
+        # A record of step 0 may contain `MARK` although no large part was stored. Skip such an object, because the
+        # script has just created its initial state.
         elif not _has_mark(state):
             self._plain[name].set(state)
 
@@ -136,7 +137,8 @@ class SharingTracker(Tracker):
         return record
 
     def _capture_shared(self, large: Mapping[str, Any]) -> None:
-        if large and self.model.step:  # Step 0 needs no upload, because the script creates that state.
+        # Upload nothing for step 0, because a restarted script creates the initial state itself.
+        if large and self.model.step:
             self._shared.capture(self.model.step, {OBJECTS: large})
 
     def _put(self, value: bytes) -> None:
@@ -177,8 +179,8 @@ def _split(state: Any) -> tuple[Any, Any]:
     """Split a state into a small part for the record and a large part for the shared state.
 
     The large part is the innermost item that holds nearly all of the array bytes. The small part has `MARK` in its
-    place. Only the large part must be equal on all ranks. This matters for a trainer, whose state holds both a position
-    that differs by rank and large callbacks.
+    place. Only the large part must be equal on all ranks. This matters for a trainer: its callbacks may be large, while
+    its position in the data differs between ranks.
 
     For example, `{"position": 3, "ema": tensor}` becomes `{"position": 3, "ema": MARK}` and `{"ema": tensor}`.
     """

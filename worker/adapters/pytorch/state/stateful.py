@@ -159,7 +159,8 @@ class TrackedLoader(Tracked):
     def close(self) -> None:
         self.target.__class__ = self._kind
         if self.target.persistent_workers:
-            # This discards the persistent workers, which would keep attaching their random state to each batch.
+            # Persistent workers would keep attaching their random state to each batch after tracking has ended. Loading
+            # an empty state makes the loader discard them.
             self.target.load_state_dict({})
 
     def check_iterator(self) -> None:
@@ -177,7 +178,8 @@ class TrackedLoader(Tracked):
                 self._totals.check()
             self._skipped, self._totals = 0, None
             self._exhausted = True
-            # Disable the check in `count_batches`, because the last step of a pass may have fewer batches.
+            # The last step of a pass may have fewer batches, which `count_batches` would mistake for prefetching. Fill
+            # `_counts` to disable that check.
             self._counts += [0, 0][len(self._counts) :]
             raise
         if self.target.num_workers:
@@ -283,8 +285,8 @@ class TrackedLoader(Tracked):
         self._restored = None
         self._exhausted = finished
         self._resume_workers(restored)
-        # Creating an iterator draws random numbers. The original run did not do that here, so restore the generators
-        # afterwards.
+        # Creating an iterator draws random numbers. The original run created no iterator at this point, so restore the
+        # generators afterwards.
         with random_state_kept(), self._starting_workers():
             self.target.state_dict()  # This creates the iterator from the loaded state.
         if restored.get("generator") is not None and self.target.generator is not None:

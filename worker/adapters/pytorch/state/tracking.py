@@ -108,8 +108,8 @@ class Tracker:
         - `_counted`: The batches of the current step have been counted.
         """
         self._ahead: bytes | None = None
-        """The state from just before this step's batch was fetched. It is set only if the fetch preceded the step's
-        mark.
+        """The state from just before this step's batch was fetched. It is set only if the script fetched the batch
+        before it marked the step.
         """
         self._restored: bytes | None = None
         """The digest of the sources just after `track()` restored them.
@@ -262,8 +262,9 @@ class Tracker:
         self._counts_epochs = True
         if self._resumed is not None and self._resumed.get("ended") and self._epoch < count:
             self._capture_beginning(self._resumed)
-            # The script is extending a finished run. The code before the next epoch runs for the first time, so the
-            # record must not undo its effects.
+            # The stored run had finished, and the script now asks for more epochs. The code before the next epoch is
+            # about to run for the first time. Forget the record, because restoring it again would undo that code's
+            # effects.
             self._resumed = None
         while self._epoch < count:
             collectives.report(self.model, "epoch", self._epoch)
@@ -285,7 +286,8 @@ class Tracker:
         self._primed |= self._fetched and not self._marks and self._early is None
         self._marks = True
         if self._primed and self._fetched and not self._explicit and not self._computing:
-            # Keep the earlier state, because a restarted script fetches that batch again before it enters the loop.
+            # The script fetched this step's batch before it marked the step. A restarted script fetches that batch
+            # again before it enters the loop, so keep the state from before the fetch.
             self._ahead = self._record
         self._begin()
 
@@ -353,7 +355,8 @@ class Tracker:
             return
         for loader in self._loaders:
             loader.check_iterator()
-        if not self.followers:  # With followers, this backward pass may belong to a follower that steps later.
+        # If there are followers, this backward pass may belong to one of them, so `before_step` does the check instead.
+        if not self.followers:
             self._check_batches()
         self._computing = True
         if self._record is not None and not self.followers:
@@ -396,8 +399,9 @@ class Tracker:
         """Raise FailedPrecondition unless the record was captured at the beginning of this loop iteration."""
         if self._early is None:
             self._early = set(self._followed)
-        # Detect a follower that normally steps after this optimizer and fetches its own batch. That fetch would have
-        # been mistaken for the beginning of this step.
+        # A step normally begins at the first fetch after the previous step. If a follower steps after this optimizer
+        # and fetches its own batch, that fetch is mistaken for the beginning of this optimizer's next step. Detect that
+        # case.
         late = any(fetched and one not in self._early for one, fetched in self._followed.items())
         if self._record is None or (late and not self._explicit):
             raise self._no_beginning(self.model)
@@ -477,7 +481,11 @@ class Tracker:
         self._storing, self._stored = self._steps.put_record(KEY, value, self._timeout), True
 
     def store_again(self) -> None:
-        """Mark this step's record as not stored. The model was replaced, and the new model lacks the record."""
+        """Mark this step's record as not stored, so that it is stored again.
+
+        Call this after the model on the servers was replaced to install new initial weights. The new model has no
+        records.
+        """
         self._stored = False
 
     def wait(self) -> None:
