@@ -70,7 +70,8 @@ def _spec_of(name: str, tensors: Shapes | Spec | None, given: dict[str, Any], in
         return tensors
     tables = given.get("tables")
     if tables and not tensors:
-        # The model's optimizer has no tensors to update, but `set_learning_rate` still changes its rate.
+        # This model has only tables. It still gets an optimizer of its own, which has no tensors to update but whose
+        # rate `set_learning_rate` changes.
         first = next(iter(tables.values())) if isinstance(tables, Mapping) else None
         rate = first.optimizer.learning_rate if isinstance(first, TableSpec) else 0.0
         return Spec({}, **{"optimizer": sgd(rate), **given})

@@ -468,8 +468,8 @@ class Client(ClientLocks, ModelAdmin):
                 described = await initializer.run(described, None)
             if rank != "any" or self._file is None:
                 return await opened(described)
-            # Handles may open concurrently. The lock ensures that only one of them regains the rank from the session
-            # file.
+            # The session file records the rank that this program held before a restart. Several handles of the model
+            # may be opening concurrently, so the lock ensures that only one of them regains that rank.
             async with self._opening.setdefault(described.model, asyncio.Lock()):
                 return await opened(described)
 
@@ -494,7 +494,8 @@ class Client(ClientLocks, ModelAdmin):
                 if self._file is not None and model.rank is not None:
                     await asyncio.to_thread(self._file.note, name, model.rank)
             except asyncio.CancelledError:
-                # The caller never receives this handle. The session keeps the rank and can claim it again immediately.
+                # The call was cancelled, so the caller never receives this handle. Close it without releasing the rank.
+                # The session keeps the rank and can claim it again immediately.
                 await handle.engine.close(release=False)
                 raise
             with self._lock:

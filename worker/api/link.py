@@ -174,8 +174,8 @@ class Link:
             if gradients is not None:
                 self._begin()
                 self._outgoing.put_all(gradients)
-            # `take` waits for all work on the device, including the last `load`. That `load` reads the host memory that
-            # this step's weights will overwrite.
+            # This step's weights will overwrite the host memory that the last `load` copies from. That is safe, because
+            # `take` first waits for all work on the device, including that copy.
             staged = self._outgoing.take()
         except InvalidArgument:
             if gradients is not None:

@@ -75,7 +75,9 @@ class _Lock:
 
     @property
     def remaining(self) -> float:
-        """Seconds for which the lock is held even if no further renewal succeeds, or 0 if it is not held."""
+        """The number of seconds for which the lock stays held even if no further renewal succeeds. It is 0 if the lock
+        is not held.
+        """
         claim = self._claim
         usable = self._calls.own_process and not self._calls.closed
         return claim.remaining_s() if claim is not None and usable else 0.0
@@ -132,8 +134,8 @@ class _Lock:
             self._client._remember(claim)
             await claim.granted()
 
-        # Only the servers can report that another client holds the lock. Add the client's timeout to the wait, so that
-        # their response has time to arrive.
+        # `acquire` may return False only if the servers report that another client holds the lock. Extend the wait by
+        # the client's timeout, so that their response has time to arrive.
         timeout = self._timeout if patience_s is None else patience_s + self._calls.timeout_s
         timeout = min(timeout, TIMEOUT_S_MAX) if timeout else None
         return self._calls.start(work(), timeout, f"acquiring lock {self.name!r}", claim.why)

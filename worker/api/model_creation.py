@@ -55,7 +55,9 @@ class ModelCreator:
         self._catalogue = catalogue
         self._servers = servers
         self._filling: dict[str, asyncio.Lock] = {}
-        """One lock per model name. A client's calls share its lease, so only one of them may send values at a time."""
+        """One lock per model name. All calls of a client share the same initialization lease, so the lease does not
+        keep two of them from sending values at once. The lock does.
+        """
 
     async def opened(
         self,
@@ -132,7 +134,9 @@ class ModelCreator:
                     return found
                 if spec.any_blocks and asked.tables and found.open and asked.block_bytes != found.spec.block_bytes:
                     asked = replace(asked, block_bytes=found.spec.block_bytes)
-                    continue  # Try again, because the servers accept a different max_rows.
+                    # The existing model has another block size. Try again with that size, because any remaining
+                    # difference may be a table's `max_rows`, which the servers accept.
+                    continue
                 if found.spec.mode is Mode.PUBLISHED:
                     if await self._removed_unpublished(found):
                         continue
@@ -169,15 +173,18 @@ class ModelCreator:
         return ""
 
     async def _removed_unpublished(self, found: Description) -> bool:
-        """Delete a name for published weights if it has no version and no publisher. Return whether it is gone."""
+        """Try to free a name that was created for published weights, and return whether it is free.
+
+        The name is deleted only if it has no published version and no publisher.
+        """
         if not found.open:
             return not await self._removed(found)
         if found.published or found.ranks[0].held or SEPARATOR in found.spec.name:
             return False
         with contextlib.suppress(NotFound):
             await self._catalogue.describe(part_name(found.spec.name, 0))
-            # The weights are published in parts, each with its own model. Those models may have versions, and must be
-            # deleted together with the name.
+            # The weights are published in parts, and each part has its own model. Those models may hold versions, and
+            # the name must not be deleted without them. Keep the name.
             return False
         try:
             with contextlib.suppress(NotFound):  # Another client may have deleted it first.
@@ -192,7 +199,9 @@ def _check(spec: ModelSpec, initial: Mapping[str, Any]) -> None:
     if not isinstance(initial, Mapping):
         raise InvalidArgument(f"initial: {type(initial).__name__}", "expected a mapping of tensor names to arrays")
     if not isinstance(initial, dict):
-        return  # This mapping may load each value from a file, which should happen only once.
+        # A mapping that is not a dict may load each value from a file on access. Skip the check, so that each value is
+        # loaded only once.
+        return
     shapes = {tensor.name: tensor.shape for tensor in spec.tensors}
     unknown = (name for name in initial if name not in shapes)
     problems = [f"tensor {name!r}: expected a tensor of the model, received an unknown one" for name in unknown]

@@ -54,7 +54,8 @@ class Gathers:
         call = position, step, key
         earlier = self._gathers[call]
         if earlier and step >= position:
-            # A restarted rank could resume between the two calls, and would not know which call it is making.
+            # This is a second gather with the same key for a step that has not been pushed. A rank that restarted
+            # between the two calls would not know which of them it is making, so reject it.
             raise FailedPrecondition(
                 f"gather() was already called for step {step}, which has not been pushed yet",
                 "pass a different key= in each call",

@@ -52,7 +52,8 @@ class ModelRounds:
         """Return the newest weights. This member's next contribution goes to the round that starts from them."""
         member = self._member_engine()
         weights = Tensors(member.layout)
-        # A read from a lagging replica would undo a round.
+        # Use a linearizable read. A lagging replica could return the weights from before the last round, which would
+        # undo that round for this member.
         work = member.pull_newest(weights, consistency=LINEARIZABLE)
         self._handle.calls.result(self._handle.calls.start(work, timeout, f"pull of {self._handle.name!r}", member.why))
         return weights

@@ -29,7 +29,9 @@ class Shares:
         self.in_flight = False
 
     def own_blocks(self) -> list[int]:
-        """Return the blocks that this rank uploads. They are chosen so that each rank uses all Raft groups."""
+        """Return the blocks that this rank uploads. The blocks are assigned so that each rank's uploads are spread over
+        all Raft groups.
+        """
         engine = self._handle.engine
         groups, ranks = len(engine.model.shards), engine.model.spec.ranks
         blocks = range(engine.layout.trained_blocks)

@@ -91,7 +91,9 @@ class WorkerSteps:
 
     step: int
     settle: Callable[[int | None], None]
-    """Waits for the upload in flight."""
+    """A callback that waits for the optimizer's current upload. Its argument is the version that the script is about to
+    read, or None for the newest version.
+    """
     grad_norm: float | None = None
     skipped: bool = False
 
@@ -110,7 +112,8 @@ class ModelSteps:
         self.between_steps: Callable[[], None] | None = None
         """Called by `until` before it yields each step, and before it returns."""
         self.when_finished: Callable[[], None] | None = None
-        """Called if a loop has no step left when it begins. It may raise."""
+        """A callback for a training loop that has no steps left to run when it begins. The callback may raise an error.
+        """
         self.on_worker: WorkerSteps | None = None
         self._handover: Handover | None = None
         """The step that was begun and is not finished yet."""
@@ -164,7 +167,7 @@ class ModelSteps:
 
     @property
     def can_hold(self) -> bool:
-        """Whether the next `begin` call may pass `hold=True`."""
+        """Whether the next `begin` call may pass `hold=True`, which keeps the step cancellable until `finish`."""
         return self._handle.preparer.piecewise and self._handle.engine.can_hold
 
     @property
@@ -365,9 +368,9 @@ class ModelSteps:
             if opened.streamed:
                 self.pushed = opened.step + 1
                 rows = opened._rows.payloads(self.description)
-                self._handle.calls.thread.call_soon(
-                    functools.partial(opened._end, rows)
-                )  # This runs even if the future is cancelled immediately.
+                # Schedule this separately from the future below, so that it runs even if the caller cancels that future
+                # immediately.
+                self._handle.calls.thread.call_soon(functools.partial(opened._end, rows))
             else:
                 taken = self._handle.preparer.prepare(
                     opened._arrays(), partial=bool(opened.missing), step=opened.step, rows=opened._rows
@@ -446,10 +449,10 @@ class ModelSteps:
         self._handle.plan = replace(self._handle.plan, tracked=tracked)
 
     def get_record(self, step: int, key: str, rank: int, timeout: float | None) -> tuple[Record | None, list[Record]]:
-        """Return the newest record for this key and rank at or before `step`, and a list of records.
+        """Look up a record, which is a value that a rank has stored with `put_record`.
 
-        A record is a value that a rank has stored with `put_record`. If `key` is empty, the list covers every key and
-        rank. It has the newest record at or before `step` for each, without the value.
+        The first result is the newest record for this key and rank at or before `step`. The second result is a list. If
+        `key` is empty, that list has the newest record at or before `step` for every key and rank, without the values.
         """
         values = self._handle.engine.values
         return self.result(self._handle.calls.start(values.get(step, key, rank), timeout, f"{key} state", values.why))
@@ -498,7 +501,7 @@ class ModelSteps:
         if isinstance(out, SelectedWeights):
             control.selection = out.selection
         # `select` has changed the codec in which steps receive weights, but this caller expects the handle's own codec.
-        # Pull every block separately instead.
+        # The step therefore receives no blocks, and every block is pulled separately instead.
         elif engine.step_codec is not engine.weights_codec:
             control.selection.kept = dict.fromkeys(range(engine.layout.blocks), NO_CHECKSUM)
         return control
@@ -511,7 +514,9 @@ class ModelSteps:
         control: StepControl,
         buffers: tuple[set[int], Flat | None],
     ) -> Callable[[], object]:
-        """Submit a complete gradient, and return a function that begins the step. Call it on the event loop."""
+        """Submit a complete gradient, and return a function that begins the step. That function must run on the event
+        loop.
+        """
         engine, empty = self._handle.engine, self._empty(taken.part)
         absent = () if taken.part is None else taken.part.others - buffers[0]
         control.submit(absent, buffers[1], taken.rows.payloads(engine.model))

@@ -94,13 +94,14 @@ def replay(
                     given[member.member] = _sent(layout, sent, contribution(weights, member.member), number)
             parts = [(found, member.weight) for member in members if (found := given[member.member]) is not None]
             if not parts or len(parts) < len(members):
-                continue  # On older servers, the round is skipped if any member skips it.
+                continue  # Older servers skip the entire round if any member skips it, so do the same here.
             count = sum(member.weight for member in members) if model.reduction is Reduction.MEAN else 1
             for block in sorted(had):
                 if layout.holds_buffers(block):
                     _average_buffers(layout, block, parts, after)
                     continue
-                # An excluded member keeps its leaf in the summation tree, which determines the order of the additions.
+                # A member that was excluded from the round has the weight 0. It still gets a leaf in the summation
+                # tree, because the positions of the leaves determine the order of the additions.
                 values = (weighted(found.blocks[block], weight) for found, weight in parts)
                 tree = TreeSum(len(one.members))
                 for leaf, member in enumerate(one.members):

@@ -144,12 +144,18 @@ class RunIdentity:
 
     @property
     def _active(self) -> bool:
-        """Whether this process has found a trained model, and has not trained it further."""
+        """Whether the checks apply. They apply if this process has opened a trained model and has not trained it
+        further, unless `PARAMSERVER_RESUME` is set.
+        """
         return 0 < self._opened_at >= self._position() and not self._recorded and not resume_is_forced()
 
     @property
     def reopened(self) -> bool:
-        """Whether this thread opened the run before, and opening it again has overwritten the script's new weights."""
+        """Whether this thread has opened the run before, and the script now came with weights other than the run's
+        newest weights.
+
+        Resuming overwrites the script's weights in that case.
+        """
         return self._earlier is not None and not self._is_current()
 
     def _remember(self) -> None:
@@ -190,8 +196,9 @@ class RunIdentity:
             return
         if found := self._differences(*self._facts):
             reject(self._model.name, f"it has no step left to train, and {found}")
-        # Equal data, settings and initial weights identify the same run. If the data is unknown, this may be another
-        # cross-validation fold.
+        # This thread may have opened the run before. If the data, the settings and the initial weights are all equal,
+        # it is repeating the same run. If the adapter reported no data, it may be training another cross-validation
+        # fold instead.
         repeats = self._earlier is not None and self._earlier.initial == self._initial and DATA in self._facts
         if not repeats and self.reopened:
             reject(self._model.name, REOPENED)
@@ -250,7 +257,8 @@ class RunIdentity:
         if self._recorded or self._position() <= self._opened_at:
             return
         self._recorded = True
-        self._remember()  # Loading weights before the first step gives the model a new ID.
+        # Remember the model again. If the script loaded weights before the first step, the model now has a new ID.
+        self._remember()
         if self._facts in self._stored:
             return
         try:

@@ -87,9 +87,10 @@ class BlockReader:
     ) -> None:
         """Create a reader.
 
-        The blocks of an asynchronous model have no common version. Such a model is therefore read by `pin`, which is
-        the number of the pin (Y4 one-moment). `directory` holds the temporary files for table rows and for the arrays
-        of a large model.
+        `pin` is the ID of the pin. It is needed for an asynchronous model, whose blocks have no common version. The
+        reader then requests the blocks by that ID instead of by version (Y4 one-moment).
+
+        `directory` holds the temporary files for table rows and for the arrays of a large model.
         """
         self._pages = pages
         self._directory = directory

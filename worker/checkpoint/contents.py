@@ -243,7 +243,9 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
     if powers.size:
         powers = np.array(arrays[SCALARS], np.float64)
     if finite:
-        exempt = {*buffers, *places}  # the servers check the weights of an unfinished step, block by block
+        # Buffers need not be finite. The weights of an unfinished step are not checked here either, because the servers
+        # check them block by block.
+        exempt = {*buffers, *places}
         _check_finite(arrays, {name: form for name, form in expected.items() if name not in exempt})
     records = tuple(Record(*owner[:3], arrays[f"{STATE}{at}"].tobytes()) for at, owner in enumerate(owners))
     return Checkpoint(

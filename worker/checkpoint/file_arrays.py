@@ -38,7 +38,7 @@ _ZIP_HEAD = struct.Struct("<26xHH")  # the lengths of a member's name and extra 
 class PacedFile(io.BufferedWriter):
     """A new file that is synced every few megabytes.
 
-    A single long sync at the end would stall the log of a server that uses the same disk.
+    A server may keep its log on the same disk. Syncing the entire file at the end would stall that server's writes.
     """
 
     def __init__(self, path: Path) -> None:

@@ -167,7 +167,9 @@ class Loader:
             await loader.load(grant.model, grant.epoch)
         values = RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, grant.model)
         for record in checkpoint.records:
-            if record.key == shared_state.KEY:  # Load the shared state first, so that the open model never lacks it.
+            # This record holds the state that all ranks share, which is stored in a separate model. Load that model
+            # before the main model opens, so that workers never find the main model without its shared state.
+            if record.key == shared_state.KEY:
                 store = shared_state.store_in(record, grant.model)
                 await self.run(store, store.spec.name, lambda _done, _total: None)
             else:
@@ -202,7 +204,8 @@ class Loader:
                 with contextlib.suppress(NotFound):
                     described = await self._catalogue.describe(model=grant.model.model)
                     if described.open:
-                        return described  # opening the model ended the lease
+                        # The renewal failed only because the load has finished. Opening the model ends the lease.
+                        return described
                 raise FailedPrecondition(
                     f"the lease of this load expired: {error.cause}",
                     "this process was paused or disconnected for longer than its lease; load the checkpoint again",

@@ -66,7 +66,10 @@ class PinnedTooFar(Exception):
 
 
 class Saver:
-    """Saves one model, once. With `stall_s=None` it always waits for the pinned version."""
+    """Saves one model. Each instance is used for a single save.
+
+    If `stall_s` is None, the saver keeps waiting for the pinned version even if training stalls.
+    """
 
     def __init__(
         self,
@@ -119,15 +122,17 @@ class Saver:
             raise FailedPrecondition(f"model {name!r} has no values yet", "wait until a worker has initialized it")
 
         async def rates() -> tuple[tuple[int, float], ...]:
-            # Fetch the learning rates again, because a change for an earlier step may have become final during the
-            # read.
+            # Fetch the learning rates again after the blocks have been read. A rate change for a step before the saved
+            # step may have become final in the meantime.
             return (await self._catalogue.describe_again(model)).rates
 
         while True:
             try:
                 pin = await self._catalogue.pin(model, step)
             except FailedPrecondition:
-                # The last complete step cannot be pinned once some blocks have passed it, but it can still be read.
+                # The servers refuse to pin `step` once some blocks have moved past it. If the other blocks are still at
+                # `step`, it is the last complete step and can still be read. In that case, let the servers choose the
+                # version to pin.
                 if step is None or not await self._is_unfinished(model, step):
                     raise
                 pin = await self._catalogue.pin(model, None)

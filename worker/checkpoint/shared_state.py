@@ -103,7 +103,8 @@ async def _read(
                     raise
                 await asyncio.sleep(_RETRY_S)
     if isinstance(model.spec.optimizer, Replace):
-        # The optimizer runs on the workers, so the ranks will upload the unfinished version again.
+        # The optimizer runs on the workers. The checkpoint can omit a partly uploaded version, because the ranks will
+        # upload that version again when they resume.
         checkpoint = replace(checkpoint, unfinished=None)
     return checkpoint if state is None else replace(checkpoint, records=(*checkpoint.records, Record(KEY, 0, *state)))
 
@@ -145,8 +146,9 @@ async def _at_common_step(
     step, store, version = await newest()
     state = None if store is None else (step, (await saver.read_unpinned(store, version)).tobytes())
     if step == checkpoint.step - 1:
-        # The shared state is one step behind the model. If the optimizer runs on the servers, the ranks repeat the last
-        # step after a restart and find that it is already applied.
+        # The shared state is one step behind the model, so a restart resumes at that earlier step. If the optimizer
+        # runs on the workers, the weights must come from that step too. If it runs on the servers, the newer weights
+        # stay: the ranks repeat the last step and find that it is already applied.
         changed = replace(checkpoint, records=await saver.records(model, step))
         if on_workers:
             changed = replace(changed, step=step, weights=await saver.read_unpinned(model, step))
@@ -159,7 +161,7 @@ async def _at_common_step(
 
 
 def store_in(record: Record, model: Description) -> Checkpoint:
-    """Return a checkpoint from which the store of a loaded model can be created."""
+    """Return a checkpoint that recreates the store of `model`. `record` holds the store's saved bytes."""
     size = len(record.value)
     spec = store_spec(size, model.spec.ranks).named(store_of(model.spec.name, model.model, record.step, size).name)
     weights = np.frombuffer(record.value, FLOAT, size // FLOAT.itemsize)

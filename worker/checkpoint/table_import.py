@@ -33,7 +33,9 @@ class ImportedRows:
     keys: Keys
     weights: FileArray
     from_file: ClassVar[bool] = True
-    """Lets the check for missing rows call this object after a restart, because rereading the first rows is cheap."""
+    """Marks these rows as cheap to read again. After a restart, the client may therefore reread the first rows to check
+    whether the existing model lacks them.
+    """
 
     def __call__(self) -> Iterator[tuple[Keys, Flat]]:
         size = max(1, PAGE_BYTES // (16 + 4 * self.weights.shape[1]))
@@ -77,8 +79,7 @@ def imported(spec: TableSpec, path: str | os.PathLike[str]) -> ImportedRows:
 def _chosen(spec: TableSpec, arrays: Mapping[str, FileArray]) -> tuple[str | None, str]:
     """Return the names of the array of keys and the array of weights.
 
-    The name of the keys can be None, which means that row i has key i. This happens only if no array in the file could
-    hold the keys.
+    If no array in the file could hold the keys, the first name is None. Row i then has key i.
     """
     for keys, weights in ((array_name(spec.name, KEYS), array_name(spec.name, WEIGHTS)), (KEYS, WEIGHTS)):
         if keys in arrays and weights in arrays:

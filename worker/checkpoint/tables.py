@@ -98,8 +98,8 @@ def with_max_rows(spec: ModelSpec, max_rows: Mapping[str, int], *, rebucket: boo
         if asked.validate() or asked.max_rows < table.max_rows:
             expected = f"expected an integer from the table's current limit, {table.max_rows:,}, to {ROWS_MAX:,}"
             raise InvalidArgument(f"max_rows of table {table.name!r} is {asked.max_rows!r}", expected)
-        # More buckets means smaller buckets, which fill unevenly. Add buckets only if the new limit leaves room beyond
-        # the existing rows.
+        # Each bucket has its own row limit. With more buckets that limit is lower, and the buckets fill less evenly.
+        # Add buckets only if `max_rows` at least doubles, so that the existing rows still fit.
         more = rebucket and asked.max_rows >= 2 * table.max_rows
         tables.append(replace(table, max_rows=asked.max_rows, buckets=max(table.buckets, asked.buckets * more)))
     return replace(spec, tables=tuple(tables))

@@ -358,8 +358,8 @@ class Catalogue:
 
     async def open(self, model: Description, epoch: int) -> Description:
         request = pb.OpenModelRequest(model=model.model, generation=model.generation, epoch=epoch)
-        # Do not retry NOT_OPEN here. It means that a block has no initial value from this epoch, which a retry cannot
-        # fix.
+        # Other calls retry after NOT_OPEN, but this call must not. Here NOT_OPEN means that a block has no initial
+        # value from this epoch, which a retry cannot fix.
         opening = self._command(Method.OPEN_MODEL, request, frozenset({Reason.NOT_OPEN}))
         return self._description(await self._of(model, opening))
 
@@ -426,7 +426,8 @@ class Catalogue:
                 answer = await self._of(model, self._command(Method.PIN_MODEL, request))
                 return read(PinGrant, answer)
             except FailedPrecondition as error:
-                # Subscribers that copy tables take short pins frequently. Wait for the current pin to be released.
+                # A model can have only one pin at a time. If the model has tables, subscribers pin it briefly and often
+                # to copy them. Wait for the current pin to be released instead of failing.
                 if not model.spec.tables or "is being saved" not in error.cause:
                     raise
             await asyncio.sleep(PIN_RETRY_S)
@@ -508,7 +509,8 @@ class Catalogue:
                 except Refusal as refusal:
                     if refusal.reason is not Reason.UNKNOWN_SESSION:
                         raise to_error(refusal) from None
-                    # Group 0 evicted the session to make room. The session holds nothing any more, so open it again.
+                    # Group 0 has evicted this session to make room for others. The session no longer holds anything, so
+                    # open it again and resend the command.
                     self._session_id = 0
 
     async def _open_session(self) -> int:

@@ -21,7 +21,10 @@ TENSOR = "bytes"
 
 
 def store_spec(size: int, ranks: int) -> Spec:
-    """Return the spec of a store for `size` bytes. Even a small store has several blocks to divide among the ranks."""
+    """Return the spec of a store for `size` bytes.
+
+    Even a small store gets several blocks, so that the ranks can divide the upload among them.
+    """
     return Spec(
         {TENSOR: (size // 4,)},
         Replace(),

@@ -194,11 +194,15 @@ class WatchStreams:
         self._name = name
         self._tasks: dict[NodeAddress, asyncio.Task[None]] = {}
         self._others: dict[asyncio.Task[None], None] = {}
-        """An ordered set of unfinished tasks for `close` to await: description requests and cancelled streams."""
+        """The unfinished tasks that `close` must await, as an ordered set. They are requests for the cluster's
+        description and streams that have been cancelled.
+        """
         self._broken: dict[int, str] = {}
         self._asking = asyncio.Lock()
         self._lost = asyncio.Event()
-        """This event is set and then replaced when a stream breaks after it has delivered an announcement."""
+        """Wakes the tasks that are waiting to reconnect (see `_pause`). When a stream that had delivered an
+        announcement breaks, this event is set and then replaced with a new event.
+        """
 
     def start(self) -> None:
         """Open a stream to each current node, and close those to former nodes. Call this when the nodes change."""
@@ -252,7 +256,7 @@ class WatchStreams:
                 if refusal.reason is Reason.WRONG_CLUSTER:
                     problem = f"it belongs to another cluster: {problem}"
             self._broken[node.node] = shown(problem)
-            # The node reports its zone again on the next stream, if it has one.
+            # Forget the node's zone. If the node still has a zone, it reports that zone again on the next stream.
             self._cluster.set_zone(node.address, "")
             if announced:
                 self._lost.set()

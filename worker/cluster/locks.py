@@ -33,8 +33,8 @@ RENEWALS_PER_LEASE = 4
 TRUSTED = 0.95
 """The fraction of a lease that a holder relies on. The remainder allows for clocks that run at different rates."""
 SLOW_RENEWALS_MAX = 5
-"""A waiter gives up after this many consecutive renewals that were too slow for it to hold the lock. It would otherwise
-block the other waiters.
+"""A waiter gives up after this many consecutive slow renewals. Such a waiter could never hold the lock, and it would
+block the waiters behind it if it stayed in the queue.
 """
 POLL_MS = 1000
 RELEASE_S = 30.0
@@ -186,7 +186,8 @@ class Claim:
             if response.place == 1:
                 if fast:
                     break
-                # The lease could expire before the next renewal returns, so renew again before taking the lock.
+                # This claim is first in the queue, but the renewal took at least half of the lease. The lease could
+                # expire before the next renewal returns, so renew again before taking the lock.
                 self._too_slow()
                 continue
             self._slow_renewals = 0 if fast else self._slow_renewals

@@ -22,8 +22,10 @@ from paramserver.worker.transport.network import Method, Network, PushMethod, Pu
 LOOK_AGAIN_MS = 3000
 """The delay before the client retries the announcement stream of a foreign server."""
 FOREIGN_S = 2 * LOOK_AGAIN_MS / 1000
-"""For this long, a foreign server gets no calls except the announcement stream. That stream is retried within this
-time, which shows whether the server is still foreign.
+"""How long a server counts as foreign after it has reported WRONG_CLUSTER.
+
+During this time, the client opens only the announcement stream to that server. It retries the stream before the time is
+up, and so learns whether the server is still foreign.
 """
 
 
@@ -65,8 +67,10 @@ class ClusterNetwork:
             await frames.aclose()
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
-        """Yield the server's announcements. This is allowed for a foreign server, to detect when it rejoins the
-        cluster.
+        """Yield the server's announcements.
+
+        Unlike other calls, this call is also made to a foreign server. That is how the client detects that the address
+        belongs to its own cluster again.
         """
         news = self._network.announcements(address, request)
         try:

@@ -126,8 +126,9 @@ class ModuleTables:
         for name, at in self._groups.items():
             own, first, now = self.specs[name].optimizer, self._first_rates[name], float(groups[at]["lr"])
             if self._modules[name].optimizer is not None:
-                # Scale the table's own rate in proportion to the group's rate. OneCycleLR overwrites the group's
-                # initial rate, possibly after the constructor read it, so use `max_lr` as the reference if it exists.
+                # This table has its own optimizer, but still follows the group's schedule. Scale its rate by the ratio
+                # of the group's current rate to a reference rate. The reference is `max_lr` if the group has one,
+                # because OneCycleLR overwrites the initial rate, possibly after the constructor has read it.
                 nominal = float(groups[at].get("max_lr", first))
                 now = own.learning_rate * (now / nominal if nominal else 1.0)
             elif (changed := self._of_group(name, groups[at])) != own:

@@ -54,8 +54,9 @@ class Ungrouped(OptimizerSettings):
         self._told = _rate_at(steps_of(self._model).description, self._model.step)
         defaults = {"lr": self._told, **self._fixed}
         if self._model.step:
-            # A resumed scheduler (`last_epoch=`) needs the initial rate. A new scheduler uses it too, and would
-            # otherwise start from the current `lr`.
+            # The model is being resumed, so `lr` may already have been changed. Give schedulers the initial rate. A
+            # scheduler created with `last_epoch=` requires it, and any other scheduler would start from the current
+            # `lr` without it.
             defaults["initial_lr"] = self._model.spec.optimizer.learning_rate
         return defaults
 
@@ -94,9 +95,10 @@ class Ungrouped(OptimizerSettings):
         self._told = rate
 
     def _replaces_rank_0(self, rate: float) -> bool:
-        """Return whether this rank must send the rate in elastic training, because no lower rank is present.
+        """Return whether this rank must send the rate in place of rank 0.
 
-        The result is False if the servers already have this rate.
+        In elastic training, rank 0 may be absent. The lowest rank that is present then sends the rate, unless the
+        servers already have it.
         """
         model = self._model
         if model.spec.mode is not Mode.ELASTIC:

@@ -305,7 +305,10 @@ class WorkerUpdate(SingleProcess):
         return {name: bytes.fromhex(digest_of(one)) for name, one in self._weights.parameters.items()}
 
     def after_repeated_step(self, *, weights: bool) -> None:
-        """Undo the changes that the script made after a repeated step. The stored state already includes them."""
+        """Undo the changes that the script made after a step that was repeated because of a restart.
+
+        The previous process made the same changes before it stored its state, so they would otherwise be applied twice.
+        """
         if self.started and self._stored is not None and self.tracker is not None:
             stored, self._stored = self._stored, None
             self.optimizers.restore_groups(stored)
@@ -356,8 +359,9 @@ class WorkerUpdate(SingleProcess):
             self._shares.start(self._values, blocks, digest, buffers)
             self._upload, self._digests = None, digests
             self.gradients.changed_buffers.clear()
-        # If the optimizer state needs a new model on the servers, wait for the upload of the weights first. Ranks that
-        # have diverged then fail before they create that model.
+        # Uploading the optimizer state may require creating a new model on the servers to hold it. In that case, wait
+        # for the upload of the weights first. If the ranks have diverged, that upload fails before the new model is
+        # created.
         self.shared.upload(before_moving=self._wait_for_weights)
 
     def _wait_for_weights(self) -> None:

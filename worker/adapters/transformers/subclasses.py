@@ -104,7 +104,8 @@ def _arguments(original: Any) -> type:
         kind = original if type(self) is ported else type(self)
         return object.__new__, (kind,), self.__getstate__()
 
-    # Without these fields, a dataclass derived from the new class would get the defaults of Transformers.
+    # Copy the original class's dataclass fields to the new class. Otherwise, a dataclass derived from the new class
+    # would get the defaults of Transformers instead of the original class's defaults.
     fields = original.__dataclass_fields__
     ported = _derived(original, (TrainingArguments, original), __reduce_ex__=reduce, __dataclass_fields__=fields)
     return ported

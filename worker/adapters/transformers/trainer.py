@@ -192,8 +192,9 @@ class Trainer(transformers.Trainer):
             prefetch_factor=stock.prefetch_factor,
             persistent_workers=stock.persistent_workers,
             multiprocessing_context=stock.multiprocessing_context,
-            # A loader with persistent workers draws its seed once per process, so a restart adds a draw. A separate
-            # generator keeps that draw from changing the global random state.
+            # A loader with persistent workers draws a random seed once per process. A restarted process therefore draws
+            # one more random number than an uninterrupted run. Use a separate generator, so that this does not change
+            # the global random state.
             generator=torch.Generator() if stock.persistent_workers else None,
         )
 
@@ -232,7 +233,7 @@ class Trainer(transformers.Trainer):
         return self._progress.epoch, self._progress.batches
 
     def _connect(self) -> DistributedOptimizer:
-        # The Trainer's checkpoints would not contain the rows of embedding tables.
+        # Reject embedding tables, because the Trainer's checkpoints would not contain their rows.
         check_no_tables(self.model, "the Trainer")
         self.create_optimizer()  # An override may set `self.optimizer` without returning it.
         stock = self.optimizer
@@ -333,7 +334,8 @@ class Trainer(transformers.Trainer):
             counts = self._gather(state.num_input_tokens_seen - before, state.global_step, "inputs")
             state.num_input_tokens_seen = before + sum(counts)
         if labels is not None and self.args.average_tokens_across_devices and self.args.n_gpu > 1:
-            # With DataParallel, Transformers multiplies the loss by the number of GPUs, but not by the number of ranks.
+            # With several GPUs in one process (DataParallel), Transformers multiplies the loss by the number of GPUs,
+            # but not by the number of ranks. Dividing the number of labels supplies the missing factor.
             labels = labels / self.args.world_size
         return batches, labels
 
@@ -394,7 +396,8 @@ class Trainer(transformers.Trainer):
         """Do nothing, because the servers store the random state."""
 
     def _finalize_training(self, *positional: Any, **keywords: Any) -> Any:
-        # Check here too, because a run that stopped early is finished before it reaches `max_steps`.
+        # `_init_training_state` makes this check only if the run has reached `max_steps`. A run that stopped early is
+        # finished before that step, so make the check here too.
         self._connected._participant.check_run(RunIdentity.check_finished)
         self._connected.flush()  # Finish the last step before Transformers loads the best model.
         if steps := self.state.global_step:

@@ -21,7 +21,7 @@ _NUMBER = re.compile(r"[+-]?(\d+[.,]?\d*|[.,]\d+)([eE][+-]?\d{1,3})?")
 _GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}(?P<mark>[.,' \xa0\u202f\u2019])\d{3}((?P=mark)\d{3})*((?!(?P=mark))[.,]\d+)?")
 _AMBIGUOUS = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}")
 _SPREADSHEET_EXACT = 10**11
-"""Spreadsheets write larger integers with an exponent, and drop their last digits."""
+"""Spreadsheets write integers above this limit with an exponent, and drop their last digits."""
 _CHOOSE = "choose each column by its name, or by its position if the file has no header"
 
 
@@ -123,7 +123,8 @@ class _Reader:
     def _places(self, line: int, header: list[str]) -> list[int]:
         places = []
         for key, found in zip(self._names, self._matches(header), strict=True):
-            # The exact spelling decides between names that differ only in case or punctuation.
+            # Several header cells may match, because matching ignores case and punctuation. Prefer the cell with the
+            # exact spelling.
             exact = [at for at in found if [header[at].strip(BLANK)] == list(self._names[key])]
             if len(exact or found) > 1:
                 cause = f"data {self._path}: line {line}: {key} could be any of {_shown([header[at] for at in found])}"
@@ -148,7 +149,9 @@ class _Reader:
         self, separator: str, start: int, places: list[int], header: list[str] | None, width: int = 0
     ) -> list[tuple[Any, ...]]:
         found, width, padded = [], len(trimmed(header)) if header else width, 0
-        least = max(width if separator == " " else 0, max(places) + 1)  # Spaces cannot mark an empty cell.
+        # If spaces separate the cells, an empty cell cannot be detected. Every row must then have the full number of
+        # cells.
+        least = max(width if separator == " " else 0, max(places) + 1)
         repeated = header and [_key(cell) for cell in trimmed(header)]
         for line, cells in delimited.rows(self._path, separator):
             if line < start or _is_comment(cells):
@@ -156,8 +159,8 @@ class _Reader:
             if repeated and _key(cells[places[-1] % len(cells)]) == repeated[places[-1]]:
                 if [_key(cell) for cell in trimmed(cells)] == repeated:
                     continue
-            # An unquoted separator inside a cell, such as a decimal comma, would shift the later cells, so check the
-            # count.
+            # Check the number of cells. An unquoted separator inside a cell, such as a decimal comma, would otherwise
+            # shift the later cells unnoticed.
             padded = padded or max(len(cells), len(header or ()))
             if not least <= len(cells) <= max(padded, width) or len(trimmed(cells)) > width:
                 cause = f"data {self._path}: line {line} has {len(cells)} cells, not {max(width, least)}"

@@ -58,7 +58,9 @@ def trimmed(cells: list[str]) -> list[str]:
 
 def sample(path: Path, separator: str) -> list[Row]:
     """Return the first rows. Stop early at a quoting error, which a wrong separator can cause."""
-    next(_lines(path), None)  # An unreadable file is an error with every separator.
+    # Raise now if the file is unreadable. The code below suppresses errors, but no other separator would fix this
+    # error.
+    next(_lines(path), None)
     found: list[Row] = []
     with contextlib.suppress(InvalidArgument):
         found.extend(islice(rows(path, separator), SAMPLE_ROWS))
@@ -92,7 +94,8 @@ def _lines(path: Path) -> Iterator[str]:
                 encoding = "utf-16"
             elif begin == b"PK\x03\x04":
                 raise InvalidArgument(f"data {path}: this is a zip or Excel file", "unpack it, or save it as CSV")
-            # Undecodable bytes are kept, so names in a legacy encoding stay distinct.
+            # Bytes that cannot be decoded become escape sequences, so that different names in a legacy encoding stay
+            # different.
             with io.TextIOWrapper(file, encoding, errors="backslashreplace") as text:
                 for line in text:
                     yield line.rstrip("\n").lstrip("\ufeff")  # Concatenated files have several byte-order marks.
@@ -117,7 +120,8 @@ def _quoted_cells(text: str, separator: str, more: Iterator[str]) -> list[str] |
         if quoted and not quoted[2]:
             parts = [quoted[1]]
             while quoted and not quoted[2] and (line := next(more, None)) is not None:
-                quoted = _QUOTED.match(text := f'"{line}')  # The cell continues as if it began here.
+                # Prepend a quotation mark, so that the pattern reads the rest of the open cell like a new quoted cell.
+                quoted = _QUOTED.match(text := f'"{line}')
                 parts += quoted.groups()[:1] if quoted else ()
             if not quoted or not quoted[2] or not (end := after_quote.match(text, quoted.end())):
                 return None

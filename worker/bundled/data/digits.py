@@ -46,8 +46,8 @@ def _bundled() -> tuple[npt.NDArray[np.float64], IntArray]:
         raise InvalidArgument("scikit-learn is not installed", "pip install 'paramserver[demo]'")
     file = Path(found.submodule_search_locations[0]) / "datasets" / "data" / "digits.csv.gz"
     if file.exists():
-        # Read the file directly. Importing scikit-learn takes a second, during which a restarted worker blocks the
-        # others.
+        # Read the file without importing scikit-learn. The import takes a second, and the other workers would have to
+        # wait that much longer for a restarted worker.
         with gzip.open(file, "rt", encoding="ascii") as text:
             table = np.loadtxt(text, delimiter=",")
     else:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 ENDINGS = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".pgm", ".ppm", ".tif", ".tiff", ".webp")
 RESIZED = (64, 64)
-"""The size for images that have no common size, or exceed the limits."""
+"""Images are resized to this size if they have no common size, or if their common size exceeds the limits."""
 _ORIENTATION = 0x0112
 """The EXIF tag for an image's orientation. Values of 5 and above swap height and width."""
 

@@ -54,7 +54,7 @@ class TrainConfig:
     steps: int = 400
     """The run ends when this rank has reached this step."""
     pace_ms: float = 0.0
-    """A pause before each step, which emulates a larger network."""
+    """The length of a pause before each step. It emulates the computation time of a larger neural network."""
     batch: int = 64
     """The number of images per rank and step."""
     optimizer: OptimizerSpec = field(default_factory=lambda: parse_optimizer("adam"))
@@ -73,7 +73,9 @@ class TrainConfig:
     precision: str = "fp32"
     """The precision of the computation, one of PRECISIONS. The model's weights and gradients are always float32."""
     block_bytes: int = 16 * 1024
-    """The default is small, so that even a small model is spread over several groups."""
+    """The size of a block of parameters. The default is small, so that even a small model is spread over several Raft
+    groups.
+    """
     log_codec: Codec = Codec.FP32
     """The encoding of the gradient sums in the servers' log. It is part of the model's spec."""
     codec: Codec | GradientCodec = Codec.FP32

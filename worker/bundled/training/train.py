@@ -196,7 +196,9 @@ class _Run:
                 _Patience(self, step).future(model, future)
                 done_s = time.monotonic()
                 link.load()
-                last = model.step >= config.steps  # The last steps may have run without this worker.
+                # Use `model.step` instead of `step + 1`, because the other workers may have run the last steps without
+                # this worker.
+                last = model.step >= config.steps
                 found = self._evaluate(link) if last or (step + 1) % self._evaluate_every == 0 else None
                 self._emit(
                     StepDone(done_s, step, loss, found.accuracy if found else None, found.loss if found else None)
@@ -280,8 +282,8 @@ class _Patience:
         late = False
         while True:
             try:
-                # After the first timeout, ask the servers which ranks are missing. After the second, report their
-                # response.
+                # Wait in short intervals. After the first timeout, the code below asks the servers which ranks are
+                # missing. After the second timeout, it reports their response.
                 result = future.result(timeout=REPORT_S / 2)
             except DeadlineExceeded as error:
                 if future.done():
@@ -298,7 +300,8 @@ class _Patience:
         now = time.monotonic()
         if now - self._began > self._run._config.patience_s:
             raise error
-        # Remove the hint to look for absent ranks, because this class has already done that.
+        # The error may advise the user to look for absent ranks. Remove that advice, because this class looks for them
+        # itself.
         why = (error.why or error.cause).replace(f" ({ABSENT_HINT})", "")
         why = f"{remark}; {why}" if remark else why
         if self._said is not None and self._said[0] == why and now - self._said[1] < REMIND_S:

@@ -52,7 +52,9 @@ class ChangeDetector:
         self._unsettled: dict[str, int] = {}
         """For each recently changed tensor, the number of steps until it may become resting."""
         self.found: set[str] = set()
-        """The tensors in which a change was found, and that have not been passed to `accept` since."""
+        """The names of the tensors that a check has found to be changed. A name stays here until it is passed to
+        `accept`.
+        """
 
     def accept(self, names: Iterable[str]) -> None:
         """Record the current values of these tensors as the baseline for later checks."""

@@ -28,7 +28,7 @@ from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import FailedPrecondition
 
 LOADED = "loaded"
-"""The key under which the servers store the digests of the loaded weights, as a record of the model."""
+"""The key of a record that the servers store with the model. The record holds the digests of the loaded weights."""
 _POLL_S = 0.05
 
 

@@ -260,7 +260,8 @@ class ModuleWeights:
 
 
 def _as_float32(name: str, tensor: torch.Tensor) -> npt.NDArray[np.float32]:
-    # BatchNorm's counter is exempt from the check, so it may stop increasing at 2 ** 24.
+    # Reject values that float32 cannot represent exactly. BatchNorm's `num_batches_tracked` is exempt from this check.
+    # As a result, that counter may stop increasing at 2 ** 24.
     if tensor.dtype not in DTYPES and not name.endswith("num_batches_tracked"):
         if tensor.is_complex() or not torch.equal(tensor.float().to(tensor.dtype).nan_to_num(), tensor.nan_to_num()):
             raise InvalidArgument(

@@ -26,9 +26,10 @@ from paramserver.worker.push.control import NO_CHECKSUM, Selection
 
 CODECS = {torch.bfloat16: Codec.BF16, torch.float16: Codec.FP16}
 MIXED_BYTES_MIN = 8 << 20
-"""A model with mixed dtypes receives its weights in half precision only if that saves at least this many bytes.
+"""The minimum saving, in bytes, at which a model with mixed dtypes receives its weights in half precision.
 
-A step receives its weights in a single codec, so blocks with other dtypes cost an extra round trip.
+A step receives its weights in a single codec. Blocks with other dtypes must be pulled separately, which costs an extra
+round trip.
 """
 
 
@@ -40,7 +41,8 @@ class WeightTransfer:
         self._steps = steps = steps_of(model)
         self._weights = weights
         self._layout = layout = steps.layout
-        # Clipping produces float32 values, which half precision cannot represent.
+        # Gradients are not sent in half precision if they are clipped. Clipping produces float32 values, which half
+        # precision cannot represent exactly.
         self._narrows = "codec" not in options and options.get("clip_norm") is None
         tensors = layout.spec.tensors
         self._names = [[tensors[at].name for at in layout.tensors_in(block)] for block in range(layout.blocks)]
@@ -80,7 +82,8 @@ class WeightTransfer:
             if not now or now != checksum:
                 touched.update(self._names[block])
                 if now == 0 or (now is not None and block in self._checksums):
-                    # The block is changing. Download it with the next steps, which saves a separate pull.
+                    # This block was expected to stay frozen, but it is changing on the servers. Download it as part of
+                    # the next steps, so that it does not need a separate pull each time.
                     changes.unsettle(self._names[block])
         self._checksums = {block: checksum for block, checksum in reported.items() if checksum}
         self._copy(self._resting - touched)
