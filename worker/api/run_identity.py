@@ -151,10 +151,9 @@ class RunIdentity:
 
     @property
     def reopened(self) -> bool:
-        """Whether this thread has opened the run before, and the script now came with weights other than the run's
-        newest weights.
+        """Whether this thread has opened the run before, and opening it again has overwritten the script's weights.
 
-        Resuming overwrites the script's weights in that case.
+        That happens if the script's weights differed from the run's newest weights.
         """
         return self._earlier is not None and not self._is_current()
 

@@ -167,9 +167,9 @@ class Loader:
             await loader.load(grant.model, grant.epoch)
         values = RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, grant.model)
         for record in checkpoint.records:
-            # This record holds the state that all ranks share, which is stored in a separate model. Load that model
-            # before the main model opens, so that workers never find the main model without its shared state.
             if record.key == shared_state.KEY:
+                # This record holds the state that all ranks share, which is stored in a separate model. Load that model
+                # before the main model opens, so that workers never find the main model without its shared state.
                 store = shared_state.store_in(record, grant.model)
                 await self.run(store, store.spec.name, lambda _done, _total: None)
             else:
