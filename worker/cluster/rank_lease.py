@@ -1,7 +1,8 @@
 """Claims a worker's rank, renews its lease, and reclaims the rank if the lease expires and the rank is still free.
 
-Each claim gets a higher lease epoch. The view is the numbered record of which lease holds each rank. A push stream's
-first message (its hello) carries the epoch of the latest claim and the newest known view.
+Each claim of a rank gets a higher number, its lease epoch. The servers record which lease holds each rank. That record
+is called the view, and it is numbered too. When a worker opens a push stream, its first message (the hello) carries the
+epoch of its latest claim and the newest view number that it knows.
 
 A worker never takes a rank that another worker holds. If the metadata group (group 0) has no leader, renewals are
 simply retried, because the data groups keep working without it.
@@ -49,7 +50,8 @@ async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[
     """
     for attempt in range(1, CLAIMS_MAX + 1):
         async with catalogue.choosing_rank:
-            chosen = set(catalogue.chosen_ranks)  # The description may not yet show these as held.
+            # Ranks that other calls of this client are claiming may still look free in the description.
+            chosen = set(catalogue.chosen_ranks)
             described = await catalogue.describe_again(model)
         free = [one for one in described.ranks if not one.held and (model.model, one.rank) not in chosen]
         if not free:
@@ -121,8 +123,9 @@ class RankLease:
     async def reclaim(self, lease_epoch: int) -> None:
         """Claim the rank again after a server has reported that the lease with `lease_epoch` expired.
 
-        Raises RankTaken if the rank is held under a later claim, even by the same session. Otherwise, two processes
-        that share a session file would take the rank from each other forever.
+        Raises RankTaken if the rank has been claimed again in the meantime and is still held. This applies even if the
+        holder has the same session. Otherwise, two processes that share a session file would take the rank from each
+        other forever.
         """
         async with self._claiming:
             if self.lease_epoch != lease_epoch:

@@ -23,7 +23,7 @@ from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import to_error
 
 GATHER_WAIT_MS = 1000
-"""How long a leader waits before it reports which ranks are missing."""
+"""How long the leader waits for the values of all ranks in one gather request. It then reports the missing ranks."""
 
 
 class RankValueCalls:
@@ -73,13 +73,17 @@ class RankValueCalls:
         return record, [Record.from_proto(one) for one in answer.index]
 
     async def all(self, steps: tuple[int, ...]) -> tuple[Record, ...]:
-        """Return the newest record of every key and rank, as of that rank's entry in `steps`."""
+        """Return the newest record of every key and rank. The records of rank `r` are read as of step `steps[r]`."""
         _, index = await self.get(max(steps))
         found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in index if one.key != RUN_KEY]
         return tuple(record for record in found if record is not None)
 
     async def _as_rank(self, lease: RankLease | None, method: Method, request: Any, command: Any) -> Any:
-        """Make the call after setting the current lease epoch in `command`, which is a field of `request`."""
+        """Send `request` to the leader, and return the response.
+
+        `command` is the message inside `request` that carries the lease epoch. The epoch changes when the rank is
+        reclaimed, so it is set again before each attempt.
+        """
         while True:
             if lease is not None:
                 command.lease_epoch = lease.lease_epoch

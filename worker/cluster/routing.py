@@ -25,7 +25,7 @@ GROUPS_MAX = 65_536
 
 
 REPEAT_S = 600.0
-"""The interval at which the same warning is logged again. Every data group repeats its warnings in every step."""
+"""The minimum time before the same warning is logged again. Every data group repeats its warnings in every step."""
 
 log = logging.getLogger("paramserver")
 

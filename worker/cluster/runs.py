@@ -14,7 +14,8 @@ from paramserver.worker.errors import FailedPrecondition, NotFound
 async def fragments_of(catalogue: Catalogue, run: str) -> list[Description]:
     """Return the run's fragments in order, or an empty list. Call this only if no model has the name `run`."""
     found: list[Description] = []
-    # Older servers deny access to fragments if the access token is limited to the run's name.
+    # If the access token is limited to the run's name, older servers deny access to the run's fragments. Treat that
+    # like a fragment that does not exist.
     with contextlib.suppress(NotFound, FailedPrecondition):
         while len(name := fragment_name(run, len(found))) <= NAME_CHARACTERS_MAX:
             found.append(await catalogue.describe(name))

@@ -67,7 +67,7 @@ class Session:
     model: str = ""
     rank: int | None = None
     folders: tuple[str, ...] = ()
-    """The known ids of the cluster's data directories. They differ if the cluster is recreated."""
+    """The known ids of the nodes' data directories. A recreated cluster has new ids, which is how it is detected."""
     ranks: tuple[tuple[str, int], ...] = ()
     """Pairs of (digest of the model's name, rank), with the newest last. Digests keep the file small."""
 
@@ -101,7 +101,8 @@ def _digest(model: str) -> str:
 def default_path(cluster: str, model: str, rank: int) -> Path:
     """Return the default session file of `paramserver worker` for this cluster, model and rank."""
     state = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
-    # Replace characters that are unsafe in file names. The digest distinguishes names that become equal as a result.
+    # Replace characters that are unsafe in file names. Two model names can then become equal, so the file name also
+    # includes a digest of the original name.
     safe = re.sub(r"[^A-Za-z0-9_-]", "_", model)[:40]
     digest = hashlib.sha256(model.encode()).hexdigest()[:8]
     return Path(state).expanduser() / "paramserver" / f"{cluster[:12]}-{safe}-{digest}-rank{rank}.session"

@@ -25,7 +25,8 @@ T = TypeVar("T")
 SPAWN_HINT = 'start the child with multiprocessing.get_context("spawn"), or fork before the first connect()'
 _instances: weakref.WeakValueDictionary[int, Calls] = weakref.WeakValueDictionary()
 _processes: set[int] = set()
-"""The ids of the processes that have created a client. A forked child inherits this set, so it can include ancestors.
+"""The ids of the processes that have created a client. A forked child inherits this set, so any id other than its own
+belongs to an ancestor process.
 """
 
 

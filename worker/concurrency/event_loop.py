@@ -91,7 +91,8 @@ class LoopTask(concurrent.futures.Future[T]):
             self._task.cancel()
 
     def _ended(self, task: asyncio.Task[T]) -> None:
-        self._awaits.close()  # This coroutine was never awaited if the task was cancelled before it started.
+        # If the task was cancelled before it started, the inner coroutine was never awaited and must be closed.
+        self._awaits.close()
         if task.cancelled():
             self.set_exception(concurrent.futures.CancelledError())
         elif (error := task.exception()) is not None:
@@ -147,7 +148,11 @@ class LoopThread:
             function()
 
     def submit(self, coroutine: Coroutine[Any, Any, T], awaits: Coroutine[Any, Any, Any] | None = None) -> LoopTask[T]:
-        """Start `coroutine` on the loop. `awaits` is an inner coroutine that is closed if it is never awaited."""
+        """Start `coroutine` on the loop.
+
+        If `coroutine` wraps another coroutine, pass the inner one as `awaits`. It is then closed even if `coroutine`
+        never starts.
+        """
         job = LoopTask(self, coroutine, awaits or coroutine)
         if not self.call_soon(job.begin):
             coroutine.close()

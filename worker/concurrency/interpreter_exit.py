@@ -24,7 +24,10 @@ class Closable(Protocol):
 
 
 def close_at_end(client: Closable) -> Callable[[], None]:
-    """Close the client at exit, without keeping it alive until then. Return a function that cancels this."""
+    """Register the client to be closed at exit, and return a function that unregisters it.
+
+    The registration does not keep the client alive.
+    """
     reference = weakref.ref(client)
 
     def close() -> None:

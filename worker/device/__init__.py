@@ -60,7 +60,7 @@ class Device:
                 self.xp.cuda.Device(self.number).synchronize()
 
     def free(self) -> None:
-        """Free memory that the library keeps for later use."""
+        """Free the unused memory that CuPy caches in its memory pools."""
         if self.xp is not np:
             with guarded("freeing memory"):
                 self.xp.get_default_memory_pool().free_all_blocks()
@@ -101,7 +101,7 @@ def get(prefer: str = "auto") -> Device:
         return Device("cupy", gpu.cupy, gpu.name, gpu.number)
     if prefer == "cupy":
         raise InvalidArgument(f"device cupy: {gpu.why}", f"{gpu.hint}; or use --device numpy")
-    # If CuPy was never installed, NumPy is what the user expects.
+    # Report a problem only if CuPy is installed. Without CuPy, the user expects NumPy anyway.
     problem = f"{gpu.why}; {gpu.hint}" if gpu.installed else ""
     return Device("numpy", np, f"CPU, because no GPU is usable: {problem}" if problem else "CPU", problem=problem)
 

@@ -93,7 +93,9 @@ def _lacks_storage(tensor: Any) -> bool:
 def bytes_of(tensor: Any) -> Any:
     """Return a dense PyTorch tensor's bytes in logical order, as a flat uint8 tensor that may share its memory."""
     flat = tensor.detach().resolve_conj().resolve_neg().reshape(-1)
-    if flat.stride(0) != 1:  # `contiguous()` ignores the stride of a single element, but `view` does not.
+    # `view` below needs a stride of 1. `contiguous()` would not fix the stride of a one-element tensor, so copy the
+    # tensor instead.
+    if flat.stride(0) != 1:
         flat = flat.new_empty(flat.shape).copy_(flat)
     return flat.view(sys.modules["torch"].uint8)
 
@@ -158,7 +160,8 @@ def _unreadable(name: str, value: Any, error: Exception) -> InvalidArgument:
 
 def widened(bits: npt.NDArray[np.uint16]) -> npt.NDArray[np.float32]:
     """Convert raw bfloat16 bits to float32 values."""
-    words = np.asarray(bits.astype(np.uint32) << np.uint32(16))  # The shift turns a 0-d array into a scalar.
+    # Shifting a 0-d array gives a scalar, so `asarray` turns the result back into an array.
+    words = np.asarray(bits.astype(np.uint32) << np.uint32(16))
     return words.view(np.float32)
 
 
@@ -244,7 +247,7 @@ def on_cuda(value: Any) -> bool:
     """Return whether `value` supports DLPack and is on a CUDA device."""
     try:
         return hasattr(value, "__dlpack_device__") and _device(value)[0] == CUDA
-    except Exception:  # The tensor has no memory. Reading it later raises a clearer error.
+    except Exception:  # A tensor without memory can raise here. Reading it later raises a clearer error.
         return False
 
 

@@ -29,9 +29,11 @@ class TensorGroup(Protocol):
     def gather(self, arrays: Sequence[Array], flat: Array, factor: float, limit: int, first: Array) -> None:
         """Queue a kernel that converts each array to float32, multiplies it by `factor`, and writes it into `flat`.
 
-        The arrays must be contiguous, have a type in `kernels.KINDS`, and stay alive until `wait`. The kernel also
-        detects overflow. `limit` is the bit pattern of a float32 magnitude. If an element reaches that magnitude and
-        its index in `flat` is below `first[0]`, the kernel stores the index in `first[0]`.
+        The arrays must be contiguous, have a type in `kernels.KINDS`, and stay alive until `wait`.
+
+        The kernel also finds the first element that overflows. An element overflows if its magnitude is at least
+        `limit`, which is given as a float32 bit pattern. The kernel stores that element's index in `flat` in
+        `first[0]`, unless `first[0]` already holds a lower index.
         """
 
     def scatter(self, flat: Array, arrays: Sequence[Array]) -> None:

@@ -53,7 +53,8 @@ class Cuda:
             memory = cuda.PinnedMemory(size, cuda.runtime.hostAllocPortable)
         array: HostArray = np.ndarray(elements, dtype, buffer=cuda.PinnedMemoryPointer(memory, 0))
         array.fill(0)
-        # The memory is freed with the array, so first wait for copies that still use it.
+        # The memory is freed when the array is garbage-collected. Queued copies may still use it at that point, so the
+        # finalizer waits for them.
         weakref.finalize(array, _drain, self._device, self.work, self.copies).atexit = False
         return array
 
@@ -110,7 +111,7 @@ class Cuda:
         then.wait_event(event)  # CUDA keeps the event alive until it fires, even if Python drops it.
 
     def mark(self, stream: Stream) -> Any:
-        """Record an event on `stream`. Its `synchronize` sleeps instead of spinning."""
+        """Record an event on `stream` and return it. A thread that waits for this event sleeps instead of spinning."""
         event = self._cupy.cuda.Event(block=True, disable_timing=True)
         event.record(stream)
         return event
@@ -154,8 +155,9 @@ class Cuda:
             self._order(self.copies, self.work)
 
     def table(self, host: HostArray, array: Array) -> Any:
-        """Upload a small array that a kernel needs at once, using the work stream. Return an event after which `host`
-        may be overwritten.
+        """Upload `host` into `array` on the work stream. Use this for a small array that the next kernel needs.
+
+        Return an event that marks the end of the upload. After that event, `host` may be overwritten.
         """
         with self._doing("copying a table"):
             array.set(host, stream=self.work)

@@ -62,7 +62,7 @@ class DlpackWrapper:
         capsule = self._value.__dlpack__(**options)
         tensor = _tensor(capsule)
         if tensor is not None and not tensor.data and _has_elements(tensor):
-            # NumPy would allocate an uninitialized array in its place.
+            # The tensor has elements, but its data pointer is null. NumPy would import it as an uninitialized array.
             raise BufferError("it has elements but exports no memory")
         if tensor is not None and (tensor.code, tensor.bits) == (_BFLOAT, 16):
             self.bfloat16 = True

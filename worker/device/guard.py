@@ -27,7 +27,9 @@ _MEMORY_NAMES = re.compile(r"_ALLOC(ATION)?_FAILED|_OUT_OF_MEMORY|_INSUFFICIENT_
 """Matches out-of-memory messages of cuBLAS, cuSOLVER, cuSPARSE, cuFFT, cuRAND and NVRTC, whose status codes differ."""
 _COMPILER = frozenset({"CompileException", "NVCCException", "JitifyException", "NVRTCError"})
 _MISSING = re.compile(r"\blib(cu|nv)\w+\.so|Failed to find CUDA headers")
-"""CuPy raises ImportError without cuBLAS, and RuntimeError without NVRTC or the headers."""
+"""Matches errors about a missing part of CUDA. CuPy reports these with built-in exception types: ImportError if cuBLAS
+is missing, and RuntimeError if NVRTC or the headers are missing.
+"""
 LIBRARIES = "install the CUDA libraries for CuPy: pip install 'paramserver[gpu]'"
 DRIVER = "install or update NVIDIA's driver, or install CuPy for the CUDA version that nvidia-smi reports"
 REPAIRS = {

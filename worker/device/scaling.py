@@ -47,7 +47,10 @@ class LossScale:
         self._finite = 0
 
     def update(self, skipped: bool) -> None:
-        """Record a step, and whether it was `skipped` as not finite. `Link` calls this method, which never raises."""
+        """Adjust the scale after a step. `skipped` is true if the step was skipped because a gradient was not finite.
+
+        `Link` calls this method, which never raises.
+        """
         if skipped:
             self.value = max(self._least, self.value / 2)
             self._finite = 0

@@ -38,7 +38,7 @@ class Spread:
         """
         for start in range(0, self._elements, PIECE_ELEMENTS):
             stop = min(start + PIECE_ELEMENTS, self._elements)
-            # This overlaps with the upload of the previous piece.
+            # Uploads are asynchronous, so this copy runs while the previous piece is still being uploaded.
             np.copyto(self._host[start:stop], weights[start:stop])
             self._backend.upload(self._host, self._flat, start, stop)
         self._group.scatter(self._flat, arrays)

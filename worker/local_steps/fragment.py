@@ -42,9 +42,9 @@ class Fragment:
         self.round = 0
         """The round of the weights that the local steps started from."""
         self.steps = 0
-        """The number of local steps that no round has counted yet."""
+        """The number of local steps whose changes have not yet been included in a round."""
         self.sent_steps = 0
-        """How many of `steps` the exchange in flight contributes, or 0 if no exchange is in flight."""
+        """The number of local steps that the exchange in flight covers, or 0 if no exchange is in flight."""
         self.age = 0
         """The number of local steps since the last exchange began."""
         self.overdue = False
@@ -105,8 +105,8 @@ class Fragment:
                 moved[stored] = np.subtract(self._base[stored], local, out=self._room_for(stored, local))
         buffers = {stored: self._replica.read(name) for stored, name in self.buffers.items()}
         for stored, values in buffers.items():
-            # A mask may validly hold infinities. A value that was finite before the local steps has overflowed, so mark
-            # it as NaN.
+            # A buffer such as a mask may validly hold infinities, so an infinity alone is not an error. But if a value
+            # was finite before the local steps and is infinite now, it has overflowed. Mark such a value as NaN.
             if values.dtype.kind == "f":
                 values[np.isinf(values) & np.isfinite(self._base[stored])] = np.nan
             elif stored.endswith("num_batches_tracked"):
@@ -127,7 +127,10 @@ class Fragment:
             self._future = components(self.model).rounds.sit_out(EXCHANGE_S_MAX)
 
     def count_processes(self, open_again: Callable[[str], Model]) -> bool:
-        """Return whether extra processes were added as members of the round. A single process adds none."""
+        """Make each process of a group a member of the round if necessary, and return whether members were added.
+
+        Only `SharedFragment` does this. A single process has no other processes to add.
+        """
         return False
 
     def outcome(self, seconds: float) -> dict[str, Any]:
@@ -155,8 +158,8 @@ class Fragment:
         except (errors.InvalidArgument, errors.FailedPrecondition):
             if self._rejected is None:
                 raise
-            # This worker asked to sit out the round, and an older server rejects that request. Fetch the newest weights
-            # instead.
+            # The contribution was not finite, so this worker asked to sit out the round. An older server rejects that
+            # request. Fetch the newest weights instead.
             self._received = weights = components(self.model).rounds.pull_newest(None)
             return {"round": weights.version, "counted": False, "excluded": True}
         self._received = done.weights

@@ -110,7 +110,9 @@ def check_frozen(run: str, first: ModelSpec, mark: str, frozen: Sequence[str]) -
 def explaining_frozen(run: str, mark: str, frozen: Sequence[str]) -> Iterator[None]:
     """Turn a SpecMismatch into the error of `check_frozen` if the frozen parameters differ.
 
-    Such a mismatch occurs when another worker has just created the run.
+    Another worker may have created the run just after this worker looked for it. If the two workers have different
+    frozen parameters, opening the model fails with SpecMismatch, because the digest of those parameters is part of the
+    spec.
     """
     try:
         yield

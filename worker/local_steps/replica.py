@@ -53,4 +53,7 @@ class Divisible(LocalModel, Protocol):
     """A replica that is shared by a process group. All processes must make the same calls in the same order."""
 
     def parts(self, share: Share, names: Mapping[str, str]) -> TensorAccess:
-        """Return access to this process's flat part of each tensor. `names` maps server names to replica names."""
+        """Return an accessor that reads and writes only this process's part of each tensor, as a flat array.
+
+        `names` maps the tensor names on the servers to the names in the replica.
+        """

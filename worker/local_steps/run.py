@@ -52,7 +52,10 @@ _joined: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
 
 
 class CountsProcesses(Exception):
-    """An older release created the run from DDP modules, so its `min_workers` counts processes, not groups."""
+    """Raised when the run was created from DDP modules by an older release.
+
+    In such a run, `min_workers` counts individual processes instead of process groups.
+    """
 
 
 class DiLoCoRun:
@@ -159,7 +162,11 @@ class DiLoCoRun:
         return fragment
 
     def _weights_digest(self) -> bytes:
-        """Return a digest of the three smallest matrices. They are cheap for a process group to gather."""
+        """Return a digest that identifies the replica's current weights.
+
+        It covers only the three smallest matrices of the first fragment, because a process group can gather those
+        cheaply.
+        """
         shapes = {name: self._replica.entries[name].shape for name in self._fragments[0].parameters.values()}
         names = sorted(shapes, key=lambda name: (len(shapes[name]) < 2, np.prod(shapes[name])))
         return digest([self._replica.fingerprint(name) for name in names[:3]])
@@ -325,7 +332,9 @@ class DiLoCoRun:
             if self._identity is not None:
                 self._identity.stepped()
             if fragment.overdue and realign:
-                self.global_step = due  # the other workers also count from the end of this round
+                # The other workers start counting their local steps at the end of this round. This worker kept stepping
+                # while the exchange was overdue, so move it back to the same position.
+                self.global_step = due
         else:
             self._late(fragment, sent_steps)
         return None
@@ -379,7 +388,7 @@ class DiLoCoRun:
     # --- shutdown
 
     def drain(self) -> None:
-        """Finish the exchanges in flight, except those whose round has too few workers left."""
+        """Wait for the exchanges in flight. Give up on an overdue one if its round has too few workers left."""
         for fragment in self._fragments:
             while fragment.sent_steps:
                 if fragment.overdue and fragment.is_deserted():

@@ -69,9 +69,11 @@ class SharedFragment(Fragment):
             self._rounds.sit_out(EXCHANGE_S_MAX)
 
     def count_processes(self, open_again: Callable[[str], Model]) -> bool:
-        """If the round has too few members, send a copy of the contribution for each other process of the group.
+        """If the round has too few members, make every process of the group count as a member.
 
-        This imitates release 0.1.0, where every process was a member. Return whether copies were needed.
+        The group normally counts as one member, but in release 0.1.0 every process was a member. To imitate that, this
+        method joins once more for each other process and sends a copy of the contribution. Return whether it added
+        members.
         """
         group = self._connections.group
         if self._repeats or not self.is_deserted():

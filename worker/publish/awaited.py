@@ -165,7 +165,8 @@ class Subscriber:
                     if end is not None and time.monotonic() >= end:
                         raise
                 except Cancelled:
-                    reader._calls.check()  # Closing the client cancels a pull in flight.
+                    # Closing the client cancels a pull in flight. In that case, raise Closed instead of Cancelled.
+                    reader._calls.check()
                     raise
             yield reader._core.deliver(found)
 
@@ -175,7 +176,11 @@ class Subscriber:
 
 
 async def _awaited(waiting: Waiting[T]) -> T:
-    """Run a `Waiting` generator to completion on the current event loop, and return its result."""
+    """Run a `Waiting` generator to completion on the current event loop, and return its result.
+
+    The generator yields what it needs to wait for: a future, a number of seconds, or a blocking function. This function
+    does the waiting, and passes the result or the error back into the generator.
+    """
     answer: Callable[[], Any] = partial(next, waiting)
     while True:
         try:

@@ -136,7 +136,7 @@ def _sharded(index: Path, report: Report) -> Mapping[str, Any]:
         for name in shard:
             if found.setdefault(name, file) != file:
                 raise CheckpointError(f"tensor {name!r} is in both {found[name]} and {file}", "save the model again")
-        # NumPy has no bfloat16: only `NamedTensors` keeps the stored types.
+        # Convert each shard to `NamedTensors`, which keeps the stored types. NumPy arrays cannot hold bfloat16.
         shards.append(shard if isinstance(shard, NamedTensors) else _contents(shard))
     for name, file in places.items():
         if found.get(name) != file:
@@ -231,7 +231,8 @@ def _state_dict(path: Path, key: str | None, report: Report) -> dict[str, Any]:
         raise CheckpointError(f"{str(path)!r} contains no state dict", save_again)
     nested = [one for one in choices if one]
     if key is None:
-        # The top level of a training checkpoint can hold single tensors, too, such as the loss.
+        # No key was given, so guess which mapping is the state dict. The top level is not always the right choice,
+        # because a training checkpoint can store single tensors there, such as the loss.
         usual = [one for one in nested if all(word in STATE_DICT_KEYS for word in one.split("."))]
         likely = usual or [one for one in choices if one or any(map(_is_parameter, choices[one].items()))] or [""]
         key = likely[0] if len(likely) == 1 else None

@@ -41,7 +41,7 @@ VALUES, SCALE, MASK = ":values", ":scale", ":mask"
 INT8_MAX = 127
 
 Stored: TypeAlias = dict[str, tuple[str, Array]]
-"""Maps each tensor name to its safetensors type and its array. This is the input of `written`."""
+"""Maps each tensor name to its safetensors type and its array. `contents.written` serializes such a mapping."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,10 +205,11 @@ def _pieces(name: str, kind: str, values: Array, zeroed: Array | None, dtype: st
 
 
 def _smallest(source: NamedTensors, names: Sequence[str], fraction: float) -> dict[str, Array]:
-    """Return a flat mask per tensor that marks the elements with the smallest magnitudes across all these tensors.
+    """Choose the elements to prune, and return a flat mask for each tensor.
 
-    A threshold per tensor would cost far more accuracy, mostly in the small first layer. Among equal magnitudes,
-    earlier elements are chosen first, so that exports are reproducible.
+    The elements with the smallest magnitudes are chosen across all these tensors together. A separate threshold per
+    tensor would cost far more accuracy, mostly in the small first layer. Among equal magnitudes, earlier elements are
+    chosen first, so that exports are reproducible.
     """
     ends = np.cumsum([0, *(math.prod(source.tensors[name][1]) for name in names)])
     if not (count := round(fraction * int(ends[-1]))):
@@ -223,9 +224,11 @@ def _smallest(source: NamedTensors, names: Sequence[str], fraction: float) -> di
 def _quantized(name: str, values: Array) -> tuple[Array, Array]:
     """Quantize symmetrically to int8 with one scale per channel. Return the integers and a broadcastable scale.
 
-    PyTorch has output channels on the first axis, and JAX and Keras on the last, so both axes are tried. The cost of an
-    axis is its mean squared scale, which is proportional to the squared error. Storing the scales also takes space, so
-    the cost is multiplied by 4 for each bit per element that they add.
+    PyTorch has output channels on the first axis, and JAX and Keras on the last. Both axes are tried, and the one with
+    the lower cost is used. The cost of an axis is its mean squared scale, which is proportional to the squared error.
+
+    The scales also take space in the file. Their size is measured in bits per tensor element, and each such bit
+    multiplies the cost by 4.
     """
     sizes, axes = np.abs(values), tuple(range(values.ndim))
     choices = [sizes.max(axis=others, keepdims=True).astype(np.float64) for others in (axes[1:], axes[:-1])]

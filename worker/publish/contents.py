@@ -75,11 +75,11 @@ FLOATS = ("F64", "F32", "F16", BF16)
 ROUNDED = {None: None, "fp32": "F32", "bf16": BF16, "fp16": "F16"}
 """Maps a publisher's `dtype` option to the safetensors type that floats are rounded to. None keeps their types."""
 LOOKED_AT = 1021
-"""The stride at which `_mostly_new` samples bytes. It is odd, so that the sample covers every byte position of a
-number.
+"""`_mostly_new` samples one byte out of this many. The stride is odd, so that the sample does not always hit the same
+byte of a multi-byte number.
 """
 BESIDE_FROM = 8 << 20
-"""Versions of at least this many bytes are compared on two threads."""
+"""If a version has at least this many bytes, two threads share the work of comparing it with the previous version."""
 
 
 def packed(
@@ -154,7 +154,8 @@ def _changes(flat: Flat, places: Sequence[tuple[int, Array]]) -> DeltaBuilder:
             changes.put(start, np.ascontiguousarray(array).reshape(-1).view(np.uint8))
         return changes
 
-    # Split the work at a 2-byte boundary, so that the two threads never write to the same word.
+    # Deltas compare 2-byte words. Split the work at a word boundary, so that the two threads never write to the same
+    # word.
     half = next((at for at, (start, _) in enumerate(places) if start * 2 >= flat.nbytes and start % WORD_BYTES == 0), 0)
     if not half or flat.nbytes < BESIDE_FROM:
         return put(places)
@@ -209,7 +210,10 @@ def _checked_name(name: object) -> str:
 
 
 def _typed(name: str, array: Array, bits: str, dtype: str | None, non_finite: NonFinite) -> tuple[str, Array]:
-    """Round and check one tensor, and return its safetensors type and array. The inputs come from `_bits_of`."""
+    """Round and check one tensor, and return its safetensors type and array.
+
+    `array` and `bits` are the two results of `_bits_of`.
+    """
     array = array.astype(array.dtype.newbyteorder("<"), copy=False)
     kind = bits or TYPE_NAMES.get(array.dtype)
     if kind is None:

@@ -33,7 +33,9 @@ _HEAD = struct.Struct("<QQQ")
 _LONG = -128
 _MORE = 255
 _PIECE = 1 << 19
-"""The number of words that are compared and copied at a time. With fewer, two threads mostly wait for the GIL."""
+"""The number of words that are compared and copied at a time. Two threads may build a delta together, and with smaller
+pieces they would mostly wait for the GIL.
+"""
 WORTH = 0.6
 """A delta is sent only if it is smaller than this fraction of the full version."""
 
@@ -103,7 +105,9 @@ class DeltaBuilder:
         changed = np.concatenate([np.full(1, -1, self._place_type), *self._changed])
         differences = np.concatenate([np.empty(0, _WORD), *self._differences])
         gaps, changed = np.diff(changed), changed[1:]
-        if changed.size and gaps.min() < 1:  # Two tensors share a word, and both changed it.
+        # A word can span the end of one tensor and the start of the next. If both tensors changed that word, it was
+        # recorded twice, so add up its two differences.
+        if changed.size and gaps.min() < 1:
             changed, place = np.unique(changed, return_inverse=True)
             summed = np.zeros(changed.size, _WORD)
             np.add.at(summed, place, differences)

@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 LATEST, WEIGHTS, ABOUT = "latest", "model.safetensors", "version.json"
 UNFINISHED = ".unfinished"
 OF_WEIGHTS = (".safetensors", *TORCH, INDEX, ".h5", ".msgpack", ".gguf", ".onnx", ".ot", ".tflite")
-"""The suffixes of weights files and their indexes. Such files are not copied, because the published weights replace
-them.
+"""The suffixes of weights files and their indexes. When a model's other files are copied into a version's directory,
+files with these suffixes are skipped, because the published weights replace them.
 """
 _VERSION = re.compile(r"\d+-\d+(-[0-9a-f]{8})?")
 
@@ -121,14 +121,16 @@ class ExportDirectory:
     def put(self, weights: Weights) -> Path:
         """Write a version, point `latest` to it, and return its directory. Raises CheckpointError."""
         place = self._folder / f"{weights.epoch}-{weights.version}"
-        # The existing directory holds other weights, from a name that was since deleted or from another cluster.
+        # A directory with this epoch and version may already hold different weights. They come from another cluster, or
+        # from a published name that has since been deleted. In that case, use a different directory name.
         if place.exists() and not self._holds(place, weights):
             place = self._folder / f"{place.name}-{weights.digest[:8]}"
         try:
             pieces = safetensors_file(weights._contents, unwrap=any(one.name == CONFIG for one in self._beside))
             if not self._holds(place, weights):
                 self._write(place, weights, pieces)
-            elif not _begins_with(place / WEIGHTS, pieces[0]):  # written by an older release, or with other options
+            # The weights are the same but the header differs, because an older release or other options wrote the file.
+            elif not _begins_with(place / WEIGHTS, pieces[0]):
                 _replace(place / WEIGHTS, *pieces)
             for file in self._beside:
                 if not (place / file.name).exists():

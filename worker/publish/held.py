@@ -21,8 +21,8 @@ from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.deltas import Delta
 
 _OURS = 2
-"""The reference count of an array that no caller holds. Our attribute and the argument of `getrefcount` count once
-each.
+"""The value of `sys.getrefcount` for an array that no caller holds. One reference is the cache's own attribute, and the
+other is the argument of `getrefcount`.
 """
 
 
@@ -86,7 +86,8 @@ class VersionCache:
             last, before = self._flat, self._before
             if last is None or before is None or not before.deltas or sys.getrefcount(before.flat) > _OURS:
                 return
-            self._before = None  # A concurrent call then allocates new memory.
+            # Take the spare away while it is being updated. A concurrent call then allocates new memory instead.
+            self._before = None
         for delta in before.deltas:
             delta.apply(before.flat)
         with self._taking:

@@ -59,7 +59,7 @@ class PartPublishing:
     async def open(self) -> None:
         await self._own.open()
         if self._whole is not None:
-            # Release the leases on failure, or they would block other publishers.
+            # If a later step fails, release the leases that were already taken. They would block other publishers.
             async with contextlib.AsyncExitStack() as on_error:
                 on_error.push_async_callback(self._own.close)
                 await self._whole.open()
@@ -70,8 +70,9 @@ class PartPublishing:
     async def _discard_leftovers(self) -> None:
         """Discard the parts that are not visible yet.
 
-        A server may be too old to support discarding. In that case, raise FailedPrecondition if a part is left over and
-        its publisher has exited.
+        A server may be too old to support discarding. In that case, look for parts that are newer than the visible
+        version. Raise FailedPrecondition if the publisher of such a part has exited, and only log a warning if it still
+        holds its lease.
         """
         try:
             await self._own.discard_parts()
@@ -87,7 +88,8 @@ class PartPublishing:
                     f"part {part} of version {version} of {self.name!r} may be from an earlier run, and cannot be "
                     "discarded while a server is unreachable or runs an older version"
                 )
-                if held:  # usually a process of this run that started earlier
+                # The part's publisher is still running. It usually belongs to this run and just started earlier.
+                if held:
                     log.warning("%s", cause)
                     continue
                 name = shlex.quote(self.name)
@@ -115,7 +117,8 @@ class PartPublishing:
                 raise
             except _Discarded:
                 pass
-            # Reacquiring a lease deletes any upload in progress, so retry in that case.
+            # If a lease expired and was taken again during the attempt, the upload in progress was deleted. Retry only
+            # in that case.
             except (FailedPrecondition, NotFound):
                 if self._lease_epochs() == leases:
                     raise
@@ -126,9 +129,10 @@ class PartPublishing:
         return [one.lease_epoch for one in (self._own, self._whole) if one is not None]
 
     async def _outwait_leftover(self, version: int, rollbacks: int) -> None:
-        """Wait until no leftover version of this part blocks `version`.
+        """Wait until no leftover version of this part prevents publishing `version`.
 
-        An earlier process may have left such a version. The publisher of part 0 either discards it or makes it visible.
+        An earlier process may have uploaded this part with the same or a higher version number, which never became
+        visible. The publisher of part 0 will either discard that version or make it visible.
         """
         look_s = LOOK_S
         while (own := await self._own.go_on(rollbacks)) and own[-1].version >= version:
@@ -187,7 +191,7 @@ class PartPublishing:
                 raise _Discarded
 
     async def _check_names(self, version: int) -> None:
-        """Raise InvalidArgument if a tensor is in two parts."""
+        """Raise InvalidArgument if the same tensor name occurs in two parts."""
         places: dict[str, int] = {}
         for part in range(self._parts):
             weights = await VersionReader(self._to, part_name(self.name, part)).pull(version, 0, NOTHING)

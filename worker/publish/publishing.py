@@ -83,7 +83,7 @@ class Retention:
 
 
 class Publishing:
-    """The publisher of one name, on an event loop."""
+    """Publishes the versions of one name. All methods run on an event loop."""
 
     def __init__(self, to: PublishingContext, name: str, keep: Retention) -> None:
         self.name = name
@@ -96,17 +96,22 @@ class Publishing:
         self._model: Description
         self._lease: RankLease
         self.rollbacks = 0
-        """The servers' rollback count, as this publisher last acknowledged it."""
+        """The number of rollbacks of this name that this publisher knows about. If the servers report another number, a
+        different publisher has rolled back.
+        """
         self._last: Packed | None = None
         """The bytes from the last call to `publish`, even if it failed. The next version overwrites them."""
         self._published: tuple[int, tuple[PublishedVersion, ...]] | None = None
-        """The lease epoch and the kept versions after this publisher's last command.
+        """A cache of the versions that the servers keep, with the lease epoch under which it was filled.
 
-        While that lease is held, no other client can change the versions. None means that the servers must be asked.
+        While this publisher holds that lease, no other client can change the versions, so the cache stays valid. None
+        means that the servers must be asked.
         """
         self._ahead: PreparedBuffer | None = None
         self._later: tuple[int, PreparedBuffer] | None = None
-        """The number of a version that was published as a delta, and the background upload of its full copy."""
+        """Some versions that were published as a delta are also uploaded in full, in the background. This holds the
+        version number and the upload, or None if there is no such upload.
+        """
 
     async def open(self) -> None:
         """Take the lease. Raises RankTaken, SpecMismatch."""
@@ -150,7 +155,8 @@ class Publishing:
         """Publish a version.
 
         `packing(previous)` returns the bytes, and may reuse the memory of the previous version. `parts` is the number
-        of parts, or 0 for an undivided version. See `_under_lease` for `only_under`.
+        of parts, or 0 for an undivided version. If `only_under` is not 0, the version is published only under that
+        lease epoch.
         """
         async with self._turn:
             self._check_lease()
@@ -182,8 +188,9 @@ class Publishing:
                 "publish a higher version, or call rollback(to=) first",
             )
         self._published = lease_epoch, await self._send(contents, version, parts, published, lease_epoch)
-        # Compute the version's epoch as the metadata group does. The publish command checked our lease, so no other
-        # version was published between `head` and this one.
+        # The command did not need to report the version's epoch, because we can compute it as the metadata group does.
+        # `head` is certain to be the previous version: the command checked our lease, so no other client published in
+        # between.
         new_layout = head is not None and head.layout != contents.layout
         epoch = head.epoch + new_layout if head is not None else 1
         return Published(version, epoch, contents.named.hex(), contents.size, new_layout)
@@ -191,8 +198,9 @@ class Publishing:
     async def go_on(self, rollbacks: int) -> tuple[PublishedVersion, ...]:
         """Return the versions that the servers keep.
 
-        Raises FailedPrecondition if their rollback count differs from `rollbacks`, because this publisher's next
-        version would then build on deleted versions.
+        `rollbacks` is the number of rollbacks that the caller knows about. If the servers report another number, a
+        different publisher has rolled back. This method then raises FailedPrecondition, because our next version would
+        build on deleted versions.
         """
         now = await self._to.catalogue.describe_again(self._model)
         if now.rollbacks != rollbacks:
@@ -305,7 +313,10 @@ class Publishing:
         return described.published
 
     def _half_way(self, published: tuple[PublishedVersion, ...]) -> bool:
-        """Return whether a full version is due, because the chain of deltas has reached half its limit."""
+        """Return whether it is time to upload a full version in the background.
+
+        That is the case when the deltas since the last full version have reached half of their limit on count or size.
+        """
         base = rests_on(published, len(published) - 1) or 0
         deltas = [one.delta_size for one in published[base + 1 :]]
         return len(deltas) * 2 >= self._keep.deltas or sum(deltas) * 2 >= WORTH * published[base].size
@@ -336,7 +347,10 @@ class Publishing:
         )
 
     async def _place(self, name: str, version: int, elements: int) -> Staging:
-        """Return a staging model for `elements`. Use the prepared one if it fits, and create one otherwise."""
+        """Return a staging model with room for `elements`.
+
+        Use the staging model that was created in advance if its size fits. Otherwise, create a new one.
+        """
         ahead, self._ahead = self._ahead, None
         place = await ahead.take() if ahead is not None else None
         if place is not None and elements <= place.elements <= elements * ROOM * ROOM and not place.broken:

@@ -25,7 +25,7 @@ def gathered(weights: Mapping[str, Any], group: WorkerGroup) -> Mapping[str, Any
         return weights
     from paramserver.worker.adapters.pytorch.process_group import TorchGroup, check_supported, is_sharded
 
-    # Inspect only a dict, because other mappings may load their values from a file.
+    # Look for DTensors only in a dict. Other mappings may load each value from a file when it is accessed.
     sharded = {name: one for name, one in weights.items() if is_sharded(one)} if isinstance(weights, dict) else {}
     processes = group if isinstance(group, TorchGroup) else TorchGroup(None)
 

@@ -28,7 +28,9 @@ RENEWALS_A_LEASE = 4
 SMALLEST_LEASE_MS = 100
 GIVE_UP_S = 5.0
 ROOM = 1.25
-"""The staging model that is prepared for the next delta is this many times as large as the last delta."""
+"""The staging model for the next delta is created before that delta's size is known. It gets the size of the last
+delta, multiplied by this factor.
+"""
 
 
 class Staging:
@@ -115,7 +117,9 @@ class PreparedBuffer:
                 made.connect()
             else:
                 await with_background(made.send(filled), made.keep())
-        except ParameterServerError:  # The publisher then creates its own staging model, and sees the error.
+        # Do not report the error here. The publisher will try to create a staging model itself, and will see the error
+        # then.
+        except ParameterServerError:
             self._made.set_result(None)
             if made is not None:
                 await made.give_up()

@@ -75,7 +75,9 @@ LOOK_S_MAX = 1.0
 IDLE_S = 0.1
 """After this long without a new version, a reader prepares its buffer for the next one."""
 HOLD_S = 0.5
-"""How often a reader asks the servers to keep the version that it is reading. Each request lasts for two seconds."""
+"""How often a reader asks the servers to keep the version that it is reading. After each request, the servers keep the
+version for two seconds.
+"""
 NOTHING = (0, 0)
 """A value below every real (epoch, version)."""
 
@@ -102,9 +104,11 @@ class VersionReader:
         self._to = to
         self._held = VersionCache()
         self._turn = asyncio.Lock()
-        """Serializes reads into `_held`, which can return only the most recently read version."""
+        """Allows only one read at a time, because the cache `_held` can return only the version that was read last."""
         self._taking = threading.Lock()
-        """Protects `_held` for the steps of a trained model, which arrive on the callers' threads."""
+        """Protects `_held` when reading a trained model. Its steps are put into the cache on the callers' threads, not
+        on the event loop.
+        """
         self.deltas = 0
         """The number of versions that arrived as deltas."""
         self.received = 0
@@ -114,7 +118,9 @@ class VersionReader:
         self._model = 0
         """The model's id in the most recent response."""
         self._known: dict[int, Description] = {}
-        """The internal models that store the newest version, by id. The servers currently keep them for this reader."""
+        """The descriptions of the internal models that store the newest version, by id. The servers are already keeping
+        these models for this reader, so it can download them without asking first.
+        """
         self._parts: list[VersionReader] = []
 
     def why(self) -> str:
@@ -154,8 +160,9 @@ class VersionReader:
                     continue
                 described, models = fragments[0], [one.spec.name for one in fragments]
             self.models = models
-            # A new model id usually means that the name was recreated. Loading a checkpoint also changes the id, but it
-            # raises the generation, so versions stay ordered.
+            # A new model id usually means that the name was deleted and recreated, which restarts the versions. Loading
+            # a checkpoint also changes the id. But a load raises the generation, which serves as the epoch, so the
+            # versions keep their order.
             loaded = described.spec.mode is not Mode.PUBLISHED and described.generation > self.seen[0]
             if self._model not in (0, described.model) and not loaded:
                 newer_than = self.seen = NOTHING  # The name was deleted and recreated, so versions restart.
@@ -300,7 +307,8 @@ class VersionReader:
         try:
             await all_of(read(at) for at in range(len(digests)))
         except Gone:
-            # The parts were rolled back. Their list under the main name will be rolled back shortly.
+            # The parts have been rolled back, but the main name still lists them. It will be rolled back shortly, so
+            # pause before the caller tries again.
             await asyncio.sleep(LOOK_S)
             raise
         contents = NamedTensors.joined([found[at]._contents for at in range(len(digests))])
@@ -334,7 +342,9 @@ class VersionReader:
             unknown=lambda: to.catalogue.check_exists(model),
         )
         self._problems = puller.problems
-        joins = not self._held.named  # A new reader has lower priority than readers that already follow.
+        # A reader with nothing cached has just started. Its download gets a lower priority than those of readers that
+        # are already following.
+        joins = not self._held.named
         await puller.pull(PullTarget(patient=joins), flat)
         self.received += flat.nbytes
         return flat
@@ -555,7 +565,9 @@ class Subscriber:
             try:
                 found, tables = yield from look()
             except DeadlineExceeded:
-                if pause < end - now:  # The last attempt has no time left, so its timeout is not the real cause.
+                # If the pause used up the remaining time, this attempt was bound to time out. Ignore its error, so that
+                # the next iteration reports the real cause: there is no newer step.
+                if pause < end - now:
                     raise
         weights: Weights = yield partial(self._core.trained, found)
         weights.tables.update(tables)
@@ -583,8 +595,9 @@ class Subscriber:
                 if version is not None:
                     raise
                 if (yield from self._newest_step(end)) != (generation, newest):
-                    return []  # the run has moved on
-                # This fragment is several rounds ahead, which happens while another fragment waits for a worker.
+                    return []  # The run has completed a newer round in the meantime, so the caller must try again.
+                # This fragment is so far ahead that it no longer keeps the round. That happens while another fragment
+                # waits for a worker. Read this fragment's newest round instead.
                 found.append((yield from self._of_model(name, partial(pull, None), end)))
         return found
 

@@ -47,7 +47,9 @@ class TableFollowing:
             raise InvalidArgument(f"refresh_interval {refresh_s!r}", "expected a finite number of seconds, at least 0")
         self._to, self._cache_rows, self._refresh_s, self._copies = to, cache_rows, refresh_s, copies
         self._model: Model | None = None
-        """The handle that `_tables` belong to. A model that is loaded or created again gets another handle."""
+        """The model handle that `_tables` were read from. If the model is loaded from a checkpoint or recreated, the
+        subscriber opens a new handle, and the tables must be read again.
+        """
         self._tables: Mapping[str, TableReader] = {}
         self._step: int | None = None
         """The step at which the copies were last updated."""
@@ -115,7 +117,7 @@ class TableFollowing:
             try:
                 if since is not None:
                     return await after(before[spec.name], since)
-            except Gone:  # the servers no longer know all evictions since that step
+            except Gone:  # The servers no longer know all evictions since that step, so read the whole table instead.
                 pass
             return await after(TableCopy(spec), None)
 

@@ -118,7 +118,10 @@ class CachedTable(TableReader):
 
 
 class _Layer(NamedTuple):
-    """The row changes of several consecutive steps. An evicted key has its initial value and is not `stored`."""
+    """The rows that changed during several consecutive steps, sorted by key hash.
+
+    If a key was evicted, its entry in `values` is the row's initial value, and its entry in `stored` is false.
+    """
 
     hashes: Hashes
     values: Flat
@@ -167,7 +170,11 @@ class TableCopy(TableReader):
 
 
 def _merged(spec: TableSpec, layers: Sequence[_Layer], *, oldest: bool) -> _Layer:
-    """Merge layers, with later layers taking precedence. If the result is the `oldest` layer, drop evicted keys."""
+    """Merge layers into one. If a key is in several layers, the latest layer wins.
+
+    Pass `oldest` if no layer is older than the result. Evicted keys then have no older rows to hide, so they are
+    dropped.
+    """
     hashes = np.concatenate([np.empty(0, HASH), *(layer.hashes for layer in layers)])
     stored = np.concatenate([np.empty(0, bool), *(layer.stored for layer in layers)])
     order = hashes.argsort(kind="stable")

@@ -48,7 +48,8 @@ def check(model: Any, weights: Iterable[tuple[str, torch.Tensor]], *, strict: bo
 def _on_meta(layer: Any, copies: dict[int, Any]) -> Any:
     """Copy the module tree to the meta device.
 
-    As in a vLLM reload, each tensor gets the form that it had before vLLM repacked it.
+    vLLM may repack tensors after loading them. Each tensor of the copy gets its original form, as it does when vLLM
+    reloads weights.
     """
     if layer is None or id(layer) in copies:
         return copies.get(id(layer))
@@ -96,8 +97,9 @@ class _DryRun(TorchDispatchMode):
             self.current = f"tensor {name!r} of shape {tuple(tensor.shape)}"
             self._source, self._read, self._padded = _storage(tensor), 0, False
             yield name, tensor
-            # A loader reads only its rank's share of a tensor. Padded vocabularies and stacked experts are not split
-            # evenly, so they cannot be checked.
+            # A loader reads only its rank's share of a tensor. If the shares of all ranks add up to less than the
+            # tensor, the tensor is too large. Padded vocabularies and stacked experts are not split evenly, so they
+            # cannot be checked in this way.
             even = self._ranks == 1 or not (self._padded or tensor.ndim > 2)
             if even and 0 < self._read * self._ranks < tensor.numel():
                 self.oversized.append(f"{name} {tuple(tensor.shape)}")
@@ -128,16 +130,18 @@ def _incomplete(model: Any, empty: Any, run: _DryRun) -> list[str]:
     missing: dict[str, Any] = {}
     complete = set()
     for prefix, layer in empty.named_modules():
-        if is_deferred_attention_layer(layer):  # its scales are optional
+        # The scales of an attention layer are optional, so they are never missing.
+        if is_deferred_attention_layer(layer):
             continue
         tensors = dict(layer.named_parameters(prefix, recurse=False))
-        # If a reload writes any parameter of a layer, vLLM also reallocates the layer's buffers.
+        # If a reload writes any parameter of a layer, vLLM also reallocates the layer's buffers. The version must then
+        # supply values for those buffers too.
         if any(map(run.written, tensors.values())):
             optional = layer._non_persistent_buffers_set | SKIP_LOAD_TENSORS
             buffers = layer.named_buffers(prefix, recurse=False)
             tensors |= {name: one for name, one in buffers if name.rpartition(".")[2] not in optional}
         for name, tensor in tensors.items():
-            # Tied parameters share their memory, so one of them is enough.
+            # Tied parameters share their memory, so writing one of them completes all of them.
             tie = real[name].data_ptr() if name in real and real[name].numel() else name
             if run.written(tensor) >= getattr(tensor, "weight_loader_numel", tensor.numel()):
                 complete.add(tie)

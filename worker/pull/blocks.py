@@ -35,7 +35,8 @@ def copy_block(frame: BlockFrame, layout: Layout, target: Values | HeldBlocks, c
     if layout.holds_buffers(frame.block):
         codec = Codec.FP32
     if frame.codec is not codec:
-        # These weights would not be bit-identical to those that other ranks, or this rank after a restart, use.
+        # Weights in another codec would not be bit-identical to the weights that the other ranks use, or that this rank
+        # would use after a restart.
         raise ProtocolError(
             f"block {frame.block} from a server: {frame.codec.name}, where {codec.name} was asked for",
             "check that every server runs a version that supports this codec",

@@ -18,7 +18,7 @@ from paramserver.worker.concurrency.user_threads import to_its_end
 from paramserver.worker.types.tensors import NO_VERSION, Tensors
 
 BRIEF_ELEMENTS = 1 << 18
-"""Copying this many elements is faster than starting a thread for the copy."""
+"""Up to this many elements, copying directly is faster than starting a thread for the copy."""
 
 
 class Target(Protocol):

@@ -26,7 +26,7 @@ class NewestPuller:
     def __init__(self, puller: Puller) -> None:
         self._puller = puller
         self._unfinished = 0
-        """The version whose step was last found to be stalled, or 0 if the last step completed."""
+        """If the last pull found a stalled step, the version that the step was producing. Otherwise 0."""
 
     async def pull(
         self, target: Values | HeldBlocks, least: int, newer_than: int | None, blocks: Collection[int] | None
@@ -37,7 +37,8 @@ class NewestPuller:
             # updated blocks on every poll.
             if min((await self._puller.versions(blocks)).values()) <= newer_than:
                 return None
-        # A poll accepts any replica's version, so that it does not cost a round of Raft heartbeats.
+        # A call with `newer_than` is a poll. It accepts whatever version a replica has, because confirming that the
+        # version is the newest would cost a round of Raft heartbeats.
         consistency = NEWEST if newer_than is None else ANY
         while True:
             got = await self._puller.pull(PullTarget(None, least, consistency, newer_than), target, blocks)

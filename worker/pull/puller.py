@@ -49,10 +49,12 @@ SILENCE_S = 1.0
 `ReplicaChooser.silence_s` instead, which is normally shorter.
 """
 WAIT_S = 5.0
-"""How long a replica may be silent after it told a low-priority pull to wait. It repeats that message every second."""
+"""A busy replica may tell a low-priority pull to wait, and then repeats that message every second. This is how long
+such a replica may be silent.
+"""
 PIECE_BYTES = 32 << 20
-"""The size of a piece in float32. It is large enough to amortize the cost of a request, and small enough to spread a
-large model over all replicas. A smaller model is still spread over its Raft groups.
+"""The size of a piece, in bytes of float32 weights. It is large enough to amortize the cost of a request, and small
+enough to spread a large model over all replicas. A smaller model is still spread over its Raft groups.
 """
 PIECE_BLOCKS_MAX = 1024
 """The maximum number of blocks in a piece. Servers reject pulls that name more than 16,384 blocks."""
@@ -82,7 +84,7 @@ class PullTarget:
     """Which array of a pinned version to read: 0 for the weights, or n for the optimizer's n-th array."""
     pinned: bool = False
     """Whether the version is pinned. If so, a replica that lacks the version will have it soon, so the pull keeps
-    retrying.
+    retrying instead of raising Gone.
     """
     numbers: int = 0
     """How many optimizer scalars must accompany each block of a pinned version."""
@@ -169,8 +171,8 @@ class Puller:
         order = _Order(want, target, {})
         shards = []
         for part, shard in enumerate(self._model().shards):
-            # A model with only tables has no dense blocks. Each shard's table rows report their version as an empty
-            # block.
+            # A model with only tables has no dense blocks to pull. Request one empty block per shard instead, in which
+            # the servers report the version of that shard's table rows.
             here = shard.numbers if self._layout.blocks else (part,)
             missing = [one for one in here if wanted is None or one in wanted]
             if missing:
@@ -219,8 +221,9 @@ class Puller:
         first_round = True
         while missing:
             waiting = self._candidates(shard.group, asked)
-            # Some replicas could not confirm that their state is current. Before accepting a possibly old state, give
-            # the replicas that were only slow or busy a second round.
+            # Every replica has been tried, and some could not confirm that their state is current. This pull may fall
+            # back to a possibly old state. But if other replicas were only slow or busy, they get a second round of
+            # attempts first.
             if not waiting and unconfirmed and (asked <= unconfirmed or not first_round):
                 await self._piece(shard, missing, replace(order, want=replace(order.want, consistency=ANY)))
                 return
@@ -238,7 +241,8 @@ class Puller:
             leader = route.address if route is not None and not route.suspect else ""
             address = self._replicas.choose(waiting, leader=leader)
             if pause_s := self._replicas.pause_s(address):
-                await asyncio.sleep(backoff.next_s(pause_s * 1000))  # No other replica is left to try.
+                # This replica asked for a delay, but no other replica is left to try.
+                await asyncio.sleep(backoff.next_s(pause_s * 1000))
             asked.add(address)
             hurry = first_round and len(waiting) > 1
             silence_s = self._replicas.silence_s if hurry else max(SILENCE_S, self._replicas.silence_s)
@@ -367,4 +371,6 @@ class _Silent(Exception):
 
 
 _ELSEWHERE = frozenset({Reason.NOT_FOUND})
-"""These errors are final only if the metadata group confirms them, because a replica may just be behind."""
+"""Errors that mean "try another replica". A replica that does not know the model may just be behind, so the error is
+final only if the metadata group confirms it.
+"""

@@ -46,7 +46,7 @@ class PullPolicy(StrEnum):
 class _Server:
     outstanding: int = 0
     turn: int = 0
-    """The sequence number of the last choice that picked this server, or 0 if none has."""
+    """When this server was last chosen, counted in calls to `choose`. It is 0 if the server was never chosen."""
     failures: int = 0
     rests_until_s: float = 0.0
     not_before_s: float = 0.0
@@ -152,7 +152,8 @@ class ReplicaChooser:
         return self._of(address).outstanding
 
     def _of(self, address: str) -> _Server:
-        # The dictionary has at most one entry for each server that the cluster has ever had.
+        # Entries are never removed. That is acceptable, because there is at most one for each server that the cluster
+        # has ever had.
         return self._servers.setdefault(address, _Server())
 
 

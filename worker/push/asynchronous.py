@@ -1,12 +1,15 @@
 """The engine for asynchronous training (ASP and SSP).
 
-The handle's `step` is its rank's clock, which is the number of pushes that the rank has made. The clock is independent
-of the blocks' versions.
+A rank's clock is the number of pushes that the rank has made. Each block records how many pushes of each rank it
+contains. The handle's `step` is the clock of its rank, and is independent of the blocks' versions.
 
-Steps are sent and retried as in synchronous training, with two differences. A restarted rank resumes at the lowest
-clock that any block has for it (Y2 half-a-push). A rank reads the newest weights that contain its own pushes and, in
-SSP, enough pushes of the other ranks (Y3 bounded-staleness). With staleness 3, for example, the weights for step 10
-contain at least 7 pushes of every rank.
+Steps are sent and retried as in synchronous training, with two differences. First, a crash can leave a push applied to
+only some blocks. The restarted rank therefore resumes at the lowest clock that any block has recorded for it (Y2
+half-a-push).
+
+Second, a rank reads the newest weights that contain its own pushes. In SSP, those weights must also contain enough
+pushes of the other ranks (Y3 bounded-staleness). With staleness 3, for example, the weights for step 10 contain at
+least 7 pushes of every rank.
 """
 
 from __future__ import annotations
@@ -168,8 +171,8 @@ class AsyncEngine(Engine):
         self._reject_version(version)
         least = max(min_version or 0, self._seen)
         if if_newer_than is not None:
-            # Skip the check if this handle has already seen a newer version, because a lagging replica may report an
-            # older version.
+            # Ask the replicas whether there is a newer version, unless this handle has already seen one. In that case,
+            # a lagging replica could wrongly report that there is none.
             known = self._seen > if_newer_than
             if not known and min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
                 return None

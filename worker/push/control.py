@@ -32,16 +32,22 @@ NO_CHECKSUM = -1
 
 @dataclass(slots=True)
 class Selection:
-    """What one step transfers, by block. By default it sends and receives every block in the handle's codecs."""
+    """Selects, block by block, what one step sends and receives.
+
+    By default, the step sends the gradient and receives the weights of every block, in the codecs of the model handle.
+    """
 
     codecs: dict[int, Codec] = field(default_factory=dict)
     """The gradient codec of each block that does not use the handle's codec."""
     kept: dict[int, int] = field(default_factory=dict)
-    """The blocks whose weights are not requested, each with the CRC32C of this rank's float32 copy. If the
-    acknowledgement reports a different checksum, the block is pulled.
+    """The blocks for which this rank keeps its own float32 copy instead of requesting the weights. Each maps to the
+    CRC32C of that copy. If the acknowledgement reports a different checksum, the copy is out of date and the block is
+    pulled.
     """
     reported: dict[int, int] = field(default_factory=dict)
-    """The checksums that acknowledgements without weights have reported. Older servers report 0."""
+    """The checksum that the servers reported for each block that they acknowledged without weights. Older servers
+    report 0.
+    """
 
 
 class StepControl:
@@ -120,8 +126,9 @@ class StepControl:
             if self._hold:
                 self._release(ANY_VIEW, NO_NORM)
         elif self._applied:
-            # Reuse the norm of the applied block. That block may have been released in an earlier view, whose sums were
-            # different.
+            # The step has already been applied to some block, so the other blocks must use the same norm. Do not
+            # compute the norm from the current sums: that block may have been released in an earlier view, whose sums
+            # were different.
             self._release(ANY_VIEW, self.norm)
         elif self._sums and len(self._sums) == self.blocks:
             norm = math.sqrt(math.fsum(square for squares in self._squares.values() for square in squares))

@@ -59,7 +59,9 @@ T = TypeVar("T")
 Arrived = TypeVar("Arrived", bound=Target)
 
 AGAIN_MAX = 8
-"""How many times a pull rereads the blocks that are more than one version behind its newest block."""
+"""If training is faster than a pull, some blocks end up more than one version behind the newest block that was pulled.
+The pull reads those blocks again, at most this many times.
+"""
 
 ABSENT_HINT = "absent_ranks() lists the ranks without a worker"
 
@@ -112,8 +114,8 @@ class Engine:
     """
 
     nearby_bytes_min = 2 << 20
-    """The smallest shard that is read from a follower on this machine. A follower learns of a commit a few milliseconds
-    after the leader, and for a smaller shard that delay outweighs the faster transfer.
+    """A shard of at least this many bytes is read from a follower on this machine, if there is one. A follower learns
+    of a commit a few milliseconds after the leader. For a smaller shard, that delay outweighs the faster transfer.
     """
 
     def __init__(
@@ -342,11 +344,13 @@ class Engine:
 
     @property
     def can_hold(self) -> bool:
-        """Whether the next step may be sent early with a hold, which keeps the leaders from applying it yet.
+        """Whether the next step may be sent early, before its gradient is final.
 
-        All leaders must be known to support holds. The first step after a restart must not be sent early. Its first
-        block would tell the servers that the rank has finished the `gather()` calls that precede the step (S18
-        gathers-are-final).
+        Such a step carries a hold, which keeps the leaders from applying it yet. All leaders must therefore be known to
+        support holds.
+
+        The first step after a restart must not be sent early. When the first block of that step arrives, the servers
+        conclude that the rank has finished all `gather()` calls that precede the step (S18 gathers-are-final).
 
         With local updates, every step is sent early, because the other ranks wait for the step's sums at the end of
         their backward pass.
@@ -364,11 +368,13 @@ class Engine:
                 for pusher in self._pushers.values():
                     pusher.drop()
                 await self._held().claim_again()
-                # Skip the check with local updates. All servers then support holds, and a resumed step may already be
-                # partly applied.
+                # Check that no older server ignored the hold. With local updates, skip the check. It is unnecessary,
+                # because all servers then support holds. It could also fail wrongly, because a step that is resumed
+                # after a restart may already be partly applied.
                 if flight.local is None:
                     self._check_held(flight)
-            # If the other ranks finished the step without this rank, the next `begin` detects that again.
+            # The other ranks may have finished the step without this rank, and a task may be fetching their weights. It
+            # is safe to cancel that task, because the next `begin` detects the situation again.
             for task in self._finishing:
                 task.cancel()
             self.check()
@@ -440,7 +446,8 @@ class Engine:
             view=lease.view,
             rank=lease.rank,
             lease_epoch=lease.lease_epoch,
-            # Each frame requests its own weights. This flag lets the servers encode them in advance.
+            # This flag only lets the servers encode the weights in advance. Whether they send the weights is decided by
+            # each frame.
             want_weights=self.step_codec is not Codec.FP32 and not self._selects and self._copy is None,
             weights_codec=self.step_codec,
             want_sums=self._copy is not None,
@@ -460,7 +467,7 @@ class Engine:
 
     async def _fetch_nearby(self, flight: StepInFlight, group: int, tensors: Target) -> None:
         part = flight.parts[group]
-        # After an error, `_fetch` tries again and reports it.
+        # Ignore errors here. The blocks then remain missing, so `_fetch` pulls them again and reports any error.
         with contextlib.suppress(ParameterServerError):
             await self._puller.pull(PullTarget(version=flight.version), tensors.flat, part.without_weights)
             part.pulled()
@@ -481,7 +488,8 @@ class Engine:
         match refusal.reason:
             case Reason.VIEW_CHANGED:
                 lease.learn_view(refusal.view)
-                # Another group may have reported this view first.
+                # The lease may already know the new view from another group. So compare with the view that this stream
+                # sent, instead of using the result of `learn_view`.
                 return lease.view > hello.view
             case Reason.STALE_LEASE | Reason.RANK_TAKEN:
                 await lease.reclaim(hello.lease_epoch)
@@ -543,9 +551,10 @@ class Engine:
             self._finish(flight)
 
     async def _rejoin(self, version: int) -> int:
-        """Return the version to continue from, after the other ranks trained on and the servers discarded `version`.
+        """Rejoin elastic training, and return the version to continue from.
 
-        The servers keep the returned version until this rank has pushed a step.
+        Call this when the other ranks have trained on without this rank, and the servers have discarded `version`. The
+        servers keep the returned version until this rank has pushed a step.
         """
         lease = self._held()
         if lease.step <= version:
@@ -634,9 +643,10 @@ class Engine:
         return await self.rows.read(hashes, want or PullTarget(consistency=NEWEST))
 
     async def at_own_step(self, read: Callable[[int], Awaitable[T]]) -> T:
-        """Call `read` with the version for this rank's next step, after waiting for any submitted step.
+        """Wait for any submitted step, and then call `read` with the version that this rank's next step starts from.
 
-        An elastic rank that has fallen behind reads a newer version, and its next push is discarded.
+        In elastic training, the other ranks may have trained on, and the servers may have discarded that version.
+        `read` is then called with a newer version, and this rank's next push is discarded.
         """
         flight = self._flight
         if flight is not None and self.in_flight and flight.control.rows is not None:

@@ -20,12 +20,17 @@ from paramserver.numerics.types import FLOAT, Flat, GradientCodec
 
 class ErrorFeedback:
     def __init__(self, layout: Layout, codec: GradientCodec, zeros: Flat | None = None) -> None:
-        """A handle that sends only some blocks can pass `zeros` as the memory for the residual."""
+        """`zeros` is an optional zeroed array in which to store the residual.
+
+        A handle that sends only some of the blocks can use it to supply its own memory.
+        """
         self._layout = layout
         self._codec = codec
         self._left_out = np.zeros(layout.elements, FLOAT) if zeros is None else zeros
         self._sent: dict[int, Flat] = {}
-        """The residual that each block will have if the bytes that were last sent are applied."""
+        """The pending residual of each block that was sent. It replaces the block's residual once the block is
+        acknowledged.
+        """
         self._step = -1
         self._acknowledged: set[int] = set()
         """The acknowledged blocks of this step. If such a block is sent again, the servers ignore it and its residual

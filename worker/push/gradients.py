@@ -57,7 +57,7 @@ class Norms:
 
 @dataclass(slots=True)
 class Counts:
-    """The number of a handle's gradients that were not pushed unchanged.
+    """Counts the gradients of a model handle that were rejected, skipped or clipped.
 
     Attributes:
         rejected: Gradients that raised `NonFinite` or `NormTooLarge`.
@@ -141,7 +141,7 @@ class GradientPreparer:
         self._finite(flat, (place,), step, "this tensor was not put; the model's policy is to reject it")
 
     def rows(self, rows: Rows | None, *, partial: bool, step: int) -> RowGradient:
-        """Sum and check the rows of a step. Raises InvalidArgument, NonFinite."""
+        """Sum and check the gradients of a step's embedding table rows. Raises InvalidArgument or NonFinite."""
         try:
             return summed_rows(self._layout.spec, rows, partial=partial, step=step)
         except errors.NonFinite:
