@@ -172,7 +172,8 @@ class GroupStep:
             else:
                 payload = encode(codec, self._gradient[place])
             encoded = (codec, payload, crc32c(payload))
-            # Initial values may come from a file that is larger than memory, so a resend reads them again.
+            # Cache the encoded bytes for a resend, except for initial values. Those may come from a file that is larger
+            # than memory, so a resend reads them again.
             if self.kind is not PushKind.INITIAL:
                 self._encoded[block] = encoded
         codec, payload, crc = encoded

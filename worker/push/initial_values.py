@@ -60,7 +60,7 @@ class RunInThread(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SentByCaller:
-    """Initial values that are spread over several processes.
+    """Initial values that the caller uploads itself, because they are spread over several processes.
 
     `send` must store all blocks under the given lease epoch, or raise LeaseGone.
     """
@@ -68,7 +68,11 @@ class SentByCaller:
     send: Callable[[Description, int], Awaitable[None]]
 
     def __call__(self) -> Mapping[str, Any]:
-        """Always raise. Being callable keeps the client from checking this object's values in advance."""
+        """Always raise TypeError.
+
+        This method exists only to make the object callable. The client checks initial values in advance unless they are
+        callable, and this object has no values to check.
+        """
         raise TypeError("these initial values cannot be read")
 
 
@@ -100,7 +104,7 @@ class Initializer:
         self._catalogue = catalogue
         self._aside = aside
         self._values: Flat | None = None
-        """The computed values, which are kept even if the lease is lost."""
+        """The computed initial values. They are kept if the lease is lost, so that they need not be computed again."""
         self.state = ""
         """A description of the current activity, for timeout messages."""
         self._unsent_rows = rows
@@ -271,7 +275,8 @@ class Sender:
         return self._pushers[group]
 
     async def _group(self, network: Network, routes: Routes, values: Flat, layout: Layout, shard: Any) -> None:
-        # Buffers have no optimizer state.
+        # A nonzero `_part` is an array of optimizer state. Buffers have no optimizer state, so only the trained blocks
+        # are sent in that case.
         blocks = self._blocks or range(layout.trained_blocks if self._part else layout.blocks)
         here = below(shard.numbers, blocks.stop)[len(below(shard.numbers, blocks.start)) :]
         if not here:

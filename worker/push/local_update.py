@@ -42,7 +42,9 @@ log = logging.getLogger("paramserver")
 Array: TypeAlias = npt.NDArray[np.float32]
 
 PULLED_STEPS_MAX = 5
-"""Warn after this many consecutive steps needed a pull. A restart or a failover would not cause so many."""
+"""A step needs a pull if the local update fails. Warn after this many consecutive steps needed one, because a restart
+or a failover would not explain so many.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +109,7 @@ def mean_gradients(layout: Layout, sums: Mapping[int, ReturnedSum]) -> Iterator[
 
 
 class LocalCopy:
-    """The local state of one model handle. `puller` must read float32."""
+    """The worker's copy of one model's weights and optimizer state. `puller` must use the float32 codec."""
 
     def __init__(self, layout: Layout, puller: Puller) -> None:
         self.layout = layout
@@ -136,10 +138,14 @@ class LocalStep:
         self._sums: dict[int, ReturnedSum] = {}
         self._awaited = set(range(copy.layout.trained_blocks))
         self._unverified: dict[int, bytes] = {}
-        """The servers' digests of the acknowledged blocks that must be pulled."""
+        """The digest that the servers reported for each acknowledged block whose local state does not match it yet.
+        These blocks must be pulled.
+        """
         self._pulled = False
         self.returned = asyncio.Event()
-        """Set when every trained block has either received its sum or been applied without one."""
+        """Set when no more sums are expected. For every trained block, either the sum has arrived or the servers have
+        applied the step without returning it.
+        """
 
     def summed(self, frame: BlockFrame) -> None:
         """Store a returned sum, replacing any earlier sum of that block. Raises ChecksumMismatch."""

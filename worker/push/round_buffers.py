@@ -37,7 +37,10 @@ class Buffers:
     integers: frozenset[int] = frozenset()
 
     def absent(self, layout: Layout, *, first: bool) -> set[int]:
-        """Return the positions of the buffers that this worker omits. `first` is whether it is first on the roster."""
+        """Return the positions of the buffers that this worker does not send.
+
+        `first` is true if this worker is the first on the roster, and therefore sends the integer buffers.
+        """
         sent = self.given if first else self.given - self.integers
         return {at for at, tensor in enumerate(layout.spec.tensors) if tensor.buffer and at not in sent}
 
@@ -59,7 +62,7 @@ def prepare_round(
             raise InvalidArgument(f"buffer {name!r} has integers beyond 2^24, which the servers cannot store exactly")
     given, flat = preparer.buffers(arrays | {name: array.astype(FLOAT) for name, array in integers.items()})
     layout = preparer.layout
-    # Infinity is allowed, because masks contain it.
+    # Only NaN counts as invalid in a buffer. Infinity is allowed, because masks contain it.
     if flat is not None and (nan := np.isnan(flat)).any():
         element = int(nan.argmax())
         if preparer.by_policy(layout.trained_elements + element, flat[element], number, UNSENT) is PushKind.SKIP:
