@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 78d33322e2f4d133c310c53ab116568aacb4d5f0cb0f938ace1d6425b1137c11
+# chart: 69b407cf27ca12e0c477e86bf7eeb4a8a0462030bc3d70c45df08dc3e98e9207
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
