@@ -109,7 +109,7 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
         env={**os.environ, "TMPDIR": str(tmp_path)},
     )  # fmt: skip
     assert running.stdout is not None
-    assert "Z stage processes: 3 servers" in running.stdout.readline()
+    assert "Z stage processes: starting 3 servers" in running.stdout.readline()
     running.send_signal(signal.SIGINT)
     _, said = running.communicate()
     assert running.returncode == 130, said

@@ -130,7 +130,7 @@ def test_augmentation_by_name() -> None:
         ("noise", "noise needs a number"),
         ("flip:2", "flip 2: expected 0 to 1"),
         ("noise:nan", "noise nan"),
-        ("crop:1,crop:2", "crop stands there twice"),
+        ("crop:1,crop:2", "crop is given twice"),
         ("", "expected none"),
     ):
         with pytest.raises(ValueError, match=told):

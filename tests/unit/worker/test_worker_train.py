@@ -149,7 +149,7 @@ def test_it_says_how_many_workers_are_missing(cluster: FakeCluster, tmp_path: Pa
     def look(event: Event) -> None:
         if isinstance(event, Waiting):
             said.append(event.why)
-            if "1 worker there, and a step takes at least 2: start more" in event.why:
+            if "1 worker present, but a step needs 2: start more" in event.why:
                 raise Seen
 
     cluster.hold = True
