@@ -76,15 +76,16 @@ class Publisher:
     async def publish(self, weights: Mapping[str, Any], *, version: int, timeout: float = LOAD_TIMEOUT_S) -> Published:
         """Make `weights`, a mapping of names to arrays of any shape, the newest version.
 
-        Do not modify the arrays until the call returns. The arguments, result and errors are those of
-        `paramserver.Publisher.publish`.
+        Do not modify the arrays until the call returns. It takes the same arguments, returns the same result and raises
+        the same errors as `paramserver.Publisher.publish`.
         """
         return await settled(self._publisher._start_publish(weights, version, timeout))
 
     async def rollback(self, to: int, *, timeout: float | None = None) -> Published:
         """Make an earlier version the newest one.
 
-        The arguments, result and errors are those of `paramserver.Publisher.rollback`.
+        It takes the same arguments, returns the same result and raises the same errors as
+        `paramserver.Publisher.rollback`.
         """
         return await settled(self._publisher._start_rollback(to, timeout))
 
@@ -134,7 +135,8 @@ class Subscriber:
     ) -> Weights:
         """Return one version, with arrays in the shapes that were published.
 
-        The arguments, result and errors are those of `paramserver.Subscriber.pull`.
+        It takes the same arguments, returns the same result and raises the same errors as
+        `paramserver.Subscriber.pull`.
         """
         reader = self._subscriber
         end = reader._end(timeout)
@@ -149,7 +151,8 @@ class Subscriber:
     async def follow(self, *, timeout: float | None = None) -> AsyncIterator[Weights]:
         """Yield the newest version whenever there is a new one, with arrays in the shapes that were published.
 
-        Use it with `async for`. The arguments, results and errors are those of `paramserver.Subscriber.follow`.
+        Use it with `async for`. It takes the same arguments, yields the same results and raises the same errors as
+        `paramserver.Subscriber.follow`.
         """
         reader = self._subscriber
         while True:
