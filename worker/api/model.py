@@ -328,9 +328,9 @@ class Model:
                 copied, unless they are `Tensors` such as those of `buffer()`, which must not change until the step is
                 done. If None, the sum from `accumulate` is pushed.
             step: If given, it must equal `self.step`.
-            partial: Allow missing tensors. With parameter groups, a tensor that no rank gives stays unchanged, as in
-                PyTorch. Without groups, a block stays unchanged if no rank gives any of its tensors, and otherwise
-                missing tensors count as zeros.
+            partial: Allow missing tensors. With parameter groups, a tensor stays unchanged if no rank pushes a gradient
+                for it, as in PyTorch. Without groups, missing gradients count as zeros, except that a block stays
+                unchanged if no rank pushes a gradient for any of its tensors.
             timeout: Seconds until the future raises `DeadlineExceeded`. The default is the client's timeout. After a
                 timeout, `wait()` continues the step.
             out: As in `pull`. Do not read it until the step is done.
@@ -462,7 +462,7 @@ class Model:
             timeout: Seconds. The default is the client's timeout.
 
         Returns:
-            The weights after the step. After `push`, they are pulled.
+            The weights after the step. If the step was sent with `push`, this call pulls them.
 
         Raises:
             FailedPrecondition: No step was pushed.
@@ -482,13 +482,15 @@ class Model:
         """Exchange a small value with the other ranks, such as a loss or the decision to stop early.
 
         Every rank must make the same call between the same two steps, and every rank receives the same list. A
-        restarted rank that repeats the call receives the stored list. If a rank fails before sending its value and then
-        resumes after the call, the list lacks its value. `DistributedOptimizer.track` prevents this.
+        restarted rank that repeats the call receives the stored list. A rank may fail before sending its value, and
+        then restart at a point in the script that comes after this call. The list then lacks that rank's value.
+        `DistributedOptimizer.track` prevents this.
 
         Args:
             value: At most 64 KiB of numbers, strings, lists, dictionaries, NumPy arrays or PyTorch tensors.
             step: The step of the training loop that the value belongs to.
-            key: A name that distinguishes several calls for a step that has not been pushed yet.
+            key: A name for this call. If you gather more than once for a step before pushing that step, pass a
+                different key each time.
             timeout: Seconds. The default is the client's timeout.
 
         Returns:

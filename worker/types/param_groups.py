@@ -28,7 +28,9 @@ CREATE_WITH_GROUPS = "create the model with param_groups= (an empty list makes o
 def grouped(
     tensors: tuple[TensorSpec, ...], optimizer: OptimizerSpec, param_groups: ParamGroups, buffers: Collection[str]
 ) -> tuple[tuple[TensorSpec, ...], tuple[OptimizerSpec, ...]]:
-    """Assign tensors to groups, and move buffers to the end. Tensors that no group names form a last group.
+    """Assign tensors to groups, and move buffers to the end.
+
+    Tensors that are not listed in any group are put into an additional group, which comes last.
 
     Raises:
         InvalidArgument: a name is unknown or used twice, or a hyperparameter is unknown.
