@@ -205,12 +205,12 @@ class Spec:
             mode: `bsp()` (the default), `bsp(elastic=True)`, `asp()`, `ssp()` or `rounds()`.
             reduction: Whether the ranks' gradients are averaged or summed. ASP and SSP apply each gradient alone.
             non_finite: The policy for gradients that contain NaN or infinity.
-            block_bytes: The block size, a multiple of 4,096 up to 2 MiB. The default is that of the existing model. A
-                new model uses 256 KiB to 2 MiB, depending on its size.
+            block_bytes: The block size, a multiple of 4,096 up to 2 MiB. By default, a model that already exists keeps
+                its block size, and a new model uses 256 KiB to 2 MiB, depending on its size.
             log_codec: The encoding of the summed gradient in the Raft log: `"fp32"`, `"bf16"` or `"fp16"`.
             param_groups: As in PyTorch, such as `[{"params": ["b"], "weight_decay": 0.0}]`. The remaining tensors form
-                a last group with the optimizer's own values. With groups, even an empty list, every push may carry
-                hyperparameters, and a tensor without a gradient stays unchanged.
+                a last group with the optimizer's own values. If you pass this argument, even as an empty list,
+                every push may carry hyperparameters, and a tensor without a gradient stays unchanged.
             buffers: Names of tensors that a push replaces instead of training, such as batch normalization statistics.
                 They are stored after all other tensors. Buffers imply parameter groups.
             tables: Sparse embedding tables by name, each made by [`table`][paramserver.table]. With tables, `tensors`
@@ -341,7 +341,7 @@ def check_name(field: str, name: object) -> None:
 
 
 def check_trained(model: ModelSpec) -> None:
-    """Raise InvalidArgument if the name belongs to published weights, whose model is only a placeholder."""
+    """Raise InvalidArgument if `model` is only a placeholder for published weights, and so cannot be trained."""
     if model.mode is Kind.PUBLISHED:
         raise InvalidArgument(
             f"{model.name!r} names published weights, not a trainable model",

@@ -39,7 +39,7 @@ class LogRecovery:
 
     def _move_to(self, index: int) -> None:
         self._index = index
-        """If `_matched` is set, the logs are equal up to this index. Otherwise it is an upper limit on the match."""
+        """If `_matched` is set, the logs are equal up to this index. Otherwise they are equal at most up to it."""
         self.stalled_ms = 0
         """Time since the last progress."""
         self._wait_ms = 0

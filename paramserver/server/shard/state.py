@@ -103,10 +103,12 @@ class ShardInfo:
         return Codec.FP32 if self.layout.holds_buffers(block) else codec
 
     def stages(self, block: int) -> bool:
-        """Return whether the leader logs the block's sum before the ranks release the step (see `staging.py`).
+        """Return whether the leader logs the block's gradient sum early, which is called staging (see `staging.py`).
 
-        Older servers do not support staging. It is therefore used only for striped models, which those servers cannot
-        store.
+        Ranks can ask the leader not to apply a step until they release it. Staging logs the sum during that wait.
+
+        Only striped models, whose shards hold every n-th block, use staging. Older servers do not support staging, but
+        they cannot store striped models either, so they never receive a staged sum.
         """
         return bool(self.create.stride) and block < self.layout.trained_blocks
 
@@ -285,7 +287,7 @@ class Shard:
 
     @property
     def extended(self) -> bool:
-        """Whether only servers that support parameter groups can hold this shard."""
+        """Whether this shard uses parameter groups or rank values. Both need a server with parameter group support."""
         return bool(self.info.create.spec.param_groups) or self.values != NO_VALUES
 
     def slots_of(self, index: int) -> int:
@@ -301,7 +303,7 @@ class Shard:
         return self.info.layout.block_elements(self.info.block_at(index))
 
     def part_problem(self, block: int, part: int, scalars: tuple[float, ...], *, loaded: bool) -> str:
-        """Return why this shard rejects such initial values, or "" if it accepts them."""
+        """Check one part of a block's initial values. Return the reason to reject it, or "" if it is acceptable."""
         wanted = self.info.create.loaded is not None
         if loaded is not wanted:
             return "they are of a checkpoint" if loaded else "its values come from a checkpoint"

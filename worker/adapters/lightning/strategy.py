@@ -259,8 +259,8 @@ class ParamServerStrategy(ParallelStrategy):
         for owner in filter(None, (self.lightning_module, trainer.datamodule)):
             run.note({f"hparams.{key}": value for key, value in plain_settings(owner.hparams).items()})
         run.note({key: getattr(trainer, key) for key in ("gradient_clip_val", "limit_train_batches")})
-        # Compare the data with the stored run's only if the loaders are never reloaded. Reloaded loaders may have
-        # different data in each epoch.
+        # Check that this run uses the same data as the stored run. Skip the check if Lightning reloads the loaders,
+        # because they may then have different data in each epoch.
         if not trainer.reload_dataloaders_every_n_epochs:
             loaders = trainer.fit_loop._combined_loader.flattened
             sizes = [getattr(one, "batch_size", None) for one in loaders]
