@@ -197,9 +197,10 @@ class Model:
             consistency: `LINEARIZABLE` or `bounded(age_ms)`. Without a quorum, the call retries until it times out.
             if_newer_than: Return None unless some block has a higher version. This check costs a few bytes per block.
             timeout: Seconds. The default is the client's timeout.
-            out: Arrays to fill with the weights. A `Tensors` with the same names is filled and returned. Your own float
-                arrays by name (NumPy, CuPy or DLPack) are filled in addition to the result. `out` changes only after
-                all weights have arrived, which needs memory for one more copy of the model.
+            out: Arrays to fill with the weights. A `Tensors` with the same names is filled and returned. If you pass a
+                mapping from names to your own float arrays (NumPy, CuPy or DLPack), the call fills them and also
+                returns the weights in a separate `Tensors`. `out` changes only after all weights have arrived, which
+                needs memory for one more copy of the model.
 
         Returns:
             A float32 array of each tensor's shape, by name.
@@ -339,7 +340,8 @@ class Model:
             buffers: The new values of changed buffers, by name. The servers keep those of the lowest rank.
             rows: For each table, a pair of integer keys of any shape and their gradients of shape
                 `keys.shape + (dim,)`. They are copied, and the gradients of a repeated key are added. The distinct rows
-                of all tables may take at most 256 MiB. With `partial`, tables or all tensors may be missing.
+                of all tables may take at most 256 MiB. With `partial`, you may omit tables, or push rows without any
+                tensor gradients.
             table_rates: The learning rate of some tables for this step only, by name. All ranks must pass the same
                 values. The other tables' rates change in proportion to the model's rate.
 

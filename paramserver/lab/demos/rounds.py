@@ -51,7 +51,8 @@ class Happening:
     """An event of the demo.
 
     `what` is "worker_comes", "worker_killed", "worker_leaves" or "server_killed", and `number` identifies the worker or
-    server. `round` is the round in progress. `waited_ms` is the longest round after the event minus the median round.
+    server. `round` is the round in progress. `waited_ms` is the delay that the event caused: the duration of the
+    longest round between this event and the next, minus the median duration of all rounds.
     """
 
     what: str

@@ -75,8 +75,8 @@ class SimulatedWorker:
         self._closed = False
         self._still_until_us = 0
         self._loops: list[VirtualLoop] = []
-        """The event loops of all runs of this process. They are kept until the simulation ends, so that the garbage
-        collector does not clean up interrupted tasks at a random moment.
+        """One event loop for each time this worker was started. The loops are kept until the simulation ends, so that
+        the garbage collector does not clean up interrupted tasks at a random moment.
         """
 
     @property

@@ -55,7 +55,8 @@ def read(training: Path, held_out: Path | None) -> tuple[list[Rows], int]:
     names = sorted({name for name, _ in files[0]})
     if len(names) > CLASSES_MAX:
         raise InvalidArgument(f"data {training}: found {len(names)} classes", f"use at most {CLASSES_MAX}")
-    # Directories named 0, 1, ..., 10 keep their numbers. Any other names are numbered in sorted order.
+    # If every directory name is a number below CLASSES_MAX, that number is the class label. Otherwise the classes are
+    # numbered in the sorted order of their names.
     numeric = all(name.isdecimal() and int(name) < CLASSES_MAX for name in names)
     classes = max(map(int, names)) + 1 if numeric else len(names)
     size = _common_size([path for _, path in files[0]], max(map(len, files)))

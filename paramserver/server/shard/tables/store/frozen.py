@@ -62,7 +62,10 @@ class FrozenRows:
         self._places[rows] = np.arange(start + 1, stop + 1, dtype=np.int32)
 
     def put(self, old: OldRows) -> None:
-        """Use these old contents in place of the live rows. This requires that `spill` is None."""
+        """Store `old` as the copies of its rows, so that readers see them as of the previous step.
+
+        The object must have been created with `spill=None`, so that all copies fit in memory.
+        """
         stored = old.rows >= 0
         part = slice(self.kept, self.kept + int(np.count_nonzero(stored)))
         self._hashes[part], self._steps[part] = old.hashes[stored], old.steps[stored]
