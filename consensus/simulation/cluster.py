@@ -159,7 +159,8 @@ class Cluster:
         hasty: bool = False,
     ) -> None:
         """With `administrator`, group membership may change, and replicas that can no longer run are replaced. With
-        `hasty`, membership changes as fast as possible, two voters at a time.
+        `hasty`, the administrator changes the membership as fast as possible, and changes two voters at once when it
+        can.
         """
         problems = options.runtime.validate()
         if problems:

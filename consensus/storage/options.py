@@ -36,10 +36,10 @@ class WalOptions:
     until a file is created.
     """
     retired_segments_max: int = 8
-    """The number of retired files to keep for recycling.
+    """The usual limit on the number of retired files that the log keeps for recycling.
 
-    More are kept if the log has needed more files in the past and the disk is not full. The number never exceeds
-    `retired_limit`. The remaining files are deleted.
+    The log exceeds this limit if it has needed more files in the past and the disk is not full. In either case, it
+    keeps at most `retired_limit` retired files, and deletes the rest.
     """
     retired_bytes_min: int = 64 << 20
     """The lower limit for `retired_limit`, in bytes. It applies when the groups' snapshots are very small."""

@@ -171,8 +171,8 @@ class AsyncEngine(Engine):
         self._reject_version(version)
         least = max(min_version or 0, self._seen)
         if if_newer_than is not None:
-            # Ask the replicas whether there is a newer version, unless this handle has already seen one. In that case,
-            # a lagging replica could wrongly report that there is none.
+            # Ask the replicas whether there is a newer version. Skip the question if this handle has already seen a
+            # newer version, because a lagging replica could wrongly report that there is none.
             known = self._seen > if_newer_than
             if not known and min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
                 return None

@@ -1,11 +1,13 @@
 """Takes a cut: a consistent view of all models at one moment, while training continues (R4 pinned-step).
 
-A cut consists of one pin per trained model. A pin makes the data groups keep one version of the model until it is
-saved. The leader of the metadata group (group 0) takes a cut in four steps, which last a few round trips:
+A cut consists of one pin per trained model. Here, a *trained* model is any model that has its initial values and is not
+in published mode, even if it is idle. A pin makes the data groups keep one version of the model until it is saved.
+
+The leader of the metadata group (group 0) takes a cut in four steps, which last a few round trips:
 
 1. It pauses the data groups. Their leaders finish the gradient sums in progress and accept no further gradients.
 2. It commits one command that pins each model at the highest version of any of its blocks.
-3. It waits until the data groups have the pins of all models that are being trained.
+3. It waits until the data groups have the pins of all models that workers may be training right now.
 4. It resumes the groups, and each group reports whether it stayed paused throughout.
 
 If a group resumed early because its leader changed or its pause timed out, the cut fails and the client retries. The
@@ -43,7 +45,7 @@ RETRY_AFTER_MS = 200
 
 @dataclass(frozen=True, slots=True)
 class CutRecord:
-    """Group 0's state at the moment of a cut. `pinned` lists the trained models that have values."""
+    """Group 0's state at the moment of a cut. `pinned` lists the models that the cut has pinned."""
 
     models: Mapping[ModelId, ModelRecord]
     pinned: frozenset[ModelId]
