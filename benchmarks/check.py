@@ -1,15 +1,13 @@
-"""Whether a result is much worse than before: says which ratio fell by more than a fifth.
+"""Compare results with the baseline, and report each ratio that fell by more than 20%.
 
     python -m benchmarks.check docs/benchmarks/push_pull-figures.json [more results]
-    python -m benchmarks.check --write docs/benchmarks/*.json     # these are what is compared with from now on
+    python -m benchmarks.check --write docs/benchmarks/*.json     # store these results as the new baseline
 
-Ratios carry over from machine to machine better than figures, so they are what `benchmarks/baseline.json` keeps. Of
-ratios whose names begin with `time_`, `memory_` or `cpu_` less is better: those may not grow so far that their inverse
-falls by more than a fifth. Ends with 1 when a ratio fell, with 2 when there was nothing to compare. A ratio of the
-baseline that no result has is named, and is no failure: a run may leave something out; with `--all` it is one. Results
-of `--quick` runs are refused.
+`benchmarks/baseline.json` stores ratios, because they depend less on the machine than absolute figures do. Lower is
+better for ratios whose names start with `time_`, `memory_` or `cpu_`, so the check applies to their inverse.
 
-Owns the comparison and the baseline's form. Must not know: how anything is measured.
+Exits with 1 if a ratio fell, and with 2 if there was nothing to compare. A baseline ratio that is missing from the
+results is reported, but counts as a failure only with `--all`. Results of `--quick` runs are rejected.
 """
 
 from __future__ import annotations
@@ -89,8 +87,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("results", type=Path, nargs="+")
     parser.add_argument("--baseline", type=Path, default=BASELINE)
-    parser.add_argument("--all", action="store_true", help="a ratio that was not measured is a failure")
-    parser.add_argument("--write", action="store_true", help="make these the baseline")
+    parser.add_argument("--all", action="store_true", help="fail if a baseline ratio was not measured")
+    parser.add_argument("--write", action="store_true", help="store these results as the baseline")
     options = parser.parse_args(arguments)
     measured = read(options.results)
     if options.write:

@@ -1,10 +1,10 @@
-"""What a codec of gradients costs: bytes, processor time, and accuracy of what is learned.
+"""Measure the size, CPU time and training accuracy of each gradient codec.
 
     python -m benchmarks.codecs --out benchmarks/results/codecs.json
 
-Bytes and times are of one block of 1 MiB, the least of many runs. For the accuracy four workers train the bundled
-network on the digits, without servers between them: each adds what its codec left out to its next gradient, as a worker
-does, and the mean is applied with momentum. Every codec sees the same batches. A `log_codec` rounds the sum instead.
+Sizes and times are for one 1 MiB block, and each time is the minimum of many runs. To measure accuracy, four workers
+train the bundled network on the digits dataset without servers. Each uses error feedback, as a real worker does, and
+the mean gradient is applied with momentum. Every codec gets the same batches. A `log_codec` rounds the sum instead.
 """
 
 from __future__ import annotations

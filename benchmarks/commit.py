@@ -1,15 +1,16 @@
-"""How fast commands commit, and how long a change of leader is felt; etcd and PySyncObj beside it.
+"""Measure commit speed and failover time, compared with etcd and PySyncObj.
 
     python -m benchmarks.commit --parts ours,etcd,pysyncobj,idle --out benchmarks/results/commit.json
 
-Three nodes as processes on loopback, fsync on; a client in another process; each command acknowledged. The state
-machine is an append-only counter behind the real log, transport and runtime (benchmarks/commits/server.py). Peers:
-etcd, three members (`apt-get install --no-install-recommends etcd-server`), and PySyncObj (`make install-peers`), which
-syncs nothing and has its client in the leader's process. A peer that is not installed is named in the result. Every
-figure is of one run on one machine, so ratios carry over better than figures. The whole run takes about five minutes;
-`--parts` runs some of it alone, and `--quick` all of it for so short that nothing is learnt but that it works.
+Three nodes run as processes on loopback with fsync. The client runs in another process, and every command is
+acknowledged. The state machine is an append-only counter on the real log, transport and runtime
+(benchmarks/commits/server.py).
 
-Owns what is measured, in which order. Must not know: tables.
+etcd runs with three members (`apt-get install --no-install-recommends etcd-server`). PySyncObj (`make install-peers`)
+does not sync to disk, and its client runs in the leader's process. The result names any peer that is not installed.
+
+Every figure comes from one run on one machine, so ratios are more portable than absolute figures. A full run takes
+about five minutes. `--parts` selects parts, and `--quick` only checks that they work.
 """
 
 from __future__ import annotations
@@ -220,14 +221,14 @@ def loads_of(text: str) -> list[tuple[int, int]]:
 def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", default=list(PARTS), type=parts_of, metavar="PART,...", help=", ".join(PARTS))
-    parser.add_argument("--loads", type=loads_of, metavar="BYTES:INFLIGHT,...", help="of the rows, only these")
-    parser.add_argument("--seconds", default=3.0, type=float, help="measured, a row")
+    parser.add_argument("--loads", type=loads_of, metavar="BYTES:INFLIGHT,...", help="measure only these rows")
+    parser.add_argument("--seconds", default=3.0, type=float, help="duration of each row")
     parser.add_argument("--kills", default=100, type=int)
     parser.add_argument("--transfers", default=50, type=int)
-    parser.add_argument("--groups", default=GROUPS, type=int, help="idle ones")
-    parser.add_argument("--idle-s", default=IDLE_S, type=float, help="measured while they do nothing")
+    parser.add_argument("--groups", default=GROUPS, type=int, help="number of idle groups")
+    parser.add_argument("--idle-s", default=IDLE_S, type=float, help="duration of the idle measurement")
     parser.add_argument("--protocol", default="raft", choices=PROTOCOLS, help="benchmarks.protocols compares both")
-    parser.add_argument("--quick", action="store_true", help="a short slice of everything: " + str(QUICK))
+    parser.add_argument("--quick", action="store_true", help="run every part briefly: " + str(QUICK))
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args(arguments)
     if options.quick:

@@ -1,12 +1,14 @@
-"""How long workers stall when a data group's leader is killed with kill -9, again and again.
+"""Measure how long workers stall when a data group's leader is repeatedly killed with kill -9.
 
     python -m benchmarks.failover --kills 200 --out failover.json
 
-Three servers, two workers that train on digits through the public API, on loopback, fsync on. Each time the leader of
-a data group that holds a part of the model is killed, training goes on without it, and it is brought back and catches
-up before the next. The stall is that of F1 stall: the longest time between two consecutive completed steps of a worker
-around the fault, less the run's median step. With `--links` what servers say to each other goes through the process
-by which the laboratory spoils networks, with nothing spoiled: what it costs by itself.
+Three servers run on loopback with fsync, and two workers train on the digits dataset through the public API. Each
+repetition kills the leader of a data group that holds part of the model. Training continues, and the server restarts
+and catches up before the next kill.
+
+The stall (F1 stall) is the longest time between two consecutive completed steps of a worker around the fault, minus the
+run's median step time. `--links` routes traffic between servers through the fault injection proxy with no faults
+enabled, to measure the proxy's overhead.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kills", default=10, type=int)
     parser.add_argument("--workers", default=2, type=int)
-    parser.add_argument("--links", action="store_true", help="through the laboratory's links, all of them clear")
+    parser.add_argument("--links", action="store_true", help="use the fault injection proxy, without faults")
     parser.add_argument("--protocol", default="raft", choices=PROTOCOLS)
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args()

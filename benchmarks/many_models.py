@@ -1,10 +1,11 @@
-"""What a cluster costs that holds many small models: memory, opening after a failover, and the calls over all of them.
+"""Measure a cluster with many small models: memory, time to open after a failover, and calls that cover all models.
 
     python -m benchmarks.many_models --models 1000 --out docs/benchmarks/many_models.json
 
-Three servers on loopback, fsync on, models of 400 bytes made through the public API by several threads of one client.
-Memory is what each server's resident set grew by, from the first model on. After a failover: from kill -9 of the
-leader of group 0 until an existing model is open. Idle CPU is that of all three servers while nobody asks anything.
+Three servers run on loopback with fsync. Several threads of one client create 400-byte models through the public API.
+Memory is the growth of each server's resident set since the first model. Failover time runs from kill -9 of the leader
+of the metadata group (group 0) until an existing model is open. Idle CPU is the total for all three servers while there
+are no requests.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ def main() -> None:
     parser.add_argument("--models", default=1000, type=int)
     parser.add_argument("--failovers", default=3, type=int)
     parser.add_argument("--idle-s", default=10.0, type=float, help="how long idle CPU is measured [10]")
-    parser.add_argument("--delete", default=True, action=argparse.BooleanOptionalAction, help="in the end [yes]")
+    parser.add_argument(
+        "--delete", default=True, action=argparse.BooleanOptionalAction, help="delete models at the end [yes]"
+    )
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args()
     results.write(

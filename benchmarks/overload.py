@@ -1,14 +1,15 @@
-"""What a cluster does under ten times the load that it takes, or under workers that push as fast as they can.
+"""Measure a cluster under ten times its capacity, or with workers that push as fast as they can.
 
     python -m benchmarks.overload --seconds 120 --out overload.json
     python -m benchmarks.overload --workers 8 --seconds 120 --out overload_workers.json
     python -m benchmarks.overload --quick
 
-Three servers, fsync on, clients that use the public API alone. Without `--workers`: for a sixth of the time as many
-pushers and pullers as the cluster takes (`--streams` and `--pulls` of each node are bounds of the servers), then ten
-times as many. Goodput counts steps that were acknowledged and pulls that were complete, both as fp32 model bytes; its
-peak is the first part's. Clients run at a lower priority: they stand for other machines. Exit code 1 if a check failed;
-`--quick` checks only what no clock decides.
+Three servers run with fsync, and the clients use only the public API. Without `--workers`, the first sixth of the run
+uses as many pushers and pullers as the cluster admits (`--streams` and `--pulls` set each server's limits). The rest
+uses ten times as many. Goodput counts acknowledged steps and completed pulls, both in fp32 model bytes. Peak goodput is
+measured in the first part. Clients run at a lower priority, because they represent other machines.
+
+Exits with 1 if a check failed. `--quick` runs only the checks that do not depend on timing.
 """
 
 from __future__ import annotations
@@ -61,16 +62,16 @@ def main(arguments: list[str] | None = None) -> int:
 
 def parsed(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=120.0, help="measured, all parts together")
+    parser.add_argument("--seconds", type=float, default=120.0, help="total duration of all parts")
     parser.add_argument("--workers", type=int, default=0, help="ranks of one model that push as fast as they can")
-    parser.add_argument("--model-mb", type=float, default=0, help="of each pusher; of the model with --workers")
-    parser.add_argument("--processes", type=int, default=2, help="of clients")
-    parser.add_argument("--load", type=int, default=4, help="pushers, and pullers, that the cluster takes")
+    parser.add_argument("--model-mb", type=float, default=0, help="model size per pusher, or total with --workers")
+    parser.add_argument("--processes", type=int, default=2, help="number of client processes")
+    parser.add_argument("--load", type=int, default=4, help="pushers and pullers that the cluster admits")
     parser.add_argument("--streams", type=int, default=8, help="--streams-max of each server")
     parser.add_argument("--pulls", type=int, default=4, help="--pulls-max of each server")
-    parser.add_argument("--window-mb", type=int, default=16, help="each of the windows in bytes of the servers")
-    parser.add_argument("--hot", action="store_true", help="all pulls are of one model")
-    parser.add_argument("--quick", action="store_true", help="a slice of 20 s that checks what no clock decides")
+    parser.add_argument("--window-mb", type=int, default=16, help="size of each of the servers' byte windows")
+    parser.add_argument("--hot", action="store_true", help="all clients pull the same model")
+    parser.add_argument("--quick", action="store_true", help="run for 20 s, and skip timing-dependent checks")
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args(arguments)
     if options.quick:

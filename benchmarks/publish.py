@@ -1,13 +1,14 @@
-"""How long it takes until readers have new weights, beside Redis and a folder; through faults; and in a crowd.
+"""Measure how soon readers get new weights: compared with Redis and a directory, during faults, and with many readers.
 
     python -m benchmarks.publish --out benchmarks/results/publish.json
 
-32 million weights in bfloat16, one trainer, four readers, three servers, loopback, fsync on, everything on the same
-cores. Redis has a primary and a replica, which has to acknowledge; the folder is synced before its marker names the
-version, and what its readers get comes from the same machine's memory. The systems take turns. `--parts` measures only
-some of it, and leaves the others in the file as they are; `--quick` takes a minute, and then the figures say little.
+One trainer publishes 32 million bfloat16 weights to four readers through three servers on loopback with fsync. All
+processes share the same cores. Redis has a primary and a replica, which must acknowledge each write. The directory is
+synced before its marker names the new version, and its readers read from the same machine's memory. The systems take
+turns.
 
-Owns the runs and their figures. Must not know: how versions are sent.
+`--parts` measures only the given parts, and keeps the others in the output file. `--quick` takes a minute, and its
+figures are not representative.
 """
 
 from __future__ import annotations
@@ -269,9 +270,9 @@ def _reached(trainer: Child, version: int) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--parts", default=",".join(PARTS), help="of these, with commas between them (default: all)")
-    parser.add_argument("--quick", action="store_true", help="a small model, for a minute")
-    parser.add_argument("--out", metavar="FILE", help="write the JSON here too; what other parts measured stays in it")
+    parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated (default: all)")
+    parser.add_argument("--quick", action="store_true", help="use a small model; takes a minute")
+    parser.add_argument("--out", metavar="FILE", help="write the JSON here too; results of other parts are kept")
     options = parser.parse_args()
     names = options.parts.split(",")
     if unknown := [one for one in names if one not in PARTS]:

@@ -68,30 +68,34 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
 def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--suite", default="figures", choices=list(SUITES))
-    parser.add_argument("--model-mb", type=numbers(1, 1 << 16), metavar="MB,...", help="of figures [64], stalls, tls")
-    parser.add_argument("--workers", type=numbers(1, 64), metavar="N,...", help="of figures [1,2,4], of tls [2]")
     parser.add_argument(
-        "--codec", type=names(CODECS), metavar="CODEC,...", help="of figures [fp32]: " + ",".join(CODECS)
+        "--model-mb", type=numbers(1, 1 << 16), metavar="MB,...", help="model size for figures [64], stalls, tls"
     )
-    parser.add_argument("--optimizer", type=names(("sgd", "adamw")), metavar="NAME,...", help="of figures [sgd]: adamw")
-    parser.add_argument("--log-codec", default="fp32", choices=CODECS, help="of figures: of sums in the log [fp32]")
-    parser.add_argument("--replicas", default=3, type=int, choices=(1, 3), help="of each group (that many servers) [3]")
+    parser.add_argument("--workers", type=numbers(1, 64), metavar="N,...", help="for figures [1,2,4] and tls [2]")
     parser.add_argument(
-        "--transport", default="auto", choices=("auto", "grpc"), help="of our gradients and weights [auto: lanes]"
+        "--codec", type=names(CODECS), metavar="CODEC,...", help="for figures [fp32]: " + ",".join(CODECS)
+    )
+    parser.add_argument(
+        "--optimizer", type=names(("sgd", "adamw")), metavar="NAME,...", help="for figures: sgd or adamw [sgd]"
+    )
+    parser.add_argument("--log-codec", default="fp32", choices=CODECS, help="for figures: codec of logged sums [fp32]")
+    parser.add_argument(
+        "--replicas", default=3, type=int, choices=(1, 3), help="replicas per group, one per server [3]"
+    )
+    parser.add_argument(
+        "--transport", default="auto", choices=("auto", "grpc"), help="for gradients and weights [auto: lanes]"
     )
     parser.add_argument("--peers", default=[], type=names(list(PEERS)), metavar="PEER,...", help=",".join(PEERS))
     parser.add_argument(
-        "--against-one", default=True, action=argparse.BooleanOptionalAction, help="one replica of ours beside [yes]"
+        "--against-one", default=True, action=argparse.BooleanOptionalAction, help="also measure with one replica [yes]"
     )
-    parser.add_argument("--kills", type=int, metavar="N", help="of stalls: leaders killed under load [50]")
+    parser.add_argument("--kills", type=int, metavar="N", help="for stalls: leaders killed under load [50]")
     parser.add_argument("--rounds", default=5, type=int, help="turns of each system [5]")
-    parser.add_argument("--seconds", default=3.0, type=float, help="of a turn, about [3]")
-    parser.add_argument(
-        "--warm-up-mb", default=WARM_UP_MB, type=int, help="pushed by each rank before all counts [1280]"
-    )
-    parser.add_argument("--settle-s", default=SETTLE_S, type=float, help="waited at most until a system is quiet [0.6]")
-    parser.add_argument("--profile", metavar="DIR", help="where the suite `profile` leaves the stacks that py-spy took")
-    parser.add_argument("--quick", action="store_true", help="a short slice of everything in the suite")
+    parser.add_argument("--seconds", default=3.0, type=float, help="approximate duration of a turn [3]")
+    parser.add_argument("--warm-up-mb", default=WARM_UP_MB, type=int, help="MB that each rank pushes to warm up [1280]")
+    parser.add_argument("--settle-s", default=SETTLE_S, type=float, help="longest wait for a system to be idle [0.6]")
+    parser.add_argument("--profile", metavar="DIR", help="directory for the py-spy stacks of the suite `profile`")
+    parser.add_argument("--quick", action="store_true", help="only check that the suite works")
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args(arguments)
     if options.profile:

@@ -78,8 +78,8 @@ def measured(part: str, size: Size) -> dict[str, Any]:
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", default=list(PARTS), type=parts_of, metavar="PART,...", help=", ".join(PARTS))
-    parser.add_argument("--quick", action="store_true", help="as little as shows that everything works")
-    parser.add_argument("--out", metavar="FILE", help="write the JSON here too; what it holds of other parts is kept")
+    parser.add_argument("--quick", action="store_true", help="only check that the parts work")
+    parser.add_argument("--out", metavar="FILE", help="write the JSON here too; results of other parts are kept")
     options = parser.parse_args(arguments)
     parts = stored(options.out, options.quick)
     if {*options.parts} - WITHOUT_TORCH:

@@ -1,8 +1,6 @@
 """Loss against exchanged bytes, as a PNG file; matplotlib comes with `make install-peers`.
 
-    .venv-peers/bin/python -m benchmarks.diloco.plots docs/benchmarks/diloco.json
-
-Must not know: how anything is measured.
+.venv-peers/bin/python -m benchmarks.diloco.plots docs/benchmarks/diloco.json
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ def curve(part: dict[str, Any], way: str) -> tuple[list[float], list[float]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("result", type=Path, help="the JSON file; the plot goes beside it, as .png")
+    parser.add_argument("result", type=Path, help="the JSON file; the plot is saved next to it as .png")
     path: Path = parser.parse_args().result
     part = (load(path) or {"parts": {}})["parts"].get("loss")
     if part is None:

@@ -1,14 +1,15 @@
-"""What the way between a GPU and host memory costs, and whether it gives the bits of NumPy.
+"""Measure transfers between GPU and host memory, and check that results are bit-identical to NumPy.
 
     python -m benchmarks.gpu --out benchmarks/results/gpu.json
 
-Checks come first: kernels and copies on this device against NumPy, bit by bit; a difference ends the run with 1. Then
-times, by events of the device: gathering tensors into one flat buffer, the codecs, copies to and from page-locked
-memory (against one large copy of the same run), how much of the way out the backward pass hides, and training of the
-CNN on three servers on this machine. Needs CuPy and a CUDA device (pip install 'paramserver[gpu]').
+The run first compares the kernels and copies on this device with NumPy, and exits with 1 if they differ. It then uses
+device events to time gathering tensors into one flat buffer, the codecs, and copies to and from page-locked memory
+(compared with one large copy in the same run). It also measures how much of the transfer to the host overlaps with the
+backward pass, and trains the CNN on three local servers.
 
-`--stand-in` runs all of this on NumPy in place of CuPy: it shows that the code runs, and measures nothing; times in its
-result are null.
+Needs CuPy and a CUDA device (pip install 'paramserver[gpu]').
+
+`--stand-in` uses NumPy as a mock for CuPy. It only checks that the code runs, and all times in its result are null.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument("--parts", default=",".join(PARTS), help=f"some of {','.join(PARTS)}")
     parser.add_argument("--quick", action="store_true", help="small sizes and few repetitions")
-    parser.add_argument("--stand-in", action="store_true", help="on NumPy: measures nothing")
+    parser.add_argument("--stand-in", action="store_true", help="mock CuPy with NumPy; measures nothing")
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args(arguments)
     options.parts = options.parts.split(",")

@@ -1,9 +1,9 @@
-"""Every peer through every fault that it can take, as one JSON file.
+"""Run every peer system through every fault that applies to it, and write the results as one JSON file.
 
     python -m benchmarks.faults.peers [--quick] [--peers NAME,...] [--out FILE]
 
-Episodes run `--jobs` at a time, for most of their time is waiting. A peer that is missing is named with what installs
-it. `python -m benchmarks.faults.peers.report` makes the tables.
+`--jobs` episodes run concurrently, because they spend most of their time waiting. Missing peers are reported with their
+install commands. `python -m benchmarks.faults.peers.report` generates the tables.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ REPETITIONS = 5
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--peers", help="names with commas between (default: all)")
+    parser.add_argument("--peers", help="comma-separated names (default: all)")
     parser.add_argument("--faults", default=",".join(KINDS))
     parser.add_argument("--repetitions", type=int, default=REPETITIONS)
-    parser.add_argument("--seed", type=int, default=1, help="of the first repetition: when in a run the fault comes")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the fault times of the first repetition")
     parser.add_argument("--jobs", type=int, default=3, help="episodes at a time")
     parser.add_argument("--quick", action="store_true", help="one repetition")
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")

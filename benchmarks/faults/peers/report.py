@@ -1,9 +1,8 @@
-"""Tables of the peers' drill, beside ours from a run of `paramserver chaos run`.
+"""Print tables that compare the peers' fault drills with a run of `paramserver chaos run`.
 
     python -m benchmarks.faults.peers.report PEERS.json --ours CHAOS.json
 
-Owns what is shown. `python -m tools.tables write` puts the tables into the documentation. Must not know: how anything
-is measured.
+`python -m tools.tables write` puts the tables into the documentation.
 """
 
 from __future__ import annotations
