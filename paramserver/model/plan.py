@@ -81,13 +81,13 @@ def _decoded(data: bytes, kind: type[OptimizerSpec], groups: int) -> StepPlan:
     try:
         message = pb.StepPlan.FromString(data)
     except DecodeError:
-        raise invalid("plan", "a StepPlan message", f"{len(data)} other bytes") from None
+        raise invalid("plan", "a StepPlan message", f"{len(data)} bytes that cannot be decoded") from None
     template = kind.examples()[0].numbers()
     numbers, size = list(message.hyperparameters), len(template)
     if len(numbers) not in (0, groups * size):
         raise invalid("plan", f"{size} hyperparameters for each of {groups} groups", f"{len(numbers)} numbers")
     if message.max_grad_norm and not groups:
-        raise invalid("max_grad_norm", "a model with parameter groups", "a model without")
+        raise invalid("max_grad_norm", "a model with parameter groups", "a model without them")
     rows = (dict(zip(template, numbers[at : at + size], strict=True)) for at in range(0, len(numbers), size))
     plan = StepPlan(
         tuple(map(kind.of, rows)), message.max_grad_norm or None, message.tracked, tuple(message.table_rates)

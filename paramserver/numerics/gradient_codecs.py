@@ -199,10 +199,10 @@ def _decode_topk(pairs: Array, elements: int) -> Flat:
     sound = (ascending | first) & (places < np.minimum(GROUP, elements - starts))
     if not sound.all():
         wrong = int(sound.argmin())
-        expected = f"ascending places below {GROUP}, and within the block"
+        expected = f"ascending indexes below {GROUP} and within the block"
         raise Refusal(
             Reason.INVALID,
-            f"payload: expected {expected}, received {places[wrong]} as value {wrong}",
+            f"payload: expected {expected}, received {places[wrong]} at position {wrong}",
             field="payload",
             expected=expected,
             received=str(places[wrong]),

@@ -75,7 +75,7 @@ class DiLoCo(keras.callbacks.Callback):
         """
         super().__init__()
         if rounds is not None and (isinstance(rounds, bool) or not isinstance(rounds, int) or rounds < 1):
-            raise InvalidArgument(f"rounds {rounds!r}", "expected a whole number from 1, or None")
+            raise InvalidArgument(f"rounds {rounds!r}", "expected a positive integer or None")
         self._settings = DiLoCoSettings(
             name=name,
             sync_every=sync_every,
@@ -238,7 +238,7 @@ class _Replica:
 
     def __init__(self, model: keras.Model) -> None:
         if not model.built:
-            raise InvalidArgument("the model is not built", "begin it with keras.Input, or call model.build()")
+            raise InvalidArgument("the model is not built", "add keras.Input as its first layer, or call model.build()")
         self._model = model
         self._variables = {f"{position}.{one.name}": one for position, one in enumerate(model.weights)}
         frozen = {id(one) for layer in model._flatten_layers() if not layer.trainable for one in layer.weights}

@@ -134,7 +134,7 @@ def test_places_that_there_are_not_are_refused(at: int, place: int) -> None:
         pairs[34, 0] = 3 * ONE_OF
     else:
         pairs[min(at, len(pairs) - 1), 0] = place
-    with pytest.raises(Refusal, match="ascending places below 1024"):
+    with pytest.raises(Refusal, match="ascending indexes below 1024"):
         received(GradientCodec.TOPK, pairs.tobytes(), elements)
 
 
