@@ -282,7 +282,7 @@ def test_a_client_is_no_node(cluster: Cluster, folder: Path, tmp_path: Path) -> 
             call: Any = channel.unary_unary(method)
             with pytest.raises(grpc.RpcError, match="is for nodes only"):
                 call(b"", timeout=60)
-            await_said(cluster, f"refused {method} to {HOST}: {method} is for nodes")
+            await_said(cluster, f"rejected {method} from {HOST}: {method} is for nodes")
 
 
 def test_the_first_commands_of_the_page_make_a_secured_cluster(tmp_path: Path) -> None:
@@ -329,4 +329,4 @@ def test_tls_to_a_plain_server_is_said_at_both_ends(folder: Path, tmp_path: Path
             await_said(plain, "uses TLS, but this server has no certificates")
             told = plain.command("token", "create", "--role", "admin")
             assert (told.returncode, told.stdout) == (3, "")
-            assert "without certificates everybody could read the tokens" in told.stderr
+            assert "without certificates anyone could read the tokens" in told.stderr

@@ -150,7 +150,7 @@ def test_every_method_is_open_to_the_roles_that_the_docs_say(cluster: Cluster, f
                 if not refused(channel, *method):
                     found[name].add(who)
     assert found == documented()
-    await_said(cluster, "WARNING paramserver.audit: refused /paramserver.v1.Catalogue/CreateModel")
+    await_said(cluster, "WARNING paramserver.audit: rejected /paramserver.v1.Catalogue/CreateModel")
     await_said(cluster, f"(admin) from {HOST} calls /paramserver.v1.Admin/Reshape")
     log = cluster.servers[1].output()
     for shown in callers.values():

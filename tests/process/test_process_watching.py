@@ -200,7 +200,7 @@ def test_health_and_readiness_follow_the_quorum(cluster: Cluster) -> None:
     assert (code, said.count("served by node")) == (0, 4)
     cluster.kill(3)
     await_readiness(cluster, 200, "^ready\n$")
-    cluster.wait_for(lambda: "node 3 is gone" in get(cluster, 1, "/state")[1], "the page to tell of node 3")
+    cluster.wait_for(lambda: "node 3 is disconnected" in get(cluster, 1, "/state")[1], "the page to tell of node 3")
     await_state(cluster, 1, ["", "", "silent"])
     code, said = health(cluster, "--wait", "60")
     assert (code, "no response from" in said) == (0, True), said

@@ -34,7 +34,7 @@ class Incidents:
         """
         if self._connected is not None:
             for gone in sorted(self._connected - connected):
-                self.add(f"node {gone} is gone")
+                self.add(f"node {gone} is disconnected")
             for back in sorted(connected - self._connected):
                 self.add(f"node {back} is connected")
         self._connected = frozenset(connected)

@@ -85,6 +85,6 @@ class TokensService:
 def without_certificates() -> Refusal:
     return Refusal(
         Reason.CONFLICT,
-        "access tokens require TLS: without certificates everybody could read the tokens",
+        "access tokens require TLS: without certificates anyone could read the tokens",
         hint="start all servers with certificates first: paramserver certs create",
     )

@@ -159,7 +159,7 @@ class Gate(grpc.aio.ServerInterceptor):
         return caller
 
     async def _refuse(self, method: str, context: Any, refusal: Refusal) -> None:
-        audit.warning("refused %s to %s: %s", method, connection_of(context.peer())[0], refusal.message)
+        audit.warning("rejected %s from %s: %s", method, connection_of(context.peer())[0], refusal.message)
         await abort(context, refusal)
 
     async def _read_clock(self, _request: bytes, _context: Any) -> bytes:

@@ -109,7 +109,7 @@ def check_model(name: str, mode: Mode | None) -> None:
 def forbidden(problem: str, hint: str = "") -> Refusal:
     """Log that a service denied a call that `Gate` had allowed, and return the `Refusal` to raise."""
     refusal = Refusal(Reason.FORBIDDEN, problem, hint=hint)
-    audit.warning("refused a call: %s", refusal.message)
+    audit.warning("rejected a call: %s", refusal.message)
     return refusal
 
 

@@ -35,7 +35,7 @@ class Unary:
         leads.members.add(node=1, match_index=7)
         told = pb.NodeStatus(node=2, state="serving", groups=[leads], alarms=["<b>"])
         told.progress.add(model=7, name="<img src=x>", steps=12, transferred_bytes=5)
-        told.incidents.add(ago_seconds=3, text="node 3 is gone")
+        told.incidents.add(ago_seconds=3, text="node 3 is disconnected")
         return told
 
 
@@ -45,7 +45,7 @@ def drawn(unary: Unary, times: int = 1) -> dict[str, Any]:
         old = pb.GroupState(group=1, role="leader", serving=True, term=3, leader_node=1)
         told = pb.NodeStatus(node=1, state="serving", groups=[old])
         told.progress.add(model=7, name="<img src=x>", steps=11, transferred_bytes=6, late_rank=1, late_seconds=2)
-        told.incidents.add(ago_seconds=2.5, text="node 3 is gone")
+        told.incidents.add(ago_seconds=2.5, text="node 3 is disconnected")
         return told
 
     async def run() -> dict[str, Any]:
@@ -65,7 +65,7 @@ def test_what_nodes_say_is_one_picture() -> None:
     ]
     (model,) = seen["models"]
     assert (model["steps"], model["bytes"], model["late_rank"], model["late_s"]) == (12, 11, 1, 2)
-    assert seen["incidents"] == [{"ago_s": 2.5, "text": "node 3 is gone"}], "told once"
+    assert seen["incidents"] == [{"ago_s": 2.5, "text": "node 3 is disconnected"}], "told once"
 
 
 def test_many_who_look_cost_one_question() -> None:
@@ -80,7 +80,7 @@ def test_incidents_are_bounded_and_told_once() -> None:
         incidents.look({2, 3} if second % 2 else {2}, {1: 1 + second // 10})
     told = [one.text for one in incidents.told()]
     assert len(told) == KEPT
-    assert {"node 3 is gone", "node 3 is connected", "node 1 leads group 1"} == set(told)
+    assert {"node 3 is disconnected", "node 3 is connected", "node 1 leads group 1"} == set(told)
 
 
 def test_the_page_is_alone_and_takes_text_as_text() -> None:
