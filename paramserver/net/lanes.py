@@ -97,7 +97,7 @@ def decode_answer(data: bytes) -> bool:
     parts = split_frame(data)
     answer = parse_header(pb.PushHeader, bytes(parts[0])).lane if parts is not None else pb.LANE_ANSWER_UNSPECIFIED
     if answer not in (pb.LANE_TAKEN, pb.LANE_DECLINED):
-        raise invalid("lane", "an answer to the offer of a lane", "another frame")
+        raise invalid("lane", "a response to the data connection (lane) offer", "another frame")
     return answer == pb.LANE_TAKEN
 
 

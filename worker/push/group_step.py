@@ -200,7 +200,7 @@ class GroupStep:
         if frame.step != self.step or frame.status in (BlockStatus.STREAM_OPEN, BlockStatus.RELEASED):
             return False
         if frame.block not in self._blocks:
-            raise ProtocolError(f"a server answered for block {frame.block}, which is not in its group")
+            raise ProtocolError(f"a server responded for block {frame.block}, which is not in its group")
         if frame.status is BlockStatus.SUMMED:
             if self._local is not None:
                 self._local.summed(frame)
@@ -208,7 +208,7 @@ class GroupStep:
             return False
         if self.kind is PushKind.INITIAL:
             if frame.status is not BlockStatus.STORED:
-                raise ProtocolError(f"a server answered initial values with {frame.status.name}")
+                raise ProtocolError(f"a server responded to initial values with {frame.status.name}")
         else:
             self._check_version(frame)
         if frame.block not in self._unacknowledged:
@@ -239,7 +239,7 @@ class GroupStep:
 
     def _check_version(self, frame: BlockFrame) -> None:
         if frame.status not in (BlockStatus.APPLIED, BlockStatus.DUPLICATE):
-            raise ProtocolError(f"a server answered a push with {frame.status.name}")
+            raise ProtocolError(f"a server responded to a push with {frame.status.name}")
         if frame.version > self.step + 1:
             raise StepPassed(
                 f"block {frame.block} is at version {frame.version}, this rank pushed step {self.step}",

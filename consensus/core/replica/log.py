@@ -151,7 +151,7 @@ class Log:
         """
         start = first - self.base_index - 1
         if start < 0:
-            raise InvariantViolated(f"entry {first} was asked for, the log begins at {self.first_index}")
+            raise InvariantViolated(f"entry {first} was requested, but the log starts at {self.first_index}")
         entries, ends = self._entries, self._ends
         limit = len(entries) if last is None else min(len(entries), last - self.base_index)
         limit = min(limit, start + ENTRIES_MAX)

@@ -534,7 +534,7 @@ class ShardLeader:
             self._handle_answer(result)
             return None
         if isinstance(result, Rejected) and result.reason in (RejectReason.AHEAD, RejectReason.MALFORMED):
-            self.alarm(f"a command in the log was refused: {result.message}")
+            self.alarm(f"a command in the log was rejected: {result.message}")
         if isinstance(result, Updated) and result.model in self._aggregators:
             self._divergence.applied(result)
             for wake in self.reads.ready(result.model, result.block, result.version):

@@ -146,7 +146,8 @@ class ShardReads:
             if kept is None:
                 raise Refusal(
                     Reason.GONE,
-                    f"block {want.block}: version {want.version} is no longer kept, now is {block.version}",
+                    f"block {want.block}: version {want.version} is no longer kept; "
+                    f"the current version is {block.version}",
                     field="version",
                     expected=f"{max(block.version - 1, 0)} or later",
                     received=str(want.version),
