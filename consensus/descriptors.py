@@ -1,8 +1,9 @@
 """Reserve file descriptors for a server's log, snapshots and peer connections.
 
 Client connections can exhaust the descriptors of the process or the machine. The reserve holds some descriptors open on
-/dev/null, and closes one when the server cannot open something that it needs. The reserve is empty until `keep` is
-called. Each process has a single reserve, because the limit on open files applies to the entire process.
+/dev/null, and closes one of them when the server runs out of descriptors for a file or connection that it needs. The
+reserve is empty until `keep` is called. Each process has a single reserve, because the limit on open files applies to
+the entire process.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ The contract (docs/internals/architecture.md):
 * After any input, the host calls `ready()` until it returns None. Each `Ready` lists what to persist, send and apply,
   and which reads may be served.
 * A `Ready` with data to persist has a `persist_number` above 0. The host calls `persisted(number)` once that batch is
-  durable. Batches must become durable in order, with hard state and entries in a single stream (bug:
-  hard_state_not_durable).
+  durable. Batches must become durable in order. The hard state (term and vote) and the entries must share a single
+  stream of writes (bug: hard_state_not_durable).
 * The core holds back responses that depend on unwritten data, and returns them in a later `Ready.messages`.
 * The core hands out committed entries only when they are locally durable. The host applies them in order and calls
   `applied(index)`.
@@ -252,12 +252,13 @@ class AppendResponse(Message):
 class Heartbeat(Message):
     """A leader's heartbeat. It never carries entries and never queues behind them.
 
-    `commit` is at most the receiver's match index. `round` numbers the leader's heartbeats within its term. A read
-    waits for a quorum to respond to a given term and round (R2 linearizable-reads, bug:
+    `commit` is at most the receiver's match index. `round` numbers the leader's heartbeats within its term. A read is
+    confirmed when a quorum responds to the heartbeats of a specific term and round (R2 linearizable-reads, bug:
     read_confirmed_by_its_own_number).
 
-    `quiesce` announces that the group is going to sleep. `commit` is then the last index, and every member holds the
-    entire log. Until the next event, the leader sends nothing and the followers start no election.
+    `quiesce` announces that the idle group is going to sleep (become quiesced). `commit` is then the last index, and
+    every member holds the entire log. Until the next event, the leader sends nothing and the followers start no
+    election.
     """
 
     commit: int
@@ -400,13 +401,14 @@ class Ready:
       then call `snapshot_sent`.
     * `install` names a snapshot file that the host has verified. Make its record durable and load it into the state
       machine. Then call `persisted` and `installed`.
-    * `clear_forgetful` means that this batch also clears the replica's forgetful flag (W7 forgetful-replicas).
+    * `clear_forgetful` means that this batch also clears the forgetful flag, which marks a replica that may have lost
+      acknowledged entries (W7 forgetful-replicas).
     * `reads` holds the results of reads. Each token appears once.
 
     `entries` always have their payloads. Payloads in `messages` and `committed` may be only on disk
     (`Entry.stored_bytes`), and the host must then read them back. If such an entry is no longer on disk, it has been
-    superseded. The host drops a message with that entry. A committed entry is covered by a snapshot that the state
-    machine is about to receive.
+    superseded. If the superseded entry is in a message, the host drops the message. If it is in `committed`, the state
+    machine is about to receive a snapshot that covers it.
     """
 
     persist_number: int = 0
@@ -466,7 +468,10 @@ class Core(Protocol):
     """One replica of one group as a pure state machine. `RaftCore` and `PaxosCore` implement it."""
 
     def step(self, message: AnyMessage) -> None:
-        """Handle a message from a peer. Malformed or foreign ones are counted and dropped, and never raise."""
+        """Handle a message from a peer.
+
+        A message that is malformed or not meant for this replica is counted and dropped. It never raises.
+        """
 
     def tick(self, elapsed_ms: int, *, beat: bool | None = None) -> None:
         """Advance time. After a process stall, the host caps `elapsed_ms` at one election timeout.
@@ -513,7 +518,7 @@ class Core(Protocol):
     def storage(self, *, stalled: bool) -> None:
         """Report that the host's disk has stalled or recovered.
 
-        A leader with a stalled disk transfers leadership or steps down. Other replicas with a stalled disk do not
+        A leader with a stalled disk transfers leadership or steps down. Any other replica with a stalled disk does not
         campaign (bug: stalled_leader_stays).
         """
 
@@ -544,7 +549,7 @@ class Core(Protocol):
     def status(self) -> Status: ...
 
     def observable_state(self) -> tuple[object, ...]:
-        """Return a value that changes whenever the group's owner must be notified.
+        """Return a value that changes whenever the host must report a new state of the group.
 
         It covers the role, term, leader, readiness, active configuration and whether it is committed, quiescence,
         removal and leadership transfer. Hosts compare it after every input, where `status` would be too expensive.

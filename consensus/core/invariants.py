@@ -9,9 +9,9 @@ of a check depends on what changed since the last check, not on the length of th
 * Log matching: an entry's index and term determine that entry and all earlier entries.
 * Leader completeness: every leader's log contains the entries committed in earlier terms.
 * State-machine safety: replicas never hold different committed entries at the same index.
-* Overlapping quorums (section 6): the quorums of consecutive configurations in a log overlap. So do the quorums of the
-  active configurations of all logs that contain the last committed configuration.
-* A replica's term and commit index never decrease between restarts.
+* Overlapping quorums (section 6): the quorums of consecutive configurations in a log overlap. Also, if two logs both
+  contain the last committed configuration, the quorums of their active configurations overlap.
+* A replica's term and commit index never decrease, except when it restarts.
 """
 
 from __future__ import annotations
@@ -124,7 +124,8 @@ class SafetyChecker:
         """Return whether the entry of that term at `index` can never commit.
 
         This is so if a different entry is committed at that index. It is also so if an entry of a later term is
-        committed before it, because terms never decrease along a log. `commit_index` is the highest commit index seen.
+        committed at a lower index, because terms never decrease along a log. `commit_index` is the highest commit index
+        seen.
         """
         known = self._committed.get(min(index, commit_index))
         return known is not None and (known[0][0] != term if index <= commit_index else known[0][0] > term)
@@ -248,8 +249,10 @@ class SafetyChecker:
         return _InForce(0, 0, self._origin)
 
     def _check_siblings(self, replica: CheckedCore, now: _InForce) -> None:
-        """Only a replica whose log holds the last committed configuration can win an election. The quorums of any two
-        such replicas must overlap."""
+        """Check that the quorums of any two replicas that could win an election overlap.
+
+        A replica can win only if its log holds the last committed configuration.
+        """
         settled = self._settled
         if settled is None or not self._holds(self._seen[replica.replica], settled):
             return

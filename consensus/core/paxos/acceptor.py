@@ -19,7 +19,7 @@ from paramserver.consensus.core.replica.state import ReplicaState
 
 
 class Acceptor:
-    """Handles only requests of the current ballot. The core adopts higher ballots and rejects lower ones first."""
+    """Handles only requests of the current ballot. The core has already adopted or rejected any other ballot."""
 
     __slots__ = ("_commit", "_durability", "_send_snapshot", "_sending_snapshot", "_snapshot_failed", "_state")
 

@@ -35,8 +35,8 @@ from paramserver.consensus.core.replica.election import Election
 from paramserver.consensus.core.replica.state import ReplicaState
 
 STALL_TIMEOUTS = 10
-"""A recovery without progress for this many election timeouts is abandoned. If no other donor is left, the proposer
-then waits equally long before it campaigns again, so that other replicas can try.
+"""The proposer gives up on a donor after this many election timeouts without progress. If no other donor is left, the
+proposer waits the same number of timeouts before it campaigns again, so that other replicas can try.
 """
 
 
@@ -96,7 +96,11 @@ class Proposer(Election):
         return self._deferred_ms >= state.config.recover_after_ms
 
     def retry_refused_pre_vote(self) -> None:
-        """Retry soon, because an acceptor that rejected an older log accepts it after `recover_after_ms`."""
+        """Retry the pre-vote soon.
+
+        If an acceptor rejected it because this replica's log is older, that acceptor will grant it after
+        `recover_after_ms`.
+        """
         if self._state.role is Role.PRE_CANDIDATE:
             self._deadline_ms = min(self._deadline_ms, self._elapsed_ms + self._state.config.election_timeout_ms)
         super().retry_refused_pre_vote()
@@ -203,9 +207,9 @@ class Proposer(Election):
         return self._is_sufficient(rank(self._state.log))
 
     def _is_sufficient(self, log_rank: tuple[int, int]) -> bool:
-        """Return whether a log of this rank holds every chosen entry.
+        """Return whether a log of this rank (last ballot, last index) is sufficient: it holds every chosen entry.
 
-        It does if a quorum of acceptors has promised with logs that are no better.
+        A log is sufficient if a quorum of acceptors has promised, and none of their logs is better than it.
         """
         ahead = {acceptor for acceptor, promise in self._promises.items() if rank(promise) > log_rank}
         return has_quorum(self._state.membership.configuration, self._votes_received - ahead)

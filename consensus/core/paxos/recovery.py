@@ -39,7 +39,9 @@ class LogRecovery:
 
     def _move_to(self, index: int) -> None:
         self._index = index
-        """If `_matched` is set, the logs are equal up to this index. Otherwise they are equal at most up to it."""
+        """If `_matched` is set, the two logs are equal up to this index. Otherwise this is the highest index up to
+        which they might be equal.
+        """
         self.stalled_ms = 0
         """Time since the last progress."""
         self._wait_ms = 0

@@ -1,7 +1,7 @@
 """Validate incoming messages before the core handles them.
 
-The core drops and counts a message that no correct member would send, or that a non-member may not send. Such a message
-never changes the state and never raises.
+The core drops and counts a message that no correct member would send. It does the same if the sender is not a member
+and only members may send that kind of message. A dropped message never changes the state and never raises.
 """
 
 from __future__ import annotations

@@ -29,7 +29,9 @@ class RaftConfig:
     place_delay_ms: int = 150
     """The extra timeout per position in the list of voters, so that the preferred leader campaigns first."""
     hint_delay_ms: int = 25
-    """The delay per position in the list of voters before campaigning after the leader's connection closes."""
+    """When the leader's connection closes, a voter waits this long per position in the list of voters, and then
+    campaigns.
+    """
     hint_retry_ms_min: int = 10
     hint_retry_ms_max: int = 20
     """A refused pre-vote is repeated after a time in [min, max] while the leader's connection stays closed."""
@@ -41,8 +43,8 @@ class RaftConfig:
     """The delay before the leader announces a commit to a peer when it has no new entries to send to that peer.
 
     The announcement is sent at the first tick after the delay. 0 announces immediately, which costs two extra messages
-    per commit and peer while few commands are in flight. Heartbeats also carry the commit index. The delay is longer
-    after a stream of entries (`replication.STREAK`).
+    per commit and peer while few commands are in flight. Heartbeats also carry the commit index. After a series of
+    announcements, the next one is delayed further (see `replication.STREAK`).
     """
     nudge_ms: int = 150
     """When a peer has not answered for this long, the leader sends an empty request after the last entry it sent, to
@@ -56,7 +58,8 @@ class RaftConfig:
     """Replaces `inflight_bytes_max` for payloads that are read back from disk, which need extra memory per peer."""
     unloaded_after_bytes: int = 32 * MIB
     """A leader keeps up to this many bytes of its newest applied payloads in memory, for responsive members that still
-    lack them. All other applied payloads, including all of a follower's, are only on disk. With 0, a leader keeps none.
+    lack them. Its other applied payloads are only on disk. A follower keeps no applied payloads in memory. With 0, a
+    leader keeps none.
     """
     append_bytes_max: int = 4 * MIB
     """The payload limit of one append request. A larger entry is sent alone."""
@@ -71,8 +74,9 @@ class RaftConfig:
     proposal is accepted if nothing else is uncommitted.
     """
     quiesce_after_ms: int = 0
-    """A leader stops its heartbeats after the group has been idle for this long, if all entries are committed and on
-    every member. The group is then asleep, and the host must detect failed nodes for it. 0 disables this.
+    """A leader stops its heartbeats after the group has been idle for this long, provided that all entries are
+    committed and every member holds them. The group is then asleep, and the host must detect failed nodes for it. 0
+    disables this.
     """
     reads_max: int = 4096
     """The maximum number of reads that wait for confirmation, including forwarded reads. Further reads are rejected."""

@@ -155,8 +155,8 @@ class ReplicaCore(ABC, Generic[E]):
         if reason:
             state.drop(reason)
             if reason == FROM_REMOVED and not isinstance(message, Removed):
-                # Tell the sender that it was removed. These notices are rate-limited, but a sleeping (quiesced) group
-                # gets no ticks to advance its clock, so it must skip the limit.
+                # Tell the sender that it was removed. These notices are normally rate-limited. A sleeping (quiesced)
+                # group skips the limit, because it gets no ticks and its clock does not advance.
                 self._reconfiguration.tell(message.sender, at_once=self._quiescence.asleep)
             return
         if self._election.is_foreign(message):
@@ -408,7 +408,8 @@ class ReplicaCore(ABC, Generic[E]):
         state = self._state
         if replica == state.me:
             return
-        # Track non-members too, because a non-member may already lead or may join later.
+        # Track the connections of non-members too. A replica that this log does not list may already be the leader, or
+        # may join later.
         if replica in self._replication.progress or (closed and replica == state.leader):
             self._wake()
         if closed:

@@ -13,8 +13,8 @@ A pre-vote asks whether the sender could win, and promises nothing. It always ge
 the responder's term (bug: pre_vote_refused_without_term).
 
 Example: only A and B are running. A is in term 3 with the newer log, and B is in term 5. A rejects B because of its
-log, and B rejects A's pre-vote for term 4 because of its term. They would wait forever, but B's rejection tells A about
-term 5, so A asks for term 6 and wins.
+log, and B rejects A's pre-vote for term 4 because of its term. If rejections carried no term, both would wait forever.
+Instead, B's rejection tells A about term 5, so A asks for term 6 and wins.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Election(ABC):
 
         `on_role` is called after each change of role or term. `leadership_confirmed` returns whether this leader has
         reason to believe that it still leads. `may_lead` returns whether the group may need this replica as its leader.
-        The active configuration decides whose votes it needs.
+        The active configuration alone decides whose votes this replica needs.
         """
         self._state = state
         self._durability = durability
@@ -131,7 +131,7 @@ class Election(ABC):
         """Follow the leader of the current term and restart the timer.
 
         `lately` means that the message was sent very recently, like a heartbeat, which never queues behind payload.
-        Such a message proves that the leader is alive even if its connection was reported closed. An append request
+        A recent message proves that the leader is alive even if its connection was reported closed. An append request
         proves nothing, because it may have been sent before the connection closed.
         """
         if self._state.role is not Role.FOLLOWER or self._state.leader != leader:
@@ -357,7 +357,7 @@ class Election(ABC):
         self._answer(request, granted=granted)
 
     def _protects_candidate(self, request: VoteRequest) -> bool:
-        """Return whether this replica recently voted for another candidate than the sender, and that candidate may win.
+        """Return whether this replica recently voted for a candidate that may still win and is not the sender.
 
         The sender's pre-vote is then rejected. Otherwise the sender could depose the winner with a higher term, and
         then lose the election because it lacks the winner's first entry.
@@ -372,7 +372,8 @@ class Election(ABC):
     def _give_way(self, request: VoteRequest) -> None:
         """Delay this replica's campaign so that the sender can win without a split vote.
 
-        If both are in a pre-vote, the replica with the newer log continues. The preferred replica wins a tie.
+        If both replicas are running a pre-vote, the one with the newer log continues. With equal logs, the one that
+        comes first in the list of voters continues.
         """
         state = self._state
         pause_ms = self._elapsed_ms + 2 * state.config.hint_delay_ms

@@ -3,7 +3,7 @@
 Invariant: every response acknowledges only entries that are both flushed and verified (bugs: ack_before_flush,
 late_acknowledgement). An entry is verified when it is known, in the current term, to match the leader's log.
 
-Example: a follower has flushed entries 1 to 9, and the leader of term 3 has verified them up to 6. The follower
+Example: a follower has flushed entries 1 to 9, and has verified them up to 6 against the leader of term 3. The follower
 acknowledges 6, because entries 7 to 9 may come from an older leader. If it has verified up to 12 and flushed up to 9,
 it acknowledges 9.
 
@@ -82,7 +82,7 @@ class Follower:
         """Return whether to drop the request because the disk is too far behind (bug: follower_memory_unbounded).
 
         When no write is pending, the follower always accepts entries, because its existing entries may be unable to
-        commit without the new ones. Memory stays limited, because the leader limits its uncommitted entries.
+        commit without the new ones. Its memory use is still limited, because the leader limits its uncommitted entries.
         """
         log = self._state.log
         if log.flushed == log.last_index or request.previous_index + len(request.entries) <= log.last_index:

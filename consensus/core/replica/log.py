@@ -9,8 +9,8 @@ Invariants:
 * Entries are contiguous, and their terms never decrease. The base index is at most the snapshot index.
 * Only durable entries are unloaded.
 * `flushed` counts only entries that are still in the log. See `Log._clip_writing` (bug: late_acknowledgement).
-* The membership always reflects the current entries (bugs: configuration_effective_at_apply,
-  snapshot_keeps_stale_configuration).
+* The `Membership` object always reflects the configuration entries that are currently in the log (bugs:
+  configuration_effective_at_apply, snapshot_keeps_stale_configuration).
 """
 
 from __future__ import annotations
@@ -174,7 +174,9 @@ class Log:
         return self.first_index + bisect_left(self._entries, term, key=_term)
 
     def last_up_to(self, index: int, term: int) -> int:
-        """Return the highest index at which this log can match another log whose entry `index` has the given term.
+        """Return the highest index at which this log can match another log.
+
+        The other log's entry at `index` has the term `term`.
 
         If no retained entry qualifies, the result is at most the base index.
         """

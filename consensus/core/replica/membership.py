@@ -2,8 +2,8 @@
 
 The active configuration is the last one in the log, committed or not. If the log has none, the snapshot's configuration
 or the replica's initial configuration is active. A snapshot that replaces the log also replaces all of its
-configurations (bugs: configuration_effective_at_apply, snapshot_keeps_stale_configuration). Only `Log` reports these
-changes.
+configurations (bugs: configuration_effective_at_apply, snapshot_keeps_stale_configuration). Only `Log` tells this
+module about changes to the log.
 
 Example: entry 8 adds learner 4, which is a member as soon as the entry is appended. If a new leader overwrites entry 8,
 the previous configuration becomes active again.
@@ -22,8 +22,8 @@ class MemberStatus(IntEnum):
     """A replica's standing in the group, according to the local log."""
 
     MEMBER = 1
-    """The replica is in the active configuration, or a later configuration removes it but is not known to be committed.
-    A leader that is being removed leads until the final configuration commits (dissertation section 4.2.2).
+    """The replica is in the active configuration, or the configuration that removed it is not known to be committed. A
+    leader that is being removed leads until the final configuration commits (dissertation section 4.2.2).
     """
     UNKNOWN = 2
     """The local log has never listed the replica. It may have joined through a later entry, so its requests are handled
@@ -125,7 +125,8 @@ class Membership:
         """Return whether this replica is a voter, or its removal as a voter is not known to be committed.
 
         A replica that is being removed may hold the only remaining copy of the new configuration. No other replica can
-        then win an election and commit it (dissertation section 4.2.2).
+        then win an election, so this replica must lead in order to commit that configuration (dissertation section
+        4.2.2).
         """
         if self.votes():
             return True
@@ -143,7 +144,7 @@ class Membership:
     def place(self, *, without: ReplicaId = 0) -> int:
         """Return this replica's position in the order of preference, counted from 0. Learners come after all voters.
 
-        The replica `without` is skipped. It is a lost leader, which will not campaign.
+        The replica `without` is skipped. It is a leader whose connection has closed, and it will not campaign.
         """
         place = 0
         for voter in self.voters:

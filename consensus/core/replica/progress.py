@@ -52,7 +52,7 @@ class Progress:
     def __init__(self, replica: ReplicaId, *, next_index: int) -> None:
         self.replica = replica
         self.contact = False
-        """Whether the peer has responded since the last check-quorum, and is not forgetful.
+        """Whether the peer has responded since the leader last checked its quorum, and is not forgetful.
 
         A peer is *forgetful* while it reports that it may have lost acknowledged entries.
         """
@@ -89,8 +89,8 @@ class Progress:
     def record_answer(self, *, forgetful: bool) -> bool:
         """Record a response. Return True if the peer has just stopped being forgetful, so that its log counts again.
 
-        This happens at most once per run of the peer. A later response with `forgetful` set was delayed in transit, so
-        its flag is ignored.
+        A peer stops being forgetful at most once between two restarts. If a response with `forgetful` set arrives after
+        that, it was delayed in transit, so its flag is ignored.
         """
         recovers = self.forgetful and not forgetful
         self.forgetful = forgetful and (self.forgetful or not self.answered)

@@ -4,15 +4,15 @@ Invariants:
 
 * A leader sleeps only when all entries are committed, every member holds them, and every member has responded to a
   heartbeat that announced the sleep. This includes learners, because a sleeping leader sends nothing.
-* A follower sleeps on such a heartbeat only if its log ends at the announced index and is entirely durable, verified
-  and committed.
+* A follower that receives such a heartbeat sleeps only if its log ends at the heartbeat's commit index. The entire log
+  must also be durable, committed and known to match the leader's log.
 * Any event wakes the group.
 * After it wakes, a leader rejects other candidates only once a quorum has confirmed it again (bug:
   quiesced_leader_protects_itself).
 
 A sleeping leader gets no ticks, so it cannot notice that it has lost its quorum (bug: leader_without_quorum_goes_on).
-The host therefore wakes it when a member's connection closes or a member's node stops responding. Check-quorum then
-restarts.
+The host therefore wakes it when a member's connection closes or a member's node stops responding. The leader then
+resumes checking that a quorum responds (check-quorum).
 """
 
 from __future__ import annotations
@@ -159,8 +159,11 @@ class Quiescence:
                 return True
 
     def wake(self) -> bool:
-        """Reset the idle timer and wake. Returns True if the replica was asleep; a follower must then restart its
-        election timer. A leader starts its heartbeats again, which wake the followers."""
+        """Reset the idle timer and wake this replica. Return True if it was asleep.
+
+        A follower that was asleep must restart its election timer. A leader resumes its heartbeats, which wake the
+        followers.
+        """
         slept, self.asleep = self.asleep, False
         self._idle_ms = 0
         if self._state.role is not Role.LEADER:

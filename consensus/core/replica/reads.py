@@ -1,7 +1,7 @@
 """Find the index that a replica must apply before it serves a linearizable read (ReadIndex, dissertation section 6.4).
 
-The leader registers a read at its current commit index. It then confirms that it still leads with a heartbeat round,
-which is a numbered set of heartbeats, one per peer.
+The leader first registers a read: it records its current commit index as the read's index. It then confirms that it
+still leads with a heartbeat round, which is a numbered set of heartbeats, one per peer.
 
 Example: A leads term 2 with commit index 10, and has sent round 7 when a read arrives. Responses to round 7 prove
 nothing, because the peers may have elected B and committed entry 11 since they responded. A therefore sends round 8,
@@ -34,9 +34,9 @@ from paramserver.consensus.core.replica.transfer import Transfer
 PATIENCE_TIMEOUTS = 10
 """The number of election timeouts after which a waiting read is rejected.
 
-If the leader is gone, check-quorum or a new leader ends the read within one or two timeouts. This limit handles
-messages that are lost on an open connection. It must allow round trips longer than an election timeout, because a
-leader can stay in office on such slow connections.
+If the leader is lost, the read ends within one or two timeouts anyway, because the leader steps down or a new one is
+elected. This limit is for messages that are lost on an open connection. The limit must allow round trips longer than an
+election timeout, because a leader can stay in office on such slow connections.
 """
 _COUNTER_BITS = 32
 _INCARNATION_MASK = 2**31 - 1

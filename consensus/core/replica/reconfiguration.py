@@ -5,9 +5,10 @@ Invariants:
 * Only one change runs at a time.
 * A leader starts no change before it commits an entry of its own term (bug: change_before_own_term).
 * A new voter must be a learner that has caught up.
-* As soon as a joint configuration commits, the current leader appends the final configuration.
-* A leader that is being removed leads until the final configuration commits, but does not count itself. It then
-  transfers leadership or steps down.
+* A change of voters starts with a joint configuration, which holds both the old and the new voters. As soon as it
+  commits, the current leader appends the final configuration, which holds only the new voters.
+* A leader that is being removed leads until the final configuration commits, but does not count itself towards that
+  configuration's quorum. It then transfers leadership or steps down.
 
 membership_changes.py validates a change, and membership.py tracks which configuration is active.
 """
@@ -40,8 +41,8 @@ TOLD_MAX = 1024
 def own_term_committed(*, commit_index: int, noop_index: int) -> bool:
     """Return whether the leader has committed the no-op entry that began its term.
 
-    Until then, an earlier leader's configuration that is missing from this log could still commit. Its quorums might
-    not overlap with the quorums of a new change (bug: change_before_own_term).
+    An earlier leader may have appended a configuration that this log lacks. Until the no-op commits, that configuration
+    could still commit. Its quorums might not overlap with the quorums of a new change (bug: change_before_own_term).
     """
     return commit_index >= noop_index
 

@@ -194,7 +194,8 @@ class Replication:
     def tick(self, elapsed_ms: int, *, beat: bool | None = None, awaited: bool = True) -> None:
         """Advance the timers, and send heartbeats if they are due.
 
-        See `Core.tick` for `beat`. `awaited` means that something waits for heartbeat responses, so no peer is skipped.
+        See `Core.tick` for `beat`. `awaited` means that the leader needs heartbeat responses, to confirm a read or its
+        own leadership. Every peer then gets a heartbeat.
         """
         config = self._state.config
         for progress in self.progress.values():
@@ -367,7 +368,7 @@ class Replication:
             progress.doubted_round = self.round
 
     def connected(self, replica: ReplicaId) -> None:
-        """Check on a peer whose connection reopened, because the requests in flight were probably lost."""
+        """Find out what a peer holds after its connection reopens. The requests in flight were probably lost."""
         progress = self.progress.get(replica)
         if progress is None:
             return

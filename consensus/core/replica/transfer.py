@@ -29,7 +29,8 @@ from paramserver.consensus.core.replica.state import ReplicaState
 def may_take_over(state: ReplicaState, order: CampaignNow, *, durable_match: int) -> bool:
     """Return whether this replica is a voter, has a working disk, and has flushed the leader's last entry.
 
-    If that entry were only in memory, the replica could win votes because of the entry and then lose it.
+    The entry must be flushed. Otherwise the replica could win votes because it holds the entry, and then lose the entry
+    in a crash.
     """
     return state.membership.votes() and not state.storage_stalled and durable_match >= order.last_index
 
@@ -196,11 +197,12 @@ class Transfer:
 
         The leader steps down if no voter can take over or a transfer has already been tried. There are two exceptions:
 
-        * The other voters are too few to form a quorum. The leader stays, because a successor would depend on its disk.
+        * The other voters are too few to form a quorum. The leader stays, because any successor would also need this
+          replica's disk in order to commit.
         * The other voters could form a quorum, but too many of them are down. The leader keeps retrying the transfer.
 
         In the second case, stepping down could leave the group without a leader. This replica cannot campaign with a
-        stalled disk, and the remaining voters cannot win if its log is longer than theirs.
+        stalled disk, and the remaining voters cannot win if this replica's log is longer than theirs.
         """
         state = self._state
         others = [voter for voter in state.membership.voters if voter != state.me]
