@@ -29,7 +29,7 @@ from paramserver.consensus.runtime.requests import (
 
 
 class PlannedTransfer:
-    """The draining phase that precedes a leadership transfer. The listener is the server code that must drain."""
+    """The draining phase that precedes a leadership transfer. The listener is the server code that drains."""
 
     __slots__ = ("_elapsed_ms", "_listener", "_term", "_to", "_told")
 

@@ -1,12 +1,12 @@
 """Decide how a corrupt, full or stalled disk affects the replicas of a node.
 
 * Corrupt: A replica that may have lost its vote never runs again under the same ID.
-* Full: The node proposes no new commands. When almost no space remains, it also drops commands from leaders. The
-  remaining space is kept for entries that were already accepted, and all other messages are still handled (W5
+* Full: The node proposes no new commands. When almost no space remains, it also drops messages that carry commands from
+  leaders. It still handles all other messages. The remaining space is kept for entries that were already accepted (W5
   disk-reserve).
 * Stalled: A leader gives up leadership if its writes make no progress (bug: stalled_leader_stays). Waiting for free
-  space does not count as a stall. The wait is measured in ticks, so a pause of the whole process is not blamed on the
-  disk.
+  space does not count as a stall. The time without progress is measured in ticks, so a pause of the whole process is
+  not blamed on the disk.
 
 This module does no I/O.
 """

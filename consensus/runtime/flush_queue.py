@@ -2,14 +2,15 @@
 
 Invariants:
 
-* The appends of each group are written in submission order (bug: hard_state_not_durable).
+* The appends of each consensus group are written in submission order (bug: hard_state_not_durable).
 * A flush has at most `flush_bytes_max` bytes of payload, unless it consists of a single larger append.
 * A group's hard state (term, vote and commit index) never waits behind other groups' payloads (W5 disk-reserve).
 * An append that fails on a full disk keeps its position in the queue. It can be overtaken only by appends of other
   groups that contain no commands, because those may use the log's reserved space.
 * With `--durability replicated`, entries may be reported before they are synced (W8 durability). The size and age of
-  unsynced data are limited. Terms, votes, configurations, snapshot records, and the creation, marking and deletion of
-  replicas are always synced first.
+  unsynced data are limited. Terms, votes, configurations and snapshot records are always synced before they are
+  reported. So are the records that create or delete a replica, and those that set or clear its forgetful flag (the flag
+  means that entries may be lost).
 
 For example, the disk is full, and the queue holds commands of group 1, a vote of group 1 and a vote of group 2, in that
 order. Only the vote of group 2 is written. The vote of group 1 must stay behind the commands of its own group.

@@ -5,8 +5,8 @@ receives events through a `GroupListener`. `GroupHandle` passes requests and mes
 work as `Ready` batches, which `GroupHandle` dispatches concurrently to the log writer, the network and the apply
 thread. It then reports each completion back to the core.
 
-A promise to a peer must be on disk before it is sent. The core enforces this by holding messages back, so this module
-can send every message in a `Ready` immediately. For example, a follower receives entry 8:
+A vote or acknowledgement may be sent only after the state behind it is on disk. The core enforces this by holding
+messages back, so this module can send every message in a `Ready` immediately. For example, a follower receives entry 8:
 
 1. The core returns a `Ready` with entry 8, `persist_number` 5 and no acknowledgement. `_persist` submits the write.
 2. The log writer reports the write as durable, and its callback calls `core.persisted(5)`.
@@ -317,9 +317,9 @@ class GroupHandle:
     def hold_snapshots(self, *, held: bool) -> None:
         """Pause or resume both the sending of snapshots to lagging followers and the compaction of the log.
 
-        Pause while the replicas' states differ and it is unknown which state is correct. A follower that copied this
-        replica's state would appear to confirm that state. Keeping the log lets such a follower compute the state
-        independently.
+        Pause while the replicas' states differ and it is unknown which state is correct. If a lagging follower copied
+        this replica's snapshot, its state would match and so would appear to confirm this replica's state. With the log
+        kept, the follower can compute its state independently instead.
         """
         with self._services.input() as running:
             if running and self._snapshots is not None:
@@ -398,7 +398,7 @@ class GroupHandle:
         return snapshots
 
     def stop(self) -> None:
-        """Stop the replica and complete its pending requests. New requests made by their callbacks are rejected."""
+        """Stop the replica and complete its pending requests. If a callback makes a new request, it is rejected."""
         self._stopped = True
         if self._leads_term:
             self._depose()
@@ -524,8 +524,8 @@ class GroupHandle:
         leader = (self.replica if leads else status.leader, status.term)
         if leader != self._leader:
             if status.term != self._leader[1] and self._snapshots is not None:
-                # The term changed, so stop any snapshot transfer. Under Paxos, an acceptor that is not the leader can
-                # also send a snapshot, but only during the ballot (term) that it has promised.
+                # The term changed, so stop any snapshot transfer, even if this replica was not the leader. Under Paxos,
+                # an acceptor can also send a snapshot, but only during the ballot (term) that it has promised.
                 self._snapshots.sender.stop()
             self._leader = leader
             self._listener.leader_changed(*leader)
@@ -595,8 +595,8 @@ class GroupHandle:
     def _apply(self, entries: tuple[Entry, ...] = ()) -> None:
         """Apply the entries in one job on the apply thread.
 
-        Applying can be postponed, for example while a snapshot is being written. Call this without entries to resume
-        it.
+        The apply thread may postpone entries, for example while a snapshot is being written. Call this without entries
+        to apply the postponed ones.
         """
         self._backlog.add(entries)
         self._services.run(APPLY_THREAD, lambda: self._machine.apply(entries), self._applied)

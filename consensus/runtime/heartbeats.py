@@ -3,9 +3,9 @@
 An idle group becomes *quiescent*, or *asleep*. It then gets no ticks and sends no heartbeats of its own, so this module
 monitors the other nodes on its behalf.
 
-A node heartbeat covers all groups that the sender leads and that have a replica on the receiver. It contains the
-ordinary heartbeat of each awake group, and a single hash for all sleeping groups. The hash is computed from one
-`AsleepRow` per group, which holds the group's leader, term and commit index.
+The combined message is called a node heartbeat. It covers all groups that the sender leads and that have a replica on
+the receiver. It contains the ordinary heartbeat of each awake group, and a single hash for all sleeping groups. The
+hash is computed from one `AsleepRow` per group, which holds the group's leader, term and commit index.
 
 For example, node 1 leads 1,000 sleeping groups that have followers on node 2:
 
@@ -15,12 +15,12 @@ For example, node 1 leads 1,000 sleeping groups that have followers on node 2:
 
 Invariants:
 
-* Each heartbeat accounts for every shared group that is asleep on the sender and has its leader there. The receiver can
-  therefore wake any group that the heartbeat omits.
+* A group is *shared* if both nodes have a replica of it. Each node heartbeat accounts for every shared group that the
+  sender leads and that is asleep on the sender. The receiver can therefore wake any group that the heartbeat omits.
 * A sleeping group wakes if the two nodes disagree about it, or if the other node is silent for too long.
 * A node heartbeat alone never counts as contact between the replicas of a group.
-* Silence is measured in ticks. If this process was paused, the pause counts as another node's silence only if nothing
-  has arrived from that node since the pause.
+* Silence is measured in ticks. Suppose that this process was paused. The length of the pause is added to another node's
+  silence only if nothing has arrived from that node since the pause.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def hash_of(rows: Iterable[AsleepRow]) -> int:
 
 
 class QuiescentGroups:
-    """The rows of the sleeping groups that one node of a pair leads, with their cached hash."""
+    """The rows of the sleeping groups that two nodes share and that one of them leads, with their cached hash."""
 
     __slots__ = ("_hash", "rows")
 
@@ -115,11 +115,11 @@ class _Pair:
         self.followed = QuiescentGroups()
         """The sleeping groups that the other node leads and that have a replica on this node."""
         self.replicas = _Watch()
-        """Measures how long the other node has not responded to heartbeats. If it is too long, the groups in `led`
+        """The time since the other node last responded to a heartbeat. When it grows too long, the groups in `led`
         wake.
         """
         self.leader = _Watch()
-        """Measures how long the other node has sent no heartbeat. If it is too long, the groups in `followed` wake."""
+        """The time since the other node's last heartbeat. When it grows too long, the groups in `followed` wake."""
         self.since_ms = 0
         """The time since the last heartbeat was sent to the other node."""
         self.list_next = False
@@ -145,8 +145,8 @@ class Heartbeats:
         """Set the intervals.
 
         Another node gets a heartbeat every `beat_ms` if it shares an awake group with this node. If all shared groups
-        are asleep, it gets a heartbeat every `asleep_beat_ms`. If it is silent for `silence_ms`, the shared groups
-        wake.
+        are asleep, that node gets a heartbeat every `asleep_beat_ms`. If that node is silent for `silence_ms`, the
+        shared groups wake.
         """
         self._incarnation = incarnation
         self._beat_ms = beat_ms
@@ -287,7 +287,7 @@ class Heartbeats:
     # --- receiving --------------------------------------------------------------------------------------------------
 
     def handle_heartbeat(self, node: NodeId, beat: NodeHeartbeat) -> None:
-        """Handle a node heartbeat. The caller must already have delivered its rows to the awake groups."""
+        """Handle a node heartbeat. The caller must first deliver the group heartbeats in `beat.rows`."""
         pair = self._pair_of_incarnation(node, beat.incarnation)
         pair.leader.hear()
         answer = pair.answer = pair.answer or _Answer()
@@ -305,7 +305,7 @@ class Heartbeats:
         )
 
     def handle_answer(self, node: NodeId, answer: NodeHeartbeatAnswer) -> None:
-        """Handle the response to a node heartbeat. The caller must first deliver its rows to the awake groups."""
+        """Handle the response to a node heartbeat. The caller must first deliver the responses in `answer.rows`."""
         pair = self._pair_of_incarnation(node, answer.incarnation)
         pair.replicas.hear()
         if answer.differs:

@@ -94,7 +94,7 @@ class GroupListener(Protocol):
     def handing_over(self, to: ReplicaId) -> None:
         """Called when this leader starts to transfer leadership to replica `to`.
 
-        The listener must stop accepting new work, and should propose the work that it has already completed. If the
+        The listener must stop accepting new work, and should propose the commands that are ready to be proposed. If the
         transfer succeeds, `deposed` follows. If the transfer is abandoned, this method is called again with `to` set to
         0, and the replica remains the leader.
         """
@@ -106,7 +106,7 @@ class GroupListener(Protocol):
         """
 
     def note(self) -> bytes:
-        """Return up to 4 KiB to attach to the next response to the leader, or empty bytes to attach nothing."""
+        """Return a note of up to 4 KiB, which is attached to the next response to the leader. Empty means no note."""
 
     def noted(self, replica: ReplicaId, note: bytes) -> None:
         """Called with a follower's `note`, or with data that another replica sent with `GroupHandle.report`."""
@@ -232,8 +232,8 @@ class LogWriter(Protocol):
     def full(self) -> bool:
         """Return whether the disk has no space for new commands, in which case callers should not submit any.
 
-        Commands that were already submitted wait for space. Hard state, no-ops and configurations are still written to
-        reserved space, so that the groups keep working.
+        Commands that were already submitted wait for space. Terms, votes, no-ops and configurations are still written
+        to reserved space, so that the groups keep working.
         """
 
     def exhausted(self) -> bool:

@@ -8,8 +8,9 @@ index always matches the state (bug: applied_index_apart).
 Invariants:
 
 * Each entry is applied once, in order, and only if its payload matches its CRC (W1 verifiable-records).
-* While a snapshot is being written, an entry waits if applying it would exceed the snapshot's memory budget.
-* A snapshot contains the last applied configuration, which is therefore committed (bug:
+* While a snapshot is being written, the capture retains old data that later entries overwrite. An entry waits if
+  applying it would make the retained data exceed a memory budget.
+* A snapshot contains the last applied configuration, so it never holds an uncommitted one (bug:
   snapshot_keeps_stale_configuration).
 """
 
@@ -69,7 +70,7 @@ class Unreadable:
     """The reason why a snapshot cannot be restored.
 
     `damaged` is true if the file fails a checksum. If `damaged` is false, the file is intact but cannot be parsed,
-    because of a version difference or a bug. A new copy from the leader would not help in that case.
+    because of a version difference or a bug. A new copy from the leader would not help with such a file.
     """
 
     problem: str

@@ -3,7 +3,7 @@
 A replica's node is known in one of three ways:
 
 * A replica that was created with the cluster has the same ID as its node.
-* For replicas that were added later, the configuration names the node.
+* If a replica was added later, the configuration records its node.
 * A sender that is in no known configuration is assumed to be on the node that its message came from. This happens when
   a lagging replica hears from a leader that joined the group recently.
 

@@ -11,8 +11,9 @@ Invariants:
   timeout of that time is counted (C1 timing).
 
 For example, a process is frozen for 2 seconds while its leader's heartbeats queue up in the socket. The first tick
-after the pause advances no election timers. The node then reads the heartbeats. The next tick adds the lost time,
-capped at 300 ms by default, only to the groups that received nothing. A healthy leader is therefore not deposed.
+after the pause advances no election timers. The node then reads the heartbeats. The next tick counts the lost time, but
+only in the groups that have received nothing since the pause. That time is capped at 300 ms by default. A healthy
+leader is therefore not deposed.
 
 This module does no I/O and starts no threads, so the simulator can run it unchanged.
 """
@@ -186,8 +187,9 @@ class NodeRuntime:
         The replica runs once `start` has been called and its newest snapshot is restored. Recovered entries are applied
         again when they are known to be committed.
 
-        `nodes` gives the node of each member for which `configuration` has none. For a replica that `create_replica`
-        created before a restart, the recorded ID and configuration override `replica` and `configuration`.
+        If `configuration` does not record a member's node, `nodes` supplies it. If `create_replica` created this
+        replica before a restart, the ID and configuration in its creation record override `replica` and
+        `configuration`.
 
         Raises `ValueError` if the group is already present, the replica was deleted from this node, or a member's node
         is unknown.
@@ -252,9 +254,9 @@ class NodeRuntime:
     ) -> None:
         """Durably create a new replica, and then start it with an empty log and `configuration`.
 
-        Only the metadata group (group 0) may order this. A message from a peer never creates a replica (I1
-        replica-identity). If `configuration` names no node for a member, that member is one of the cluster's initial
-        replicas, and its ID equals its node's ID.
+        Call this only when the metadata group (group 0) has decided to create the replica. A message from a peer never
+        creates a replica (I1 replica-identity). If `configuration` names no node for a member, that member is one of
+        the cluster's initial replicas, and its ID equals its node's ID.
 
         `done` is called exactly once. If the request is rejected, `done` is called before this returns.
         """
@@ -318,8 +320,8 @@ class NodeRuntime:
         """Return the ID of the replica that owns the group's log on this node.
 
         That replica may be running, being created, or recovered but not yet added. A recovered log without a creation
-        record belongs to the initial replica, whose ID is the node's ID. Returns None if there is no log, or if
-        corruption hides its owner.
+        record belongs to the initial replica, whose ID is the node's ID. Returns None if there is no log, or if the log
+        is too corrupt to show which replica owns it.
         """
         if group in self._groups:
             return self._groups[group].replica
@@ -354,8 +356,8 @@ class NodeRuntime:
     ) -> None:
         """Write the tombstone, and then delete the replica's files.
 
-        `thread` names the worker thread that must first finish its pending jobs for the group. If it is empty, the
-        replica has no files here, and nothing is deleted.
+        `thread` names the worker thread that must finish its pending jobs for the group before the files are deleted.
+        An empty name means that the replica has no files here, and nothing is deleted.
         """
         run, store = self._services.run, self._services.store
         self._tombstones.add((group, replica))
@@ -399,7 +401,7 @@ class NodeRuntime:
     def start(self) -> None:
         """Start the replicas.
 
-        If the data directory is new, call this only after all members have stored the directory's UUID.
+        If the data directory is new, call this only after all members of the cluster have stored the directory's UUID.
         """
         with self.input():
             self._running = True
@@ -496,7 +498,7 @@ class NodeRuntime:
         owed_ms, self._owed_ms = self._owed_ms, 0
         if elapsed_ms > self._options.stall_ms and not owed_ms:
             # The process was paused, so messages may be waiting in the sockets. Postpone counting the lost time until
-            # the next tick, so that they are read before any follower starts an election.
+            # the next tick, so that the messages are read before any follower starts an election.
             self.stalls += 1
             self._owed_ms = min(elapsed_ms, timeout_ms)
             for handle in self._groups.values():

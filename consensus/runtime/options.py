@@ -16,9 +16,9 @@ ENTRY_MEMORY_BYTES = 300
 def default_raft() -> RaftConfig:
     """Return the runtime's default settings for the consensus core.
 
-    An append request is limited to about the size of a snapshot chunk, because copying it blocks the event loop, which
-    also handles votes and heartbeats. A new commit index is sent to followers with the next entries, or at the next
-    tick.
+    An append request is limited to about the size of a snapshot chunk, because copying the request blocks the event
+    loop, which also handles votes and heartbeats. A new commit index is sent to followers with the next entries, or at
+    the next tick.
     """
     return RaftConfig(append_bytes_max=MIB, quiesce_after_ms=2000, announce_ms=1)
 
@@ -50,10 +50,10 @@ class RuntimeOptions:
     proposals_max: int = 65536
     """The maximum number of pending proposals per group. Further proposals are rejected as busy."""
     applying_bytes_max: int = 256 * MIB
-    """The maximum log size of the committed entries that are waiting to be applied.
+    """The maximum total size of the committed entries that are waiting to be applied, measured as stored in the log.
 
-    Above this limit, a leader rejects commands as busy and a follower drops them. This limits the size of the log,
-    which cannot be released until its entries are applied.
+    Above this limit, a leader rejects commands as busy and a follower drops them. That keeps the log from growing
+    without limit, because entries cannot be deleted from it until they are applied.
     """
     reads_max: int = 65536
     """The maximum number of pending reads per group, including those that are waiting for entries to be applied."""
@@ -77,7 +77,9 @@ class RuntimeOptions:
     The node then transfers leadership of its groups to other nodes (bug: stalled_leader_stays).
     """
     note_bytes_max: int = 4096
-    """The maximum size of a note or report (see `piggyback.py`). Larger ones are dropped and counted."""
+    """The maximum size of a note or report, which are small messages between a leader and a follower (`piggyback.py`).
+    Larger ones are dropped and counted.
+    """
     snapshot_log_multiple: int = 8
     """A snapshot is due when the log written since the last snapshot reaches this multiple of the state's size.
 
@@ -94,8 +96,8 @@ class RuntimeOptions:
     snapshot_entries_bytes: int = 16 * MIB
     """A snapshot is also due when the entries since the last snapshot use this much memory, excluding payloads.
 
-    The threshold is one eighth of the state's size if that is larger. Without this rule, millions of tiny commands
-    could accumulate in the log of a large state.
+    If one eighth of the state's size is larger than this value, it is the threshold instead. Without this rule,
+    millions of tiny commands could accumulate in the log of a large state.
     """
     snapshot_shrink_bytes: int = 8 * MIB
     """A snapshot is also due when the state has shrunk by more than this many bytes and by more than 40%.
@@ -121,7 +123,10 @@ class RuntimeOptions:
     Pieces do not wait if the snapshot is keeping entries from being applied.
     """
     keep_bytes_max: int = 16 * MIB
-    """The amount of log that is kept behind a new snapshot, so that slightly lagging followers can catch up."""
+    """The maximum size of the entries that stay in the log although a new snapshot covers them.
+
+    Slightly lagging followers can catch up from these entries.
+    """
     transfer_keep_bytes_max: int = 256 * MIB
     """The amount of log to keep for a follower that is receiving a snapshot.
 
@@ -160,7 +165,7 @@ class RuntimeOptions:
     receive_window_chunks: int = 16
     """The maximum number of received chunks waiting to be written. Further chunks are dropped and later resent."""
     chunk_bytes_max: int = 4 * MIB
-    """The maximum size of a received chunk."""
+    """The maximum size of a received snapshot chunk."""
     chunk_bytes_min: int = 64 * 1024
     """The minimum size of a received chunk, except for the last chunk of a snapshot."""
     snapshot_bytes_max: int = 1 << 40

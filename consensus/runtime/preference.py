@@ -2,7 +2,7 @@
 
 This only balances load. It does not influence elections, and correctness does not depend on it (C6 planned-transfer).
 
-A transfer starts once the preferred voter has been connected and caught up for long enough. A node transfers one group
+A transfer starts once that preferred voter has been connected and caught up for long enough. A node transfers one group
 at a time, and the waiting time doubles after each failed attempt.
 """
 

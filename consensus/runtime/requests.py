@@ -138,8 +138,8 @@ class PendingMembershipChanges:
     """The pending membership changes of one group.
 
     A change completes with `Committed` when the requested configuration is applied on this replica. An intermediate
-    joint configuration is not enough. It completes with `Unknown` if leadership is lost before the change is known to
-    be committed. Repeating a request is safe.
+    joint configuration is not enough. If leadership is lost before the change is known to be committed, the change
+    completes with `Unknown`. Repeating a request is safe.
     """
 
     __slots__ = ("_waiting",)

@@ -41,7 +41,7 @@ class Slots:
         """Call `begin` when a slot is free.
 
         If `begin` returns True, the caller holds the slot and must call `release` later. If it returns False, the slot
-        is passed on.
+        goes to the next waiter.
         """
         self._waiting.append(begin)
         self._serve()

@@ -5,7 +5,7 @@ nothing until both steps are complete.
 
 If the snapshot is corrupt, the replica is durably marked *forgetful*, meaning that it has lost entries and must not
 vote until a leader has resynchronized it (W7 forgetful-replicas). It then starts with only its term and vote. If the
-snapshot or log is unusable for another reason, this replica does not run, but the node's other replicas do.
+snapshot or log is unusable for any other reason, this replica does not run, but the node's other replicas do.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ class ReplicaStartup:
         def restore() -> Unreadable | str | None:
             """Load the snapshot, and return None on success.
 
-            Returns `Unreadable` if loading fails. If the snapshot is marked as holding an incorrect state, returns the
-            reason without loading it.
+            Returns `Unreadable` if loading fails. If a mark on disk says that the state is incorrect, the snapshot is
+            not loaded, and the mark's reason is returned.
             """
             reason = store.distrusted(self._group)
             if reason:

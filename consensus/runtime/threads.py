@@ -7,7 +7,7 @@ Invariants:
 * Results are delivered to the event loop thread through `post`, in order.
 * The appends of each group become durable in submission order. Queued appends share one write and one sync, which
   together are called a *flush*.
-* With `--durability replicated`, entries are reported as complete before that sync.
+* With `--durability replicated`, entries are reported as complete after the write, without waiting for the sync.
 * On a full disk, appends without commands are still written to the log's reserved space. Other appends wait.
 * After a failed write or sync, no further append is reported, and the process exits (bug: sync_retried).
 """
@@ -229,8 +229,8 @@ class ThreadLogWriter:
             if self._sync_at_s is not None:
                 self._take_in(max(0.0, self._sync_at_s - time.monotonic()), wait=True)
                 continue
-            # Besides the appends, the log makes internal writes, and one of those may have failed on a full disk. If no
-            # append arrives, only `LogStore.idle` retries that write, so keep calling it while the disk is full.
+            # The log also makes writes of its own, and one of those may have failed on a full disk. If no append
+            # arrives, only `LogStore.idle` retries that write. So keep calling `idle` while the disk is full.
             full = self._wal.full
             timeout_s = self._full_retry_s if self._turned_away or (quiet and full) else None if quiet else self._idle_s
             if not self._take_in(timeout_s, wait=True) and (full or not quiet):
@@ -314,8 +314,8 @@ class ThreadLogWriter:
 class NamedThreads:
     """The `WorkerThreads` implementation, with one thread per name.
 
-    The threads in `names` start immediately, because the system may be unable to create threads later. Other threads
-    start on first use.
+    The threads listed in the constructor's `names` argument start immediately, because the system may be unable to
+    create threads later. Other threads start on first use.
 
     Thread priorities and Python's switch interval keep their defaults. In measurements, a shorter switch interval or a
     shorter time slice for the event loop made no difference. A lower priority for these threads increased the loop's
@@ -405,7 +405,10 @@ class NamedThreads:
 
 
 class Ticker:
-    """A timer on the event loop that periodically calls `Mailbox.read_rest` and then `NodeRuntime.tick`."""
+    """A timer on the event loop that periodically calls `NodeRuntime.tick`.
+
+    Before each tick it calls `Mailbox.read_rest`, which runs the callbacks that were posted without waking the loop.
+    """
 
     def __init__(
         self, runtime: NodeRuntime, *, tick_ms: int = 10, read_rest: Callable[[], None] = lambda: None

@@ -171,15 +171,17 @@ class SnapshotManager:
     def handle_chunk(self, message: SnapshotChunk) -> None:
         status, configuration = self._core.status(), self._configuration()
         known = members_of(configuration)
-        # The sender may be missing from this replica's configuration. If its ID is too new for that configuration, it
-        # may be a leader that joined recently, so accept it. If its ID is older, it is not a member.
+        # The sender may be missing from this replica's configuration. If the sender's ID was assigned after that
+        # configuration, it may be a leader that joined recently, so accept the chunk. A missing sender with an older ID
+        # is not a member.
         stranger = message.sender not in known and message.sender < next_replica_of(configuration)
         if message.to != self._replica or message.sender == self._replica or stranger:
             self._services.dropped["snapshot_chunk_from_stranger"] += 1
             return
         if message.term != status.term or status.leader not in (0, message.sender):
             # The sender is either an old leader, or a new leader that this replica does not know yet. Dropping the
-            # chunk is safe. A new leader resends it, and by then its heartbeat will have arrived.
+            # chunk is safe. A new leader resends the chunk, and by then this replica will have received that leader's
+            # heartbeat.
             self._services.dropped["snapshot_chunk_of_another_term"] += 1
             return
         if self.rebuild.has_arrived:

@@ -1,13 +1,13 @@
 """Replace a replica's incorrect state with a snapshot from its leader (D1 compared-digests).
 
-A state is *distrusted* when its digest shows that it has diverged from the other replicas. The replica's log is still
-correct. The rebuild has these steps:
+A state is *distrusted* when its digest (a hash that the replicas compare) shows that it has diverged from the other
+replicas. The replica's log is still correct. The rebuild has these steps:
 
 1. The replica stops applying entries. It writes a mark to disk, so that the state remains distrusted after a restart.
 2. If the replica is the leader, it transfers leadership. Afterwards, it runs for election only if the group cannot
    elect a leader without this replica's log (X4 sound-log-is-usable).
 3. It asks the leader for a snapshot at or after its own applied index. It accepts that snapshot even though its own log
-   is complete.
+is complete.
 4. It loads the snapshot, and applies the later entries from its own log.
 
 Invariants:
@@ -167,9 +167,8 @@ class StateRebuild:
     def _hand_over(self) -> None:
         """Transfer leadership to any eligible voter, trying the most up-to-date voter first.
 
-        The core has its own rule for transferring leadership when the disk stalls, but that rule keeps the leader if
-        the other replicas have no quorum without it. A distrusted replica still votes, so it can give up leadership
-        even then.
+        The core already transfers leadership when the disk stalls, but not if the other replicas need this one for a
+        quorum. A distrusted replica still votes, so it can give up leadership even if they need it.
         """
         status = self._core.status()
         if status.transferee:
@@ -189,7 +188,8 @@ class StateRebuild:
         self._core.step(offer)
         after = self._core.status()
         if before.commit_index < meta.index <= after.snapshot_index:
-            # The snapshot is ahead of the log, so the core installs it in the usual way, and `replaced` is called.
+            # The snapshot is ahead of the log, so the core installs it as it would for any lagging follower. `replaced`
+            # is called afterwards.
             return False
         if after.commit_index < meta.index:
             # The core rejected the snapshot because the leader has changed. `tick` will request another one.
@@ -222,11 +222,11 @@ class StateRebuild:
         self._resume()
 
     def replaced(self, meta: SnapshotMeta) -> None:
-        """Handle a snapshot that was installed in the usual way. Its log record is durable, and it has been loaded."""
+        """Handle a snapshot that the core installed. Its log record is durable, and the state machine has loaded it."""
         self._handed_out = max(self._handed_out, meta.index)
         if self.reason and self._at_least is not None:
-            # While `_at_least` is None, applying has not been suspended yet. A snapshot that was loaded that early
-            # cannot end the rebuild.
+            # While `_at_least` is None, applying has not been suspended yet. A snapshot that was loaded before the
+            # suspension cannot end the rebuild.
             self._arrived = None
             self._end()
             self.recorded()

@@ -7,8 +7,8 @@ Invariants:
 
 * A snapshot is offered to the consensus core only when its file is complete, durable and renamed. Until then, the old
   state stays intact on disk.
-* A receipt survives changes of connection, leader and term, so any sender of the same snapshot can resume it. It also
-  survives a restart, after which its content is verified again.
+* A receipt survives changes of connection, leader and term, so any sender of the same snapshot can resume it. A receipt
+  also survives a restart, after which the file's content is verified again.
 * A receipt and its file are deleted when a different snapshot arrives, or after `receive_lease_ms` without progress.
 """
 
@@ -32,7 +32,7 @@ class _Receipt:
     progress_ms: int
     """The time at which data was last added. Duplicate chunks do not count."""
     opened: bool = False
-    """Whether the file is open, which means that the amount of previously received data is known."""
+    """Whether the file is open. Only then is it known how much data an earlier transfer left in the file."""
     early: list[tuple[SnapshotChunk, int]] = field(default_factory=list)
     """The chunks that arrived before the file was open, each with its term."""
     expected: int = 0
@@ -68,7 +68,8 @@ class SnapshotReceiver:
         self._offer = offer
         self._receipt: _Receipt | None = None
         self._sweep_at_ms = services.clock.now_ms() + services.options.receive_lease_ms
-        """The time at which to delete partial files from before the restart, unless a transfer starts first.
+        """The time at which to delete the partial files that an earlier process run left, unless a transfer starts
+        first.
 
         It is 0 once that cleanup is no longer needed.
         """

@@ -1,4 +1,4 @@
-"""Send a snapshot to a peer that needs compacted log entries, or that has requested a snapshot.
+"""Send a snapshot to a peer that has requested one, or that lacks entries which were compacted out of the log.
 
 There is at most one transfer per peer. Chunks are read at a limited rate on the worker thread for files
 (`FILES_THREAD`), and stay in memory until the peer acknowledges them. Unacknowledged chunks are resent, and a transfer
@@ -55,8 +55,8 @@ class _Transfer:
     asked: bool = False
     """Whether the peer requested the snapshot to replace an incorrect state.
 
-    Such a peer has a complete log, so its match index shows nothing about the transfer. Only the peer's response can
-    confirm success.
+    Such a peer has a complete log, so its match index does not show whether the transfer succeeded. Only the peer's
+    response can confirm success.
     """
     started: bool = False
     ended: bool = False
@@ -159,8 +159,8 @@ class SnapshotSender:
             present.asked |= present.meta.index >= at_least
             return
         if present is not None:
-            # The peer asks for a newer snapshot, so it must have finished the current transfer. Its final response was
-            # lost.
+            # The peer asks for a newer snapshot. It has therefore finished the current transfer, and its final response
+            # was lost.
             self._end(present, ok=True)
         meta = self._newest()
         if self._core.status().applied_index < at_least:
@@ -183,8 +183,8 @@ class SnapshotSender:
     def _can_go_on(self, before: SnapshotMeta, newest: SnapshotMeta, *, asked: bool) -> bool:
         """Return whether an interrupted transfer of snapshot `before` can resume.
 
-        If a newer snapshot exists, two conditions must hold. The peer must not have requested the transfer, and the log
-        must still hold the entries after `before`.
+        It always can if `before` is still the newest snapshot. Otherwise, two conditions must hold. The peer must not
+        have requested the transfer, and the log must still hold the entries after `before`.
         """
         if before == newest:
             return True
@@ -408,7 +408,7 @@ class SnapshotSender:
             self._services.threads.run(FILES_THREAD, close, lambda _: None)
 
     def hold(self, *, held: bool) -> None:
-        """Pause or resume transfers while it is uncertain whether this replica's state is correct.
+        """Pause or resume transfers. They are paused while it is uncertain whether this replica's state is correct.
 
         Peers that request a snapshot still get one, because their own state is known to be incorrect.
         """

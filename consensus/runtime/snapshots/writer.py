@@ -2,23 +2,26 @@
 
 The steps must happen in this order (W6 snapshot-order, bug: log_released_before_record):
 
-1. The state is captured on the apply thread. This is fast, because large data is shared copy-on-write.
+1. The apply thread takes a *capture*, which is a fixed view of the state. This is fast, because large data is shared
+copy-on-write.
 2. The capture is written piece by piece on the files thread, while entries continue to be applied.
 3. The file is synced and renamed.
 4. A record of the snapshot becomes durable in the log.
 5. The covered entries are released.
 
-For example, a group has a snapshot at index 100 and writes a new one at index 500. After a crash before step 4
-completes, recovery uses snapshot 100 and replays the log from entry 101. After a later crash, it uses snapshot 500. If
-step 5 came before step 4, a crash between them could leave a log that names snapshot 100 but lacks entries 101 to 500.
+For example, a group has a snapshot at index 100 and writes a new one at index 500. If the node crashes before step 4
+completes, recovery uses snapshot 100 and replays the log from entry 101. If it crashes later, recovery uses snapshot
+500. If step 5 came before step 4, a crash between them could leave a log that names snapshot 100 but lacks entries 101
+to 500.
 
 Invariants:
 
 * A node writes one snapshot at a time.
 * A snapshot is never recorded if a newer one has been installed in the meantime.
-* Applying pauses when the capture's memory budget is exhausted. It resumes when the writer makes progress, or when the
-  snapshot is abandoned for being too slow.
-* However a snapshot ends, its capture is released. Its file is deleted unless it was recorded.
+* The capture retains old data that later entries overwrite. Applying pauses when that data reaches a memory budget. It
+  resumes when the writer makes progress, or when the snapshot is abandoned for being too slow.
+* The capture is always released, whether the snapshot succeeds or not. The file is deleted unless the snapshot was
+  recorded.
 
 Writing is rate-limited and gives priority to the log. Each piece waits a limited time for pending log writes, except
 while applying is paused.
@@ -107,10 +110,10 @@ class SnapshotWriter:
         self._waits_since_ms = 0
         self.active = False
         self.releases_log = True
-        """Whether snapshots release the log.
+        """Whether the entries that a new snapshot covers are released from the log.
 
         This is false while the state may be incorrect, so that lagging followers can compute their state from the log
-        instead of copying this one.
+        instead of copying this replica's state.
         """
         self.written = 0
         """The number of snapshots recorded since this replica began running."""
