@@ -1,7 +1,8 @@
 """Moves, adds, removes and replaces replicas, as the metadata group (group 0) does in a real cluster.
 
-The administrator keeps a target membership (a goal) for each group. To reach it, the administrator creates a replica,
-adds it as a learner, promotes it, removes the old voter, and deletes the replicas that are no longer members.
+The administrator keeps a target membership (a goal) for each group. To replace a voter, for example, the administrator
+creates a replica, adds it as a learner, promotes it, removes the old voter, and deletes the replicas that are no longer
+members.
 
 The administrator polls each group and takes one step per poll. It chooses the step from the leader's committed
 configuration, so a step may safely be lost or repeated. A replica id is never reused, and each request has exactly one
@@ -71,8 +72,8 @@ class Administrator:
     def change(self, group: GroupId, source: random.Random) -> bool:
         """Start a random membership change. Return False if a change is in progress or none is possible.
 
-        A hasty administrator abandons the change in progress instead. The replicas created for the abandoned change are
-        deleted at the end.
+        A hasty administrator abandons the change in progress instead. The replicas that were created for the abandoned
+        change are deleted when a later change finishes.
         """
         configuration = self._cluster.roster.latest(group)
         if (group in self._goals and not self._hasty) or configuration.outgoing:
@@ -235,8 +236,8 @@ class Administrator:
             return
         spent = [one for one in (*goal.voters, *goal.learners) if one not in members and one < current.next_replica]
         if spent:
-            # The administrator abandoned an earlier change, but that change committed anyway and skipped or removed
-            # these ids. Ids are never reused, so this goal can no longer be reached.
+            # The administrator abandoned an earlier change, but that change committed anyway and removed these ids or
+            # assigned higher ones. Ids are never reused, so this goal can no longer be reached.
             self._cluster.trace.add("admin", f"group {group}: {spent} can't join any more; this change is given up")
             del self._goals[group]
             return
@@ -291,7 +292,7 @@ class Administrator:
 
         def made(outcome: CreateOutcome) -> None:
             if isinstance(outcome, Refused) and "must be replaced" in outcome.reason and self._goals.get(group) is goal:
-                # The node's disk is corrupt at an unknown location, so the node accepts no replicas.
+                # The node's disk is corrupt at an unknown location, so the node accepts no new replicas.
                 self._cluster.trace.add(
                     "admin", f"group {group}: node {node} takes no replica; this change is given up"
                 )
@@ -367,8 +368,9 @@ class Administrator:
         return not left
 
     def _hurt(self, *nodes: SimulatedNode) -> None:
-        """Occasionally crash one of the nodes involved in a step (fault: membership changes with a crash at each
-        stage).
+        """Occasionally crash one of the nodes that take part in a step.
+
+        This tests a crash at each stage of a change (fault: membership changes with a crash at each stage).
         """
         if not self._hurts or self._random.random() >= (HASTY_HURT_CHANCE if self._hasty else HURT_CHANCE):
             return

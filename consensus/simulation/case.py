@@ -1,7 +1,8 @@
 """Defines `Case`, the complete settings of a simulated run, and generates a case from a seed.
 
-A case always runs the same way. Each seed picks its own numbers of nodes and groups, network and disk conditions, fault
-kinds, and segment and snapshot sizes (swarm testing). A case that `shrink.py` has reduced is still a valid case.
+A case always runs the same way. Each seed picks its own settings (swarm testing): the number of nodes and groups, the
+network and disk conditions, the kinds of faults, and the sizes of log segments and snapshots. A case that `shrink.py`
+has reduced is still a valid case.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ class Case:
     profile: Profile
     plan: tuple[Fault, ...]
     clients: int = 6
-    """The number of clients per group. Workloads without ledger clients ignore it."""
+    """The number of clients per group. Only workloads that use the clients of `clients.py` read it."""
     commands: int = 5
     """The number of commands that each client completes after the faults end."""
     options: SimulationOptions = field(default_factory=SimulationOptions)
     hasty: bool = False
-    """Whether the administrator changes membership as fast as possible."""
+    """Whether the simulated administrator (`administrator.py`) changes membership as fast as possible."""
 
     @property
     def node_ids(self) -> tuple[NodeId, ...]:
@@ -59,7 +60,7 @@ class Case:
         return "\n".join([*lines, *(f"{fault.at_ms:8} ms  {fault.describe()}" for fault in self.plan)])
 
     def on_fewer_nodes(self, nodes: int) -> Case:
-        """Return this case on the first `nodes` nodes, without the faults that affect only other nodes."""
+        """Return this case reduced to its first `nodes` nodes. Faults that affect only removed nodes are dropped."""
         kept = set(range(1, nodes + 1))
         plan = []
         for fault in self.plan:
@@ -135,7 +136,7 @@ def draw_replicated(seed: int) -> bool:
 
 
 def draw_case(seed: int, *, nodes: int | None = None) -> Case:
-    """Return the seed's case for the ledger workload."""
+    """Return the seed's case for the default workload, in which clients append to a list (the ledger)."""
     source = stream(seed, "case")
     count, groups, replicas = draw_size(source, nodes)
     options = replace(draw_options(source, seed), replicated=draw_replicated(seed))

@@ -1,11 +1,11 @@
-"""Generates cases with constant membership changes, and with faults timed to disrupt those changes.
+"""Generates simulation cases in which membership changes all the time, with faults timed to disrupt the changes.
 
-These cases place small groups on more nodes than they need. Changes follow each other closely and often affect two
-voters at once. A storm is a series of faults that targets one class of bug. There are three storms:
+In these cases, the cluster has more nodes than its small groups need. Changes follow each other closely and often
+affect two voters at once. A storm is a series of faults that targets one class of bug. There are three storms:
 
 * The group is partitioned or loses its leader during a joint configuration.
 * An old leader resumes after the other replicas have elected a new leader.
-* The last copies of acknowledged entries become unavailable.
+* Replicas that hold acknowledged entries are killed or corrupted, so the remaining majority may lack the entries.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ AIMED = (
 
 
 def draw_churn_case(seed: int, *, nodes: int | None = None) -> Case:
-    """Return the seed's case for the ledger workload with constant membership changes."""
+    """Return the seed's case for the default (ledger) workload, with frequent membership changes."""
     source = stream(seed, "churn case")
     count = nodes or source.choice(NODES)
     options = replace(draw_options(source, seed), load_ms=source.choice(LOAD_MS))

@@ -1,7 +1,7 @@
-"""Simulated clients of the ledger state machine, which time out, retry, follow redirects and crash.
+"""Simulated clients of the state machine in `ledger.py`. They time out, retry, follow redirects and crash.
 
 A client has one command in flight at a time, and retries it with the same sequence number until it learns the outcome.
-It records its results in the group's `History`, which checks them. A crashed client never returns, and a new client
+It records its results in the group's `History`, which checks them. A crashed client never restarts, and a new client
 takes its place.
 """
 
@@ -33,7 +33,7 @@ OPS = (Op.LINE, Op.LINE, Op.WRITE, Op.ADD, Op.READ, Op.READ)
 
 
 class ClientOwner(Protocol):
-    """The load that the clients belong to."""
+    """The workload that the clients belong to."""
 
     cluster: Cluster
 
@@ -81,7 +81,10 @@ class Client:
         return self._left is not None and self._left <= 0
 
     def heal(self) -> None:
-        """Limit the client to a few more commands. Completing them shows that the healed cluster makes progress."""
+        """Limit the client to a few more commands, now that the faults have ended.
+
+        If the client completes them, the cluster has shown that it makes progress again.
+        """
         self._left = self._commands_after
         if self._resting:
             self._resting = False

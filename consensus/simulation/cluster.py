@@ -1,8 +1,8 @@
 """Runs a simulated cluster through the three phases of a run. To *heal* a node means to end its faults.
 
 1. The workload (an `Application`) runs while faults are injected.
-2. In some runs, only some nodes are healed at first. They hold a quorum of every group, so all client requests must
-   finish within a time limit.
+2. In some runs, only some nodes are healed at first. The healed nodes hold a quorum of every group, so all client
+requests must finish within a time limit.
 3. All nodes are healed. All replicas must reach the same state.
 
 After every event, the cluster checks the invariants of the node that handled it. A run depends only on its seed and
@@ -87,7 +87,7 @@ class SimulationOptions:
     heal_ms_max: int = 20_000
     """The time within which all started work must finish after nodes are healed.
 
-    If only some nodes are healed first, the limit applies once after that, and once more after all nodes are healed.
+    If nodes are healed in two stages, the limit applies to each stage separately.
     """
     heal_some: bool = True
     """Whether some nodes may be healed before the others."""
@@ -158,9 +158,9 @@ class Cluster:
         administrator: bool = False,
         hasty: bool = False,
     ) -> None:
-        """With `administrator`, group membership may change, and replicas that can no longer run are replaced. With
-        `hasty`, the administrator changes the membership as fast as possible, and changes two voters at once when it
-        can.
+        """With `administrator`, a simulated administrator runs. Group membership may then change, and replicas that can
+        no longer run are replaced. With `hasty`, the administrator changes the membership as fast as possible, and
+        changes two voters at once when it can.
         """
         problems = options.runtime.validate()
         if problems:
@@ -270,7 +270,7 @@ class Cluster:
         return core if isinstance(core, ReplicaCore) else None
 
     def _durable(self, group: GroupId, replica: ReplicaId) -> DurableLog | None:
-        """Return the replica's durable log, even if it is down. Return None if the replica is corrupt or deleted."""
+        """Return the replica's durable log, even if its node is down, or None if the replica is corrupt or deleted."""
         node = self.roster.node_of(group, replica)
         if (group, replica) in self.roster.impaired or self.roster.hosted(node, group) != replica:
             return None
@@ -420,7 +420,7 @@ class Cluster:
         return len(leads) == 1 and len(last) == 1 and len(set(next(iter(last)))) == 1 and len(machines) == 1
 
     def comparable(self, group: GroupId) -> list[SimulatedNode]:
-        """Return the nodes of the group's replicas, except where corruption keeps the replica from running."""
+        """Return the nodes of the group's replicas. Omit a node if corruption keeps its replica from running."""
         nodes = [self.nodes[node] for node in self.roster.nodes_of(group)]
         return [node for node in nodes if not node.beyond_repair(group)]
 

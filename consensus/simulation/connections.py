@@ -83,7 +83,7 @@ class Connections:
             self._scheduler.after(self._draw(REDIAL_US), lambda: self._dial(a, b))
 
     def cut(self, a: NodeId, b: NodeId) -> None:
-        """Schedule a keepalive that breaks the connection if the link is still cut by then."""
+        """Schedule a keepalive. If the link is still cut when the keepalive fires, the connection breaks."""
         connection = self._of(a, b)
         if not connection.up:
             return

@@ -1,8 +1,8 @@
 """Corrupts a stopped node's disk with flipped bits and misdirected writes.
 
-The log is written in batches. A batch is *covered* if a later durable batch records it as durable. Only covered batches
-are corrupted, because recovery would mistake corruption in any other batch for a torn write at the end of the log. The
-same random state always corrupts the same bytes.
+The log is written in batches. A batch is *covered* if a later durable batch records it as durable. This module corrupts
+only covered batches, because recovery would mistake corruption in any other batch for a torn write at the end of the
+log. The same random state always corrupts the same bytes.
 """
 
 from __future__ import annotations

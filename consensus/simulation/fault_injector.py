@@ -1,8 +1,8 @@
-"""Injects the faults of a plan into the simulated cluster, and undoes each fault after its duration.
+"""Injects a plan (a schedule of faults) into the simulated cluster, and undoes each fault after its duration.
 
 Some faults, called ambushes, wait for an event such as an election. Disk corruption is limited to a minority of each
-group. When the run's fault phase ends, the cluster heals its nodes itself, and the injector neither injects nor undoes
-any more faults. Injected faults are counted by kind.
+group. When the run's fault phase ends, the injector stops injecting and undoing faults. The cluster then ends the
+remaining faults itself. Injected faults are counted by kind.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ class FaultInjector:
         return tuple(sorted(links if one_way else [*links, *((b, a) for a, b in links)]))
 
     def _last_copies(self, fault: Fault) -> Undo | None:
-        """Make the last copies of some acknowledged entries unavailable.
+        """Take away the copies of some acknowledged entries on the leader and on one follower.
 
         A minority is cut off while the other replicas commit entries. Then the leader is killed, and the disk of a
         follower that acknowledged the entries is corrupted. The remaining majority may lack those entries.

@@ -1,7 +1,8 @@
 """Defines the kinds of faults and the `Fault` value.
 
-A `Fault` holds everything needed to inject it again, so a plan can be shortened and replayed. Only the current leader
-is looked up at injection time. `plans.py` generates faults, and `fault_injector.py` injects them.
+A plan is the list of faults of one run. A `Fault` holds everything needed to inject it again, so a plan can be
+shortened and replayed. The one exception is a fault that targets a leader, which is looked up at injection time.
+`plans.py` generates faults, and `fault_injector.py` injects them.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ class FaultKind(Enum):
     KILL = "kill"
     """The process is killed. Its unsynced writes survive in the page cache."""
     KILL_POWER = "kill, restart, power cut"
-    """The process is killed and restarts immediately. It recovers unsynced data, and then the machine loses power."""
+    """The process is killed and restarts immediately. It reads its unsynced data back from the page cache, and then the
+    machine loses power.
+    """
     POWER = "power cut"
     """The machine loses power. Unsynced writes are lost or torn."""
     POWER_DURING_IO = "power cut during io"
@@ -58,7 +61,7 @@ class FaultKind(Enum):
     """The next node to receive a snapshot chunk crashes during the transfer (fault: a snapshot transfer that is cut).
     """
     CLIENTS = "client crash"
-    """Some clients crash, and never repeat their requests."""
+    """Some clients crash, and never retry their requests."""
     TRANSFER = "transfer"
     """A leader is asked to transfer leadership."""
     MEMBERS = "membership change"
@@ -104,8 +107,8 @@ class Fault:
     leader_of: GroupId | None = None
     links: tuple[tuple[NodeId, NodeId], ...] = ()
     ambush_ms: int | None = None
-    """If set, the fault waits until the event `moment` first occurs in group `leader_of` after `at_ms`. The fault is
-    injected this many milliseconds after that event.
+    """If set, the fault is not injected at `at_ms`. From that time on, it waits for the event `moment` in the group
+    `leader_of`. It is injected this many milliseconds after the event.
     """
     moment: Moment = Moment.ELECTION
     amount: int = 0

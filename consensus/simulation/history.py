@@ -92,7 +92,7 @@ class History:
         self._check_history("counter", self._counter, Counter())
 
     def _resolve(self, ledger: Ledger) -> None:
-        """Use the final ledger to decide which operations of crashed clients took effect.
+        """Use the final ledger to decide whether each crashed client's last operation took effect.
 
         Leaving these outcomes unknown would make the linearizability check very slow.
         """

@@ -2,7 +2,8 @@
 
 Every command appends one line to the ledger, and may also change the register or the counter. The machine is
 deterministic and applies each command exactly once. Each client numbers its commands, and the machine accepts them only
-in that order, without gaps. Repeating the latest command has no effect and returns the original result.
+in that order, without gaps. If a client repeats its latest command, the repeat has no effect and returns the original
+result.
 """
 
 from __future__ import annotations

@@ -6,11 +6,11 @@ return 1. A read that overlaps the write may return 0 or 1.
 
 The search is Wing and Gong's, with Lowe's improvements ("Testing for linearizability", 2017). It walks the history in
 time order and keeps every possible configuration. A configuration is a state of the object plus the set of pending
-operations that have already taken effect. An operation takes effect as late as possible, when a response requires it.
-An operation with an unknown outcome may take effect at any later time, or never.
+operations that have already taken effect. The search lets an operation take effect as late as possible, which is when a
+response requires it. An operation with an unknown outcome may take effect at any later time, or never.
 
 The verdict is exact. If the search exceeds its work limit, the verdict is "undecided". Each object is checked
-separately, which is sound because linearizability is a local property.
+separately, which is sound because a history is linearizable if each object's part of it is (locality).
 """
 
 from __future__ import annotations
@@ -197,9 +197,10 @@ class _Search:
 class _Seen:
     """The visited configurations, used to prune the search.
 
-    Suppose that configurations A and B differ only in their applied reads and unknown-outcome operations. B is
-    redundant if A has applied a subset of B's unknown-outcome operations and a superset of B's reads. A can still apply
-    the other unknown-outcome operations later, and an applied read imposes no further constraint.
+    Call an operation *open* if its outcome is unknown. Suppose that configurations A and B differ only in which reads
+    and open operations they have applied. B is redundant if two conditions hold: B has applied every open operation
+    that A has, and A has applied every read that B has. A can then do everything that B can. It can still apply the
+    remaining open operations later, and an applied read imposes no further constraint.
     """
 
     def __init__(self, unknown: frozenset[int], reads: frozenset[int]) -> None:

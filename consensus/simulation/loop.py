@@ -21,7 +21,7 @@ from paramserver.consensus.simulation.errors import Violated
 CLOSING_ROUNDS = 3
 """How many times `close` cancels the remaining tasks.
 
-A cancelled task may wait for another task, so once is not enough.
+A cancelled task may wait for another task, so cancelling once is not enough.
 """
 
 
@@ -53,7 +53,7 @@ class _Task(_Numbered, asyncio.Task[Any]):
 class VirtualLoop(asyncio.AbstractEventLoop):
     """The event loop of one simulated process.
 
-    `later(delay_us, action)` must run `action` as an event of the process, or drop it if the process has exited since.
+    `later(delay_us, action)` must run `action` as an event of the process, or drop it if the process exits first.
     """
 
     def __init__(self, later: Callable[[int, Callable[[], None]], None], now_us: Callable[[], int]) -> None:

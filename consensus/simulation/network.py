@@ -1,8 +1,9 @@
 """Simulates the network between nodes, with delay, loss, duplication, reordering, and cut or slow links.
 
-The network never invents messages. If the profile is `ordered`, each channel behaves like a TCP stream. It loses
-messages only when its connection breaks, and messages on a cut link wait until the link heals. Otherwise each message
-is sent independently. It may be lost, duplicated, or delivered after its receiver has restarted.
+The network never invents messages. The run's `Profile` selects one of two modes. If `ordered` is set, each channel
+behaves like a TCP stream. The channel loses messages only when its connection breaks, and messages on a cut link wait
+until the link heals. If `ordered` is not set, each message is sent independently. A message may then be lost,
+duplicated, or delivered after its receiver has restarted.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class Network:
         self._lag_us: Counter[Link] = Counter()
         self._last_arrival_us: dict[tuple[Link, Channel], int] = {}
         self._stuck: dict[Link, list[tuple[int, Channel, Sequence[Envelope]]]] = {}
-        """The messages that wait on each cut ordered link, as (epoch, channel, envelopes)."""
+        """In `ordered` mode, the messages that wait on each cut link, as (connection number, channel, envelopes)."""
 
     # --- nodes ------------------------------------------------------------------------------------------------------
 

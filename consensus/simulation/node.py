@@ -107,7 +107,7 @@ class SimulatedNode:
         self.durable: dict[GroupId, DurableLog] = {}
         self.disk_lag_us = 0
         self.read_back = 0
-        """The number of entries read back from the log on disk since the cluster last added this value to its counters.
+        """The number of entries read back from the log on disk. The cluster adds it to its counters and resets it.
         """
         self.wipes = 0
         """The number of times that the node's disk was wiped."""
@@ -310,8 +310,8 @@ class SimulatedNode:
     def _add_group(self, runtime: NodeRuntime, recovery: Recovery, spec: GroupSpec) -> None:
         """Add this node's replica of the group to the runtime.
 
-        A replica that was created at run time takes precedence. Otherwise the bootstrap replica is added, unless it was
-        deleted or the disk was wiped.
+        If the log holds a replica that was created during the simulation, add that one. Otherwise add the replica that
+        this node had when the cluster was created, unless it was deleted or the disk was wiped.
         """
         context, found = self._context, recovery.groups.get(spec.group)
         made = found.create.replica if found is not None and found.create is not None else 0
@@ -409,9 +409,9 @@ class SimulatedNode:
     def power_cut(self, reason: str) -> None:
         """Cut the machine's power, which loses unsynced writes.
 
-        With durability `replicated`, those writes may include acknowledged entries. In that mode, a replica counts as
-        impaired from the power cut until it has recovered, and at most a minority of each group may be impaired. If
-        this node would exceed the limit, only its process is killed.
+        With durability `replicated`, those writes may include acknowledged entries. The node's replicas then count as
+        *impaired* until they have recovered. At most a minority of each group may be impaired. If cutting this node's
+        power would exceed that limit, only its process is killed.
         """
         if self._context.replicated:
             if not self._context.roster.may_damage(self.node):

@@ -48,7 +48,8 @@ NEED_ADMINISTRATOR = frozenset({FaultKind.MEMBERS, FaultKind.WIPE})
 def draw_kinds(source: random.Random, *, administrator: bool = False) -> tuple[FaultKind, ...]:
     """Choose the enabled fault kinds: all kinds, a single kind or a random subset.
 
-    Kinds that need an administrator are included only if `administrator` is True.
+    Membership changes and wiped disks need the simulated administrator. They are included only if `administrator` is
+    True.
     """
     known = [kind for kind in WEIGHTS if administrator or kind not in NEED_ADMINISTRATOR]
     how = source.choice(("all", "alone", "some", "some", "some"))
@@ -158,7 +159,7 @@ def _draw_storm(source: random.Random, at_ms: int, nodes: tuple[NodeId, ...]) ->
 
 
 def _draw_transfers(source: random.Random, at_ms: int, groups: tuple[GroupId, ...]) -> list[Fault]:
-    """Return a series of leadership transfers in quicker succession than elections could achieve."""
+    """Return a series of leadership transfers, which change the leader more often than elections could."""
     faults = []
     for _ in range(source.randrange(3, 12)):
         faults.append(

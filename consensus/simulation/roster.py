@@ -94,8 +94,8 @@ class Roster:
     def impair(self, node: NodeId, what: str) -> None:
         """Record that the node's disk lost durable data, which may affect any of its replicas.
 
-        This includes deleted replicas. If a tombstone (deletion record) is lost, recovery finds the deleted replica
-        again, but cannot run it.
+        Deleted replicas are marked too. If a tombstone (deletion record) is lost, recovery finds the deleted replica
+        again, but that replica cannot run.
         """
         for (group, replica), home in self._homes.items():
             if home == node:

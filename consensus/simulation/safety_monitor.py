@@ -4,8 +4,8 @@
 reports. `SafetyMonitor` checks these properties on the replicas that an event touched:
 
 * Raft's safety properties hold (`paramserver.consensus.core.invariants`).
-* An entry reported as flushed is durable. An entry that a leader counts as matched is durable and identical on the
-  follower (bugs: ack_before_flush, late_acknowledgement).
+* If a replica reports an entry as flushed, the entry is durable. If a leader's match index for a follower covers an
+  entry, the follower durably holds the same entry (bugs: ack_before_flush, late_acknowledgement).
 * When an entry first appears as committed, it is durable on a quorum of the leader's configuration.
 * The quorums of consecutive configurations in a log always intersect (bugs: change_before_own_term,
   configuration_effective_at_apply).
@@ -60,8 +60,9 @@ class DurableLog:
             self._terms.clear()
             self._snapshot = 0
         if meta is not None:
-            # Recording a snapshot discards the log unless the log holds the snapshot's last entry. The same snapshot
-            # may be recorded twice, however. The first record then already covers that entry, so the log is kept.
+            # Recording a snapshot discards the log unless the log holds the snapshot's last entry. There is one
+            # exception. If the same snapshot is recorded a second time, the first record already covers that entry, so
+            # the log is kept.
             again = (self._snapshot, self._snapshot_term) == (meta.index, meta.term)
             if not again and self._terms.get(meta.index) != meta.term:
                 self._terms.clear()
@@ -92,11 +93,11 @@ class SafetyMonitor:
 
         Args:
             peer: Returns the core of a running replica.
-            durable: Returns a replica's durable log, even if it is down, or None if it may have lost entries.
-            configured: Called when a configuration first becomes active on any replica. It receives the group, the
-                entry's index and term, the configuration, and the commit index.
-            overruled: Called when the commit index advances. It receives the group and a predicate on (index, term)
-                that is true for entries that can never commit.
+            durable: Returns a replica's durable log, even if the replica is down. Returns None if the replica may have
+            lost entries. configured: Called when a configuration first becomes active on any replica. It receives the
+            group, the entry's index and term, the configuration, and the commit index. overruled: Called when the
+            commit index advances. It receives the group and a predicate on (index, term) that is true for entries that
+            can never commit.
         """
         self._trace = trace
         self._elected = elected
@@ -201,8 +202,9 @@ class SafetyMonitor:
     def _holds(self, group: GroupId, voter: ReplicaId, entry: Entry, status: Status) -> bool:
         durable = self._durable(group, voter)
         if durable is None:
-            # The voter's disk was corrupted, so it may have lost this entry. If it acknowledged the entry earlier, it
-            # still counts as a holder, because it cannot vote until it has the entry again.
+            # The voter's disk was corrupted, so it may have lost this entry. If the voter acknowledged the entry
+            # earlier, it still counts as holding the entry. That is safe, because it cannot vote until it has the entry
+            # again.
             return status.match.get(voter, 0) >= entry.index
         return durable.holds(entry.index, entry.term)
 

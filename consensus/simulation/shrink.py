@@ -1,8 +1,8 @@
 """Reduces a failing `Case` (the settings of a simulated run) to a smaller case that fails in the same way.
 
 The search repeatedly tries fewer faults (delta debugging), fewer groups, nodes and clients, a shorter load, and a more
-reliable network. A candidate is accepted only if running it gives the original failure message, ignoring numbers. The
-number of runs is limited.
+reliable network. A candidate is accepted only if running it gives the original failure message. Numbers in the message
+may differ. The number of runs is limited.
 """
 
 from __future__ import annotations

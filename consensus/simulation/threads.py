@@ -79,8 +79,8 @@ class SimulatedLogWriter:
         read_back: Callable[[int], None],
         deferred_sync: DeferredSync | None = None,
     ) -> None:
-        """`synced` is called for each append once it is durable, or once it is written if its sync is deferred.
-        `read_back` is called with the number of entries read from disk.
+        """`synced` is called for each append once it is durable. If the sync is deferred, `synced` is called as soon as
+        the append is written. `read_back` is called with the number of entries read from disk.
         """
         self._log = log
         self._deferred_sync = deferred_sync
@@ -199,8 +199,8 @@ class SimulatedLogWriter:
                 for _, done in batch:
                     done()
 
-        # Reports must reach the main thread in order. This delay is therefore limited to between 1 us and 11 us, which
-        # is shorter than the next flush.
+        # Reports must reach the main thread in order. This delay is therefore between 1 us and 11 us, which is less
+        # time than the next flush takes.
         self._process.later(1 + min(between(self._random, self._profile().post_us), 10), "", report)
 
     def _go_on(self, releases: list[tuple[GroupId, int]]) -> None:
