@@ -117,7 +117,8 @@ def accept_loss(
 def _check_snapshot(filesystem: FileSystem, folder: str, group: GroupId, meta: SnapshotMeta) -> None:
     """Raise `LossRefused` if the snapshot is unreadable.
 
-    The next start would discard such a snapshot and all entries, and mark the replica as forgetful again.
+    The next server start would discard such a snapshot and all entries, and mark the replica as forgetful again.
+    Removing the mark now would therefore be useless.
     """
     try:
         SnapshotFiles(filesystem, f"{folder}/snapshots", read_only=True).verify(group, meta)

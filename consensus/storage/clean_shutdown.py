@@ -15,8 +15,8 @@ Invariants:
 
 * The boot ID is durable before the first entry is acknowledged.
 * The empty ID is written only after everything has been synced.
-* A file that is corrupt or names another boot counts as a machine crash. Every group that may have acknowledged an
-  entry is durably marked forgetful before the file is updated.
+* If the file is corrupt or holds the ID of another boot, the server assumes a machine crash. It then durably marks
+  every group that may have acknowledged an entry as forgetful, and only afterwards updates the file.
 """
 
 from __future__ import annotations

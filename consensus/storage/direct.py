@@ -42,7 +42,7 @@ class DirectFile(OsFile):
         self._direct = False
         """Whether `O_DIRECT` is currently set.
 
-        Toggling this flag avoids opening a second file descriptor, which could fail.
+        The file toggles the flag on one descriptor, because opening a second descriptor could fail.
         """
         self._refused = False
         self._cached = False

@@ -79,8 +79,8 @@ class OsFile:
     def preallocate(self, length: int) -> None:
         self._overwrite_in_place()
         os.posix_fallocate(self._descriptor, 0, length)
-        # Allocating the space is not enough. A sync after the first write to an allocated extent also commits the file
-        # system's journal, so write zeros now to pay that cost in advance.
+        # Allocating the space is not enough. After the first write to a newly allocated extent, a sync must also commit
+        # the file system's journal. Write zeros now to pay that cost in advance.
         zeros = bytes(ZEROS_BYTES)
         for offset in range(0, length, ZEROS_BYTES):
             self.pwrite([memoryview(zeros)[: min(ZEROS_BYTES, length - offset)]], offset)

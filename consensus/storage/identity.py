@@ -7,7 +7,7 @@ one line with the CRC32C of that JSON.
 Invariants:
 
 * Every change is durable before the call returns. The file is replaced atomically.
-* A directory never changes its owner.
+* A directory always belongs to the same node.
 * An unreadable file is never replaced with a new identity.
 """
 
@@ -107,8 +107,9 @@ class NodeIdentity:
 
     @property
     def listed(self) -> ClusterListing:
-        """The node's stored `ClusterListing`. A new listing replaces it once the cluster has recorded the new
-        addresses.
+        """The node's stored `ClusterListing`.
+
+        If addresses change, the listing is replaced only after the cluster has recorded the new addresses.
         """
         return self._listed
 
@@ -147,8 +148,8 @@ class NodeIdentity:
     def joined(self) -> bool:
         """Whether the node joined an existing cluster, as opposed to being one of its initial nodes.
 
-        Such a node holds only the replicas that the metadata group (group 0) assigns to it. It creates no replicas from
-        the initial member list, even if that list contains its node ID.
+        A node that joined holds only the replicas that the metadata group (group 0) assigns to it. It creates no
+        replicas from the initial member list, even if that list contains its node ID.
         """
         return self._joined
 
@@ -289,9 +290,9 @@ def load_or_create(
 ) -> NodeIdentity:
     """Load the identity of a data directory, or durably create one if the directory is new.
 
-    `cluster` is the cluster ID of the current start, and `listed` is its cluster listing. After a change of addresses,
-    `cluster` may differ from the stored ID. The directory is still accepted if its stored `terms` equal `listed.terms`,
-    or if its stored ID equals `formerly`.
+    `cluster` and `listed` are the cluster ID and the `ClusterListing` that the node is being started with. After a
+    change of addresses, `cluster` may differ from the ID that is stored in the directory. The directory is still
+    accepted if its stored `terms` equal `listed.terms`, or if its stored ID equals `formerly`, an earlier cluster ID.
 
     Raises:
         IdentityMismatch: The directory belongs to another cluster or node, or the identity file is corrupt, or the file

@@ -50,8 +50,8 @@ class SegmentInfo:
 class GroupInfo:
     """A description of one group's state in the log.
 
-    The log holds the entries from `first_index` to `last_index` inclusive, and none if `last_index` is lower. `replica`
-    is 0 for a replica that was created with the cluster.
+    The log holds the entries from `first_index` to `last_index` inclusive. It holds none if `last_index` is below
+    `first_index`. `replica` is 0 for a replica that was created with the cluster.
     """
 
     group: GroupId
@@ -121,7 +121,7 @@ class SnapshotInfo:
 
 
 def inspect_log(filesystem: FileSystem, directory: str, identity: Identity | None = None) -> LogInfo:
-    """Read the log as a server with that identity would at startup, and describe it.
+    """Describe the log, reading it in the same way as a starting server with that identity.
 
     Raises `UnknownFormat`, `StorageFailed` or `LogLost`. Raises `IdentityMismatch` if a segment belongs to another
     node.

@@ -106,8 +106,8 @@ class RecoveredGroup:
 class Recovery:
     """The result of reading the log at startup.
 
-    `incarnation` is the number of this start, and is already durable. `discarded_tail_bytes` is the size of the
-    incomplete write, if any, that was discarded from the end of the log.
+    `incarnation` counts the node's starts, including this one, and is already durable. `discarded_tail_bytes` is the
+    size of the incomplete write, if any, that was discarded from the end of the log.
     """
 
     incarnation: int
@@ -118,14 +118,14 @@ class Recovery:
     The loss may have been found by an earlier start. Each log segment begins with a table of all groups' state. If such
     a table is intact and was written after the lost records, the loss is not reported here.
 
-    `groups` shows the effect on each known group. If this field is set, a replica that is missing from `groups` must
-    not run, because the lost records may have held its vote. This applies even to a replica that was created with the
-    cluster.
+    `groups` shows how the loss affects each known group. If `damage` is set, a replica that is missing from `groups`
+    must not run, because the lost records may have held its vote. This applies even to a replica that was created with
+    the cluster.
     """
     discarded_tail_bytes: int = 0
     tombstones: tuple[tuple[GroupId, ReplicaId], ...] = ()
     warnings: tuple[str, ...] = ()
-    """The locations of corrupt batches. They are harmless if they held no record that is still needed."""
+    """The locations of corrupt write batches. Such a batch is harmless if it held no record that is still needed."""
 
 
 class LogStore(Protocol):

@@ -5,9 +5,10 @@ rules:
 
 * After `crash`, a file holds the data that was synced. After a `torn` crash, it may also hold any subset of the
   512-byte sectors written since the last sync.
-* A crash can undo the creation, renaming or deletion of a file if its directory was not synced. The most recent changes
-  are undone first.
-* After a failed sync, a later sync does not write the affected pages. Linux behaves the same way (bug: sync_retried).
+* A crash can undo the creation, renaming or deletion of a file if its directory was not synced. If the crash undoes one
+  such change, it also undoes all later unsynced ones.
+* If a sync fails, later syncs do not write the pages that it failed to write. Linux behaves the same way (bug:
+  sync_retried).
 * All randomness comes from a source that the caller passes in.
 """
 
@@ -57,7 +58,7 @@ class FaultPlan:
     no_descriptor_call: int = 0
     """The first call, as counted by `descriptor_calls`, that fails with EMFILE and has no effect.
 
-    The next `no_descriptor_more` such calls fail in the same way.
+    After it, another `no_descriptor_more` calls that need a descriptor fail in the same way.
     """
     no_descriptor_more: int = 0
     capacity_bytes: int = 1 << 62

@@ -28,7 +28,10 @@ class WalOptions:
     segment_bytes: int = 64 << 20
     """The size of a segment file. A larger batch gets a file that is sized to fit."""
     flush_bytes_max: int = 8 << 20
-    """The maximum size of the records in one batch. Larger writes are split, and a larger record gets its own batch."""
+    """The maximum size of the records in one batch, which is one write to a segment.
+
+    More records are split into several batches, and a single larger record gets its own batch.
+    """
     spare_segments: int = 1
     """The number of segment files to prepare in advance. One more is prepared while the log is idle.
 
@@ -38,17 +41,17 @@ class WalOptions:
     retired_segments_max: int = 8
     """The usual limit on the number of retired files that the log keeps for recycling.
 
-    The log exceeds this limit if it has needed more files in the past and the disk is not full. In either case, it
-    keeps at most `retired_limit` retired files, and deletes the rest.
+    The log keeps more than this if it has needed more files in the past and the disk is not full. It never keeps more
+    than `retired_limit` retired files, and deletes the rest.
     """
     retired_bytes_min: int = 64 << 20
-    """The lower limit for `retired_limit`, in bytes. It applies when the groups' snapshots are very small."""
+    """`retired_limit` always allows this many bytes of retired files. This matters when snapshots are very small."""
     held_segments_max: int = 8
     """The number of excess segments that the log tolerates.
 
-    Packed together, the live entries would fill a certain number of segments. Any further segments are excess. Above
-    this limit, the log frees its emptiest segment by copying the live entries out of it, provided that the segment is
-    at most one quarter full.
+    Packed together, the live entries would fill a certain number of segments. Any further segments are excess. With
+    more excess segments than this, the log frees its emptiest segment by copying the live entries out of it, provided
+    that the segment is at most one quarter full.
 
     A segment that is at most 1/64 full is freed earlier, as soon as there are more than two excess segments. Each
     excess segment forces the log to create and zero-fill another file, which slows the start of training.

@@ -98,10 +98,10 @@ class SnapshotFile:
 
     After an error, the temporary file is deleted, either immediately or at the next start.
 
-    With `receiving`, this is a `SnapshotFileReceiver`, and its temporary file survives a restart. After the restart,
-    the chunks with valid checksums count as received. However, if a sync failed in the previous process, those chunks
-    may exist only in the page cache. They are therefore written to the file again (W3 recovered-is-rewritten, bug:
-    sync_retried).
+    If `receiving` is set, the snapshot comes from another node, and this object is a `SnapshotFileReceiver`. Its
+    temporary file then survives a restart. After the restart, the chunks with valid checksums count as received.
+    However, if a sync failed in the previous process, those chunks may exist only in the page cache. The valid chunks
+    are therefore always written to the file again (W3 recovered-is-rewritten, bug: sync_retried).
     """
 
     def __init__(
@@ -328,10 +328,10 @@ class SnapshotFiles:
             pass
 
     def delete_older(self, group: GroupId, keep_snapshot_id: str) -> None:
-        """Delete the group's other snapshots. A readable snapshot with a higher index than `keep_snapshot_id` stays.
+        """Delete the group's snapshots except `keep_snapshot_id` and any readable snapshot with a higher index.
 
-        Call this only after the log record of `keep_snapshot_id` is durable. If that snapshot is unreadable, this
-        raises `SnapshotDamaged` and deletes nothing.
+        Call this only after the log record of `keep_snapshot_id` is durable. If the file of `keep_snapshot_id` is
+        unreadable, this raises `SnapshotDamaged` and deletes nothing.
         """
         keep = self.meta(group, keep_snapshot_id)
         folder = f"{self._directory}/group-{group}"
