@@ -1,4 +1,4 @@
-"""Encode and verify batches. A batch holds the records of one write to the log.
+"""Encode and verify batches. A batch holds the records of one write to a segment (log file).
 
 The framing lets a reader distinguish a complete batch from a *torn* one, whose write was interrupted by a crash (W2
 tail-or-damage):
@@ -39,7 +39,7 @@ from paramserver.consensus.storage.wal.records import (
 ALIGN_BYTES = 4096
 JOIN_BYTES_MAX = 16 << 10
 """Payloads up to this size are copied into one buffer with their headers. Larger ones are written without copying."""
-# The fields are last durable batch, batch length, offset of the INDEX record in the batch, record count and zero.
+# The fields are last durable batch, batch length, the INDEX record's offset in the batch, record count and a zero.
 BATCH_BODY = struct.Struct("<QQQII")
 INDEX_BODY = struct.Struct("<QQII")  # The fields are last durable batch, batch length, record count and row count.
 ROW = struct.Struct("<IBBHQQQQQ")  # The fields are those of `Row`, with a zero after `detail`.
@@ -261,8 +261,8 @@ class Evidence:
 def gather_evidence(data: bytes, start: int, segment: int) -> Evidence:
     """Scan for intact records from `start` onwards, in order to classify an invalid batch (W2 tail-or-damage).
 
-    If a later record reports the invalid batch as durable, that batch was corrupted after its sync. Otherwise, it
-    counts as a torn write.
+    If a later record reports the invalid batch as durable, that batch was corrupted after its sync. If no record does,
+    the batch counts as a torn write.
     """
     durable = batch = end = 0
     for header in find_headers(data, start, segment):

@@ -4,10 +4,10 @@ Payloads are read from disk for followers that are far behind, and for applying 
 thread-safe.
 
 A payload is returned only if its length and CRC are unchanged since it was appended. A mismatch does not always mean
-corruption. The writer may have overwritten, released or moved the entry during the read, and then reused the segment
-(log file) that held it. After a mismatch, the reader therefore looks up the entry's location again. If the location is
-unchanged, the log is corrupt. The process then exits, so that recovery at the next startup can determine what the
-replica has lost.
+corruption. During the read, the writer may have overwritten the entry, moved it, or released it after a snapshot. The
+writer may then have reused the segment (log file) that held the entry. After a mismatch, the reader therefore looks up
+the entry's location again. If the location is unchanged, the log is corrupt. The process then exits, so that recovery
+at the next startup can determine what the replica has lost.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Track in memory which entries of a group are live, and where they are stored.
 
-An entry is *live* until a conflicting entry overwrites it or it is released after a snapshot. The log uses this
-information to find segments (log files) that it can recycle, and to read payloads back. The information also goes into
-the table at the start of each segment. This module does no I/O.
+An entry is *live* until a conflicting entry overwrites it, or until it is released (freed) after a snapshot. The log
+uses the locations of live entries to find segments (log files) that it can recycle, and to read payloads back. The
+tracked state also goes into the table at the start of each segment. This module does no I/O.
 
 Invariants:
 
@@ -35,7 +35,7 @@ _first = attrgetter("first")
 class EntryRun:
     """The entries from `first` to `last` inclusive, which share one term and one segment.
 
-    `size_bytes` is the space that they occupy in the log. It is an estimate after `cut`.
+    `size_bytes` is the space that they occupy in the log. In a run that `cut` returned, this size is only an estimate.
     """
 
     first: int
@@ -146,7 +146,7 @@ class LiveLog:
         return keeps
 
     def mark(self, marks: Mark) -> None:
-        """Track a MARK record. `Mark.FORGETFUL` discards the snapshot and all entries."""
+        """Track a MARK record. `Mark.FORGETFUL` (the replica may have lost data) discards the snapshot and entries."""
         self.marks = marks
         if Mark.FORGETFUL in marks:
             self.snapshot = None

@@ -44,7 +44,8 @@ class Kind(IntEnum):
     SNAPSHOT = 3
     """The metadata of a durable snapshot file.
 
-    `detail` is 1 if the log contained the snapshot's last entry, in which case the later entries are kept.
+    The record's `detail` field is 1 if the log contained the snapshot's last entry. The entries after the snapshot are
+    then kept.
     """
     HARD_STATE = 4
     ENTRY = 5
@@ -58,7 +59,10 @@ class Kind(IntEnum):
     TOMBSTONE = 9
     """The deletion of the replica whose ID is `index`. All data of that replica is discarded."""
     MARK = 10
-    """Sets the group's `Mark` flags to `detail`. If they include FORGETFUL, the snapshot and entries are discarded."""
+    """Sets the group's `Mark` flags to `detail`. The flags record what the replica may have lost.
+
+    If they include FORGETFUL (acknowledged entries may be lost), the snapshot and entries are discarded.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +125,7 @@ def decode_header(data: bytes, offset: int, segment: int, *, base: int = 0) -> H
     """Return the header at `offset` in the segment, or None if there is no intact header there.
 
     `data` holds the segment's bytes starting at offset `base`. Raises `UnknownFormat` for an intact header with an
-    unknown version or kind, because that indicates a newer build and not corruption.
+    unknown version or kind, because such a header comes from a newer build and is not corrupt.
     """
     at = offset - base
     if not 0 <= at <= len(data) - HEADER_BYTES or data[at : at + 4] != MAGIC:

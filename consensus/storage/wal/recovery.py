@@ -100,7 +100,7 @@ class Recovered:
     """The numbers of the segments that contain corruption. `Wal.open` copies their live entries to a new segment."""
 
     def durable(self, place: Position) -> bool:
-        """Return whether the entry's batch was known to be durable when the process that wrote it exited."""
+        """Return whether the writing process knew, before it exited, that the batch at `place` was durable."""
         return any(row.number == place.segment and place.batch <= row.durable_batch for row in self.segments)
 
 
@@ -138,8 +138,9 @@ class Reader:
         heads = [head for head in map(self._head, numbers) if head is not None]
         newest = self._newest(heads)
         listed = newest.head.segments if newest is not None else ()
-        # Files outside the log may hold records that prove a batch of the newest segment was durable. Skip the files
-        # that were started before the newest segment, because their records are too old to prove that.
+        # A file that is not part of the log may still hold a record that reports a batch of the newest segment as
+        # durable. Skip the files that were started before the newest segment, because their records predate its
+        # batches.
         older = {head.number for head in heads if newest is not None and head.batch <= newest.batch}
         self._gather(set(numbers) - {row.number for row in listed} - older)
         if newest is None:
@@ -165,7 +166,8 @@ class Reader:
     def _newest(self, heads: list[_Newest]) -> _Newest | None:
         """Return the segment with the highest first batch number, ignoring segments whose first batch is torn.
 
-        Segment numbers do not give the order, because a spare file may be used after a file with a higher number.
+        Segment numbers do not give the order, because a spare (preallocated) file gets its number in advance. The log
+        may use a file with a higher number before it uses the spare.
         """
         for found in sorted(heads, key=lambda head: head.batch, reverse=True):
             data = self._load(found.number)
@@ -208,7 +210,7 @@ class Reader:
             )
 
     def _gather(self, numbers: set[int]) -> None:
-        """Scan the files that are not part of the log for records that prove a batch was durable.
+        """Scan the files that are not part of the log for records that report a batch as durable.
 
         These files are spare, recycled or torn segments.
         """
@@ -222,8 +224,8 @@ class Reader:
     def _judge_headless(self) -> None:
         """Handle a directory in which no segment has an intact head.
 
-        If any record reports a durable batch, the log once held data, so this raises `LogLost`. Otherwise, the log is
-        new.
+        If any record reports a durable batch, the log once held data, so this raises `LogLost`. If no record does, the
+        log is new.
         """
         if self._stray.durable:
             raise LogLost(
@@ -316,9 +318,9 @@ class Reader:
     def _group(self, group: GroupId, *, begins: bool = False) -> GroupReplay:
         """Return the replay state of a group, creating it if necessary.
 
-        If a group first appears after an unreadable batch, that batch may have held its term and vote, so they count as
-        lost. The exception is when `begins` is set: the current record creates the replica, so it had no earlier state
-        to lose.
+        If a group first appears after an unreadable batch, that batch may have held its term and vote, so both count as
+        lost. This rule does not apply if `begins` is set, which means that the current record creates the replica. A
+        new replica has no earlier state to lose.
         """
         found = self._out.groups.get(group)
         if found is None:

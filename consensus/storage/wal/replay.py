@@ -3,10 +3,10 @@
 The rules:
 
 * An ENTRY record replaces all entries at or above its index. A COPY record affects only its own index.
-* A SNAPSHOT record replaces all entries up to its index. It also discards the later entries, unless it states that the
-  log contained the snapshot's last entry.
+* A SNAPSHOT record replaces all entries up to its index. The record also states whether the log contained the
+  snapshot's last entry. If the log did not, the later entries are discarded too.
 * A lost entry leaves a *hole*, until a later record replaces that entry.
-* A group that still has a hole at the end keeps its snapshot and the entries before the first hole. It is marked
+* If a hole remains after the replay, the group keeps its snapshot and the entries before the first hole. It is marked
   *forgetful*, so that it does not vote until a leader has resynchronized it (W7 forgetful-replicas).
 
 For example, a group has a snapshot at index 10 and entries 11 to 20, and entry 15 is corrupt. The group keeps entries
@@ -67,7 +67,10 @@ class GroupReplay:
     records.
     """
     uncertain: str = ""
-    """The location of a lost batch with unknown contents, or an empty string. Entries after that batch become holes."""
+    """The location of a lost batch (one write to the log) with unknown contents, or an empty string.
+
+    Entries after that batch become holes.
+    """
     damage: str = ""
     """A one-line description of what is missing, or an empty string. `finish` sets it."""
     hit: bool = False
@@ -102,8 +105,8 @@ class GroupReplay:
             header.batch,
         )
         if self.uncertain:
-            # An earlier batch is unreadable, and it may have replaced the entries before this one. This entry may not
-            # belong after the entries that were read, so treat it as lost.
+            # An earlier batch is unreadable, and it may have replaced some of the entries replayed so far. This entry
+            # may be the successor of those replacements and not of the replayed entries, so treat it as lost.
             place = Hole(self.uncertain)
         if header.kind is Kind.ENTRY:
             self._drop_from(header.index)
@@ -164,7 +167,8 @@ class GroupReplay:
     def replica(self) -> int:
         """The ID of the replica that owns this log, according to its CREATE record.
 
-        It is 0 if the replica was created with the cluster, or if corruption has hidden that record.
+        It is 0 if the replica has no such record because it was created together with the cluster. It is also 0 if
+        corruption has hidden the record.
         """
         return self.create.replica if self.create is not None else self.lost_replica
 

@@ -7,7 +7,7 @@ Invariants:
 
 * All live entries of a segment are read and verified before any of them is copied.
 * A corrupt segment is left untouched, so that the next start can determine what was lost.
-* Entries are copied only if they fill at most a quarter of a segment, so that copying does not grow the log.
+* A segment's live entries are copied only if they fill at most a quarter of it, so that copying does not grow the log.
 
 `gather` may run on a different thread from the other methods.
 """
@@ -32,8 +32,8 @@ LIVE_SHARE = 4
 LITTLE_SHARE = 64
 """A segment whose live entries fill at most 1/64 of it is very cheap to free.
 
-Such segments are freed early. A segment that stays in use cannot be recycled, so the log would have to create and
-zero-fill a new file in its place.
+Such a segment is freed early, even before the log has more than `held_max` surplus segments. If it stayed in use, its
+file could not be recycled, and the log would have to create and zero-fill a new file.
 """
 HELD_IN_VAIN_MAX = 2
 READ_BYTES = 64 << 10

@@ -1,8 +1,8 @@
 """Recover the intact records of a corrupt batch, and identify the lost ones.
 
 A batch is the unit in which the log is written. It starts with a BATCH record and ends with an INDEX record, which
-lists the records in between. A lost record is identified from that list or from its own header. If that is impossible,
-the result is None, and the caller must assume that any group may have lost data.
+lists the records in between. A lost record is identified from that list or from its own header. If neither is readable,
+`salvage_batch` returns None, and the caller must assume that any group may have lost data.
 """
 
 from __future__ import annotations

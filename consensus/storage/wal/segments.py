@@ -65,8 +65,9 @@ class SegmentPool:
 
     The pool keeps one reserve file and `spares_wanted` spares, plus one extra spare while the log is idle.
 
-    The pool also keeps up to `retired_max` retired files. If the disk is not full and `retired_useful` is higher, it
-    keeps that many instead. It never keeps more than `retired_limit`, and it deletes the remaining retired files.
+    The pool also keeps some retired files, and deletes the rest. It normally keeps up to `retired_max` or
+    `retired_useful` files, whichever is higher. On a full disk, it keeps only up to `retired_max`. In both cases,
+    `retired_limit` caps the number.
     """
 
     def __init__(
@@ -88,13 +89,13 @@ class SegmentPool:
         self._spares_wanted = spares_wanted
         self._retired_max = retired_max
         self.retired_useful = 0
-        """The number of retired files that the log will need if it grows to its previous length. The log sets this.
+        """The number of retired files that the log will need if it regrows to its previous length. `Wal` sets this.
 
         A long log releases all its segments at once, and then grows again. If the released files were deleted, the pool
-        would have to zero-fill new ones, which costs as much as writing the log itself.
+        would have to zero-fill new ones, which costs as much as writing the log itself. The pool therefore keeps them.
         """
         self.retired_limit = retired_max
-        """The maximum number of retired files, based on the current size of the groups' states. The log sets this."""
+        """The maximum number of retired files, which `Wal` derives from the sizes of the groups' snapshots."""
         self._lock = threading.Lock()
         self._preparing = threading.Lock()
         self._next_number = next_number
@@ -233,8 +234,8 @@ class SegmentPool:
                     file.close()
                     self.retire(number, capacity)
                     raise StorageFull(f"no file can be opened in {self._directory}: {error}") from error
-                # A failed sync must never be retried. Retiring the file is still safe, because it will be renamed
-                # before its next use, and that rename gets its own sync.
+                # A failed sync must never be retried. Retiring the file does not break that rule: the file will be
+                # renamed before its next use, and that rename gets its own sync.
                 if error.errno in NO_SPACE:
                     file.close()
                     self.retire(number, capacity)

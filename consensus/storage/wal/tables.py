@@ -47,7 +47,7 @@ NO_MARKS = Mark(0)
 
 class HeadFlag(IntFlag):
     UNKNOWN_LOST = 1
-    """Some batches are completely unreadable. They may have held records of groups that the head does not list."""
+    """Some batches (log writes) are completely unreadable. They may have held records of groups not in the head."""
 
 
 NO_FLAGS = HeadFlag(0)
@@ -58,8 +58,8 @@ class SegmentRow:
     """The head's description of an older segment that is still in use.
 
     `end` is the offset at which the segment's data ends. The segment was written in numbered batches, and
-    `durable_batch` is the last batch that is known to have been synced. It equals `last_batch`, unless the server
-    exited while it was still writing this segment.
+    `durable_batch` is the last batch that is known to have been synced. `durable_batch` equals `last_batch`, unless the
+    server exited while still writing this segment.
     """
 
     number: int
@@ -73,7 +73,8 @@ class SegmentRow:
 class GroupRow:
     """The state of a group at the time when the head was written.
 
-    The log holds the entries from `first_index` to `last_index` inclusive, and none if `last_index` is lower.
+    The log holds the entries from `first_index` to `last_index` inclusive. It holds no entries if `last_index` is below
+    `first_index`.
     """
 
     group: GroupId

@@ -10,10 +10,10 @@ Invariants:
 * When `sync` returns, everything written so far is durable.
 * After the first failed write or sync, every further call raises `StorageFailed` (bug: sync_retried).
 * Running out of space during a write, which can happen on a copy-on-write file system, is not a failure. The log
-  becomes *blocked* and later retries the same bytes at the same offset. Until then, it writes, releases and recycles
-  nothing else.
+  becomes *blocked* and later retries the same bytes at the same offset. Until the retry succeeds, the log writes
+  nothing else, releases no entries and recycles no segments.
 * After a restart, the log always starts a new segment. Recovered records that may exist only in the page cache are
-  copied there and synced before `open` returns (W3 recovered-is-rewritten).
+  copied to that segment and synced before `open` returns (W3 recovered-is-rewritten).
 * A segment is recycled only when it has no live entries and the head of a later segment is durable.
 
 For example, segment 1 holds group A's vote and A's entries 1 to 50, and the log has moved on to segment 2. The head of
@@ -100,8 +100,8 @@ class Wal:
         self._placing = threading.Lock()
         """The lock that protects the recorded locations of entries, which `load` looks up from other threads.
 
-        The writer records an entry's location before it writes the entry. It holds this lock across both steps, so that
-        a reader does not look for the entry too early.
+        The writer records an entry's location before it writes the entry. The writer holds this lock across both steps,
+        so that a reader never gets the location of an entry that is still being written.
         """
         self._reader = EntryReader(filesystem, directory, self._places)
         self._segments = list(recovered.segments)
@@ -117,7 +117,7 @@ class Wal:
         self._active: _Active | None = None
         self._failed = ""
         self._room = 0
-        """The number of bytes in the active segment that are still available for commands."""
+        """The number of bytes in the active segment that are still available for commands (normal entries)."""
         self._encoded: _Encoded | None = None
         self._queued: deque[PendingBatch | Prepared] = deque()
         """The batches to write after `_encoded`. A `Prepared` item means switching to that segment."""
@@ -312,7 +312,7 @@ class Wal:
 
     @property
     def exhausted(self) -> bool:
-        """Whether the disk is full and the active segment's remaining space is needed for accepted entries."""
+        """Whether the disk is full and the rest of the active segment is needed for entries already accepted."""
         return self._blocked or (self._pool.full and self._room < self._options.segment_bytes // 2)
 
     @property
@@ -451,7 +451,8 @@ class Wal:
                 self._blocked = True
                 if not self._pool.free_space():
                     raise
-        # Readers may follow a location at any time. Point them to the copies only after those have been written.
+        # Another thread may read an entry at any time, so update a copied entry's location only once the copy is
+        # written.
         if _only_copies(plan):
             self._track_all(plan, prepared.number, active.end)
         self._encoded, self._blocked = None, False
@@ -516,9 +517,9 @@ class Wal:
     def _delete(self, group: GroupId, replica: ReplicaId) -> None:
         """Drop the group's log if it belongs to the deleted replica.
 
-        A replica that was created with the cluster has no CREATE record, and its ID is the node's ID. Any log without a
-        CREATE record is assumed to belong to that replica. This applies even if the log may have lost its CREATE record
-        to corruption.
+        A replica that was created together with the cluster has no CREATE record, and its ID is the node's ID. A log
+        without a CREATE record is therefore assumed to have the node's ID as its replica ID, even if corruption may
+        have destroyed the record.
         """
         log = self._groups.get(group)
         if log is not None and replica == (log.create.replica if log.create is not None else self._identity.node):
@@ -554,8 +555,8 @@ class Wal:
     def _cover(self) -> None:
         """Write an empty batch, which records that the last non-empty batch is durable.
 
-        If recovery later finds an invalid byte in the non-empty batch, it reports corruption. Without this record, it
-        would discard the batch as an incomplete write.
+        Suppose that recovery later finds an invalid byte in the non-empty batch. The empty batch lets it report
+        corruption. Without the empty batch, recovery would discard the data as an incomplete write.
         """
         if self._written != self._durable:
             self._sync()
