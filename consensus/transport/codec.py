@@ -34,11 +34,11 @@ ENTRY_HEADER_BYTES = 32
 ROW_BYTES = 40
 """The approximate size of one group's row in a `NodeHeartbeat`."""
 CHECK_BYTES = 4 << 20
-"""The number of bytes that `verified` checks in one step. A step takes under a millisecond, and covers most frames."""
+"""The number of bytes that `verified` checks in one step. This is more than most frames hold, and takes under 1 ms."""
 
 
 def carried_bytes(message: TransportMessage) -> int:
-    """Return the approximate size of a message's payloads, entry headers and rows."""
+    """Return the approximate size of a message's payloads, entry headers and heartbeat rows (one row per group)."""
     if isinstance(message, AppendRequest):
         return sum(ENTRY_HEADER_BYTES + size_of(entry.payload) for entry in message.entries)
     if isinstance(message, NodeHeartbeat):

@@ -1,4 +1,4 @@
-"""Define the interface of a transport between nodes, and the messages that only hosts exchange.
+"""Define the interface of a transport between nodes, and the messages that are not part of the consensus protocol.
 
 A *host* is the runtime that drives all consensus groups on one node. Messages are sent in envelopes, which name the
 consensus group. `send` never blocks, and does not raise if the peer is unreachable. On each channel to a peer,
@@ -70,7 +70,8 @@ class SnapshotRequest(Message):
 class Report(Message):
     """An opaque message between two replicas' state machines, such as a digest or the result of comparing digests.
 
-    It does not wake a sleeping (quiesced) group, and it may be lost.
+    It may be lost. It does not wake a *sleeping* (quiesced) group, which is an idle group that has stopped sending its
+    own heartbeats.
     """
 
     content: bytes
@@ -95,8 +96,8 @@ class NodeHeartbeat(Message):
     """A single heartbeat for all groups that two nodes share. Its sender, receiver, term and group are 0.
 
     `rows` holds the heartbeats of the active groups. Sleeping groups are normally only summarized: `asleep` is their
-    number, and `asleep_hash` is the hash of their `AsleepRow`s. If the other node reports a different hash, the sender
-    lists them in `asleep_rows` and sets `listed`.
+    count, and `asleep_hash` is the hash of their `AsleepRow`s. If the other node reports a different hash, the sender
+    lists the sleeping groups in `asleep_rows` and sets `listed`.
     """
 
     sender: ReplicaId = 0
@@ -114,8 +115,8 @@ class NodeHeartbeatAnswer(Message):
     """The response to a `NodeHeartbeat`. `rows` holds the responses of the active groups.
 
     `differs` means that the responding node computed a different hash for the sleeping groups. `differing` names the
-    groups in the heartbeat's `asleep_rows` that have a different state on the responding node. Neither field counts as
-    a heartbeat response within a group.
+    groups in the heartbeat's `asleep_rows` that have a different state on the responding node. A group's leader does
+    not treat either field as a response to its own heartbeat.
     """
 
     sender: ReplicaId = 0

@@ -1,7 +1,7 @@
 """Encode and decode individual messages as protobuf.
 
-The decoder checks that numbers are in range. Raft indexes and terms are an exception, because the consensus core checks
-them. Payloads are returned as views into the received bytes.
+The decoder checks that numbers are in range. It skips Raft indexes and terms, because the consensus core checks those.
+Payloads are returned as views into the received bytes.
 """
 
 from __future__ import annotations
@@ -283,8 +283,8 @@ def _check_note(name: str, note: bytes) -> None:
 
 
 def _decode_body(envelope: pb.Envelope, incarnation: int, cursor: Cursor) -> TransportMessage:
-    # Terms and the indexes in Raft messages are not checked here. The consensus core checks them, and counts the
-    # messages that it drops.
+    # This function does not check terms, nor the indexes in Raft messages. The consensus core checks them, and counts
+    # the messages that it drops.
     sender, to, term = envelope.from_replica, envelope.to_replica, envelope.term
     match envelope.WhichOneof("body"):
         case "append_request" | "suffix" as body:

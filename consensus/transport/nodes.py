@@ -1,12 +1,12 @@
-"""Connect the nodes of a cluster, with a gRPC handshake (introduction) followed by frames on separate sockets.
+"""Connect the nodes of a cluster. They first do a gRPC handshake (introduction), then send frames on separate sockets.
 
 A frame is a batch of messages. The transport owns a listener for incoming connections, and one outgoing link per peer.
 *Control* connections carry votes, heartbeats and responses. A peer counts as connected while control connections are
 open in both directions.
 
 The transport reports every change in a peer's connection to the `Receiver` that was passed to `bind`. If a peer has
-restarted, the transport reports the old connection as closed before it reports the new one. When a peer disconnects, a
-report of the closure always follows its last control message (C2 closed-connection).
+restarted, the transport reports the old connection as closed before it reports the new one. When a peer disconnects,
+the transport always reports the closure after it has delivered that peer's last control message (C2 closed-connection).
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class NodeTransport:
             dial: Maps a peer's address to the address that this node dials instead, such as a proxy or tunnel.
             peer_listen: The host:port on which to receive frames. The default is this node's host and any free port.
             security: Secures the sockets between nodes. None means plain text.
-            post: Passes frames from reader threads to the host, which can batch them with other threads' work. With
-                None, each frame is scheduled separately.
+            post: Passes frames from reader threads to the runtime, which can batch them with other threads' work. If it
+                is None, each frame is scheduled on the event loop separately.
 
         Raises:
             ValueError: The options are invalid, or this node is not in `addresses`.
@@ -143,7 +143,7 @@ class NodeTransport:
             link.start()
 
     async def introduced(self, waiting: Callable[[list[NodeId]], None] | None = None) -> None:
-        """Wait until every member has confirmed this node's data directory, in this run or an earlier one.
+        """Wait until every member has confirmed this node's data directory, now or before a restart.
 
         Only then may the node vote and acknowledge entries. `waiting` is called about once per second with the missing
         members. Raises `IntroductionRefused` if a member rejects this node.

@@ -93,7 +93,7 @@ class PeerLink:
         """The address to dial.
 
         This is either `address` or the address that the peer reported in a handshake. If the two differ, the link
-        switches to the other after each failed attempt to connect.
+        alternates between them, switching after each failed attempt to connect.
         """
         told = self._introductions.addresses.get(self.node, "")
         return told if told and self._as_told else self.address
@@ -126,7 +126,7 @@ class PeerLink:
         self._channel = self._open_channel(where, client_arguments(self._options))
 
     def _frames_address(self) -> str:
-        """Return the address to dial for frames, which combines the peer's host with the port that it reported."""
+        """Return the address for frames (batches of messages): the peer's host, with the port from its handshake."""
         address = f"{self.at.rpartition(':')[0]}:{self._introductions.peer_ports[self.node]}"
         return self._dial.get(address, address)
 

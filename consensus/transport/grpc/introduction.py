@@ -1,11 +1,12 @@
 """Run the introduction, a handshake in which two nodes exchange and store their identities (I2 node-identity).
 
 A node's identity includes the UUID of its data directory (`folder` in the code) and its incarnation. The incarnation is
-the number of times that the node has started with that directory. The checks keep a node that has lost data from taking
-part as if it still had the data.
+the number of times that the node has started with that directory. The handshake checks these identities, so that a node
+that has lost data cannot take part as if it still had the data.
 
-Nodes also exchange *known answers*, which are the results of fixed test computations. Matching results show that their
-arithmetic is bit-identical. The name of each known answer identifies a *feature* that the node supports.
+Nodes also exchange *known answers*, which are the results of fixed test computations. Matching results show that the
+nodes' arithmetic is bit-identical. Each known answer is named after a *feature*, so the names also show which features
+a node supports.
 
 Invariants:
 
@@ -83,7 +84,7 @@ class DirectoryIdentity(Protocol):
         """Durably remove the peer. This blocks on the disk."""
 
     def meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> None:
-        """Durably store the incarnation and `life` of the peer's latest process run. This blocks on the disk."""
+        """Durably store the incarnation and random ID (`life`) of the peer's latest run. This blocks on the disk."""
 
     def remember_features(self, node: NodeId, uuid: bytes, features: Collection[str]) -> None:
         """Durably store the peer's features. This blocks on the disk."""
@@ -132,7 +133,7 @@ class Introductions:
         self._durability = durability
         self._saving = asyncio.Lock()
         self.peer_port = 0
-        """The port on which this node receives frames. Every peer is told this port."""
+        """The port on which this node receives frames (batches of messages). Every peer is told this port."""
         self.peer_ports: dict[NodeId, int] = {}
         """The port on which each peer receives frames."""
         self.addresses: dict[NodeId, str] = {}
@@ -166,8 +167,8 @@ class Introductions:
     def lacking(self, name: str) -> list[NodeId]:
         """Return the members that may lack a feature, because they did not report it or have never connected.
 
-        Once a feature is in use, the handshake rejects every node that lacks it. Members that have never connected are
-        then left out of the result, because they cannot join without the feature.
+        Once a feature is in use, the handshake rejects every node that lacks it. For such a feature, the result omits
+        the members that have never connected, because they cannot join without it.
         """
         others = set(self._members) - {self._folder.node}
         if not others.issubset(self._known_to) and name in self.in_use():
@@ -235,8 +236,8 @@ class Introductions:
     def _meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> str:
         """Record a peer's latest process run.
 
-        Return a rejection if it conflicts with the run on record, or else an empty string. The write runs in the
-        background, because the disk may have stalled.
+        Return a rejection if that run conflicts with the one on record, or else an empty string. The record is written
+        to disk in the background, because the disk may have stalled.
         """
         met = self._lives.get(node)
         if met == (incarnation, life):
@@ -356,11 +357,10 @@ class Introductions:
         return self._compare_arithmetic(request.node, request.known_answers)
 
     def _compare_arithmetic(self, node: NodeId, answers: Mapping[str, bytes]) -> str:
-        """Return a rejection if the peer's arithmetic is not bit-identical to this node's, because replicas would
-        diverge.
+        """Return a rejection if the peer's arithmetic is not bit-identical to this node's.
 
-        Only the known answers that both nodes have are compared. The peer is also rejected if it lacks a feature that
-        is in use.
+        Any difference would make the replicas diverge. A known answer is compared only if both nodes have it. The peer
+        is also rejected if it lacks a feature that is in use.
         """
         for name, expected in self._known_answers.items():
             if answers.get(name, expected) != expected:

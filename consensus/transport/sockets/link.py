@@ -1,8 +1,8 @@
 """Dial one connection to a peer, and write frames (batches of messages) to it from a queue.
 
 The connection opens with a hello message that identifies this node, and no frame is sent until the peer accepts it.
-Large payloads go from the caller's buffers to the socket without a copy. The link disconnects a peer that misses more
-than `TransportOptions.quiet_looks_max` keepalive checks.
+Large payloads go from the caller's buffers to the socket without a copy. The link periodically checks for keepalives
+from the peer. It disconnects if more than `TransportOptions.quiet_looks_max` checks in a row find none.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class ConnectionEnded(ConnectionError):
 
 
 class FrameLink:
-    """The sending end of one channel, with one connection at a time.
+    """The sending end of one channel (control or bulk). It has one connection at a time.
 
     `where` returns the peer's address for frames, and `uuid` returns the expected UUID of its data directory. Both
     values come from the last handshake.
@@ -112,7 +112,7 @@ class FrameLink:
     # --- opening ----------------------------------------------------------------------------------------------------
 
     async def dial(self) -> socket.socket:
-        """Open a connection. Raises `OSError`, or `BadFrame` if the peer rejects this node or is not a node."""
+        """Open a connection. Raises `OSError`, or `BadFrame` if the other end rejects it or is not a cluster node."""
         async with asyncio.timeout(self._options.introduce_ms / 1000):
             connection = await self._security.dialled(await self._connect(), split(self._where())[0])
             try:
@@ -209,7 +209,7 @@ class FrameLink:
     def _bypass(self, write_now: WriteNow, envelope: Envelope) -> bool:
         """Try to send directly on an idle connection. Return False if the envelope must be queued.
 
-        This avoids waking `_pump`, which costs as much as the send itself.
+        Sending directly avoids waking `_pump`. That wake-up costs as much as the send itself.
         """
         now_s = time.monotonic()
         if self._unsent or self._lost or now_s - self._sent_s < BURST_S:
@@ -227,7 +227,7 @@ class FrameLink:
         return True
 
     async def _hand(self, sender: FrameSender, parts: list[memoryview]) -> None:
-        """Pass a frame to the bulk thread, and wait until the thread has room for another."""
+        """Pass a frame to the bulk channel's sender thread, and wait until that thread has room for another."""
         sender.send(parts)
         while not self._lost and sender.full():
             self._waiter = asyncio.get_running_loop().create_future()

@@ -1,11 +1,11 @@
-"""Accept connections from other nodes, and read their frames.
+"""Accept connections from other nodes, and read their frames (batches of messages).
 
 Each peer opens a control connection for small urgent messages and a bulk connection for payloads. The event loop reads
 control connections, and a thread reads each bulk connection (`threads.py`).
 
 A connection starts with a hello message that identifies the peer. No per-peer state is kept until the hello is
-accepted. A malformed frame, or a frame from an unknown node, is counted and closes its connection. It has no other
-effect.
+accepted. If a frame is malformed or comes from an unknown node, the listener counts it and closes the connection. Such
+a frame has no other effect.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ ACCEPT_PAUSE_S = 1.0
 class Frames:
     """A parser that splits the byte stream of a control connection into frames.
 
-    Each frame's length is checked before its body is buffered. Payloads are views into the received bytes, which are
-    never modified.
+    Each frame starts with a fixed-size *prefix* that gives its length. The length is checked before the body is
+    buffered. Payloads are views into the received bytes, which are never modified.
     """
 
     def __init__(self, *, bytes_max: int) -> None:

@@ -35,8 +35,8 @@ PIECES_MAX = 64
 class FrameSender:
     """Writes frames on its own thread.
 
-    Both callbacks run on the event loop. `room` is called when space frees up after `full` returned True. `broken` is
-    called once when sending fails.
+    Both callbacks run on the event loop. If `full` has returned True, `room` is called once the queue has space again.
+    `broken` is called once when sending fails.
     """
 
     def __init__(self, connection: socket.socket, *, room: Callable[[], None], broken: Callable[[], None]) -> None:
@@ -75,8 +75,8 @@ class FrameSender:
                 del parts
         except OSError:
             _tell(self._post, self._broken)
-            # The loop watches this descriptor until it calls `close`. Closing it earlier could let another connection
-            # reuse its number.
+            # The loop watches this descriptor until it calls `close`. Wait for that call. If the descriptor were closed
+            # earlier, another connection could reuse its number.
             while self._frames.get() is not None:
                 pass
         self._connection.close()
@@ -109,8 +109,8 @@ class FrameReader:
         post: Post | None = None,
     ) -> None:
         connection.setblocking(True)
-        # A read normally blocks until all requested bytes have arrived. With a timeout, it returns partial data, and
-        # the thread can call `heard`. Otherwise, a slow link could be mistaken for a silent one.
+        # Without a timeout, a read blocks until all requested bytes have arrived, so a slow link could be mistaken for
+        # a silent one. The timeout makes the read return partial data, so that the thread can call `heard`.
         limit = struct.pack("@ll", look_ms // 1000, look_ms % 1000 * 1000)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
         self._connection = connection
