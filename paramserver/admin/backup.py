@@ -1,9 +1,9 @@
 """Creates a backup of a running cluster, and restores a backup into a new cluster.
 
-A backup contains the models, published versions, learning rates and tokens as they were at one moment. That consistent
-view is called a cut (`cut.py`). The models are read one after another. Meanwhile, the servers keep (pin) the model
-versions that belong to the cut. An interrupted backup resumes from a new cut, and reuses only the files whose contents
-have not changed. `backup_folder.py` defines the files.
+A backup contains the models, published versions of weights, learning rates and access tokens as they were at one
+moment. That consistent view is called a cut (`cut.py`). The models are read one after another. Meanwhile, the servers
+keep (pin) the model versions that belong to the cut. An interrupted backup resumes from a new cut, and reuses only the
+files whose contents have not changed. `backup_folder.py` defines the files.
 
 Invariants of a restore:
 
@@ -79,8 +79,9 @@ PATIENCE_S, RETRY_S = 60.0, 1.0
 def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[int, tuple[int, str]]:
     """Compute the version and digest that each part of the embedding tables must have after loading `checkpoint`.
 
-    A part is one data group's share of the tables. Each part has its own block number, and the result maps that number
-    to (version, digest). `spec` is the spec of the loaded model. This reads all rows, and may raise `CheckpointError`.
+    The tables are sharded across the Raft groups that store model data, and a part is one group's share. Parts are
+    numbered like the model's blocks of weights. The result maps each part's block number to (version, digest). `spec`
+    is the spec of the loaded model. This reads all rows, and may raise `CheckpointError`.
     """
     layout, ticks = Layout(checkpoint.spec), clocks.of_parts(checkpoint.part_clocks, parts)
     versions = [sum(one) if one else checkpoint.step for one in ticks]
@@ -182,8 +183,8 @@ def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, 
 def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report: BackupProgress) -> Manifest:
     now = {(one.model, one.generation, cut.step(one), needed_rates(one.rates, cut.step(one))) for one in cut.trained}
     # Choose the published versions to save. The servers store a version either in full or only as a delta from another
-    # version. Save all full versions, and the versions that the cut holds. Skip the other deltas, because the backup
-    # would have to store each of them at full size.
+    # version. Save all full versions. Also save the versions that belong to the cut, which include each model's newest.
+    # Skip the other deltas, because the backup would have to store each of them at full size.
     wanted = {
         model.spec.name: [one for one in model.published if one.weights or cut.holds(one)] for model in cut.published
     }
@@ -288,7 +289,7 @@ def _versions(
         if digest not in files:
             try:
                 with report.progress(f"{name} version {one.version}"):
-                    # Weights can be published in several parts. In that case, this reads only the list of parts. Each
+                    # If the weights were published in several parts, this call reads only the list of those parts. Each
                     # part is a published model with its own name, so it is saved separately.
                     reading = reader._start(reader._core.exactly(one.version, one.digest), timeout_s)
                     weights = client._calls.result(reading)
@@ -314,7 +315,7 @@ def _weights(version: PublishedVersion) -> str:
 def restore(
     client: Client, admin: Admin, folder: Path, manifest: Manifest, *, timeout_s: float, report: BackupProgress
 ) -> tuple[int, ...]:
-    """Restore a backup whose files have been verified, and return the nodes that have not confirmed the tokens yet.
+    """Restore a backup whose files have been verified. Return the nodes that have not yet confirmed the access tokens.
 
     `timeout_s` applies to each model and each published version. Raises `BackupError`, `AdminError` or
     `ParameterServerError`. Models that were restored before an error are kept, so the next call resumes.
@@ -344,9 +345,9 @@ def restore(
 def lock_token_floor(manifest: Manifest, now_s: float) -> int:
     """Return a number above every fencing token (lock grant number) that the old cluster can have issued.
 
-    The old cluster may have kept issuing tokens after the backup. The result therefore adds one token for each
-    microsecond since the backup finished. It does not depend on the servers' clocks in either cluster (L3
-    rising-tokens).
+    The old cluster may have kept issuing tokens after the backup. This function therefore takes the last token in the
+    backup, and adds 1 for each microsecond since the backup finished. The result does not depend on the servers' clocks
+    in either cluster (L3 rising-tokens).
     """
     elapsed_s = now_s - datetime.fromisoformat(manifest.finished).timestamp()
     if elapsed_s < 0:
@@ -427,8 +428,8 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
         if model.spec.mode is Mode.PUBLISHED:
             others += [name] if any((name, one.digest.hex()) not in versions for one in model.published) else []
         elif owner_of(model) is not None:
-            # A model can keep its shared state in an auxiliary model. This is such an auxiliary model, and it was
-            # created when its owner was loaded.
+            # This is an auxiliary model that stores the shared state of another model, its owner. Loading the owner
+            # created it.
             continue
         elif name not in models:
             others.append(name)

@@ -96,8 +96,8 @@ class StoredRound:
 class StoredModel:
     """A saved model.
 
-    `model` is its id in the original cluster. `rounds` lists its latest rounds of elastic training. `rates` repeats the
-    learning rate changes that are stored in its file.
+    `model` is its id in the original cluster. `rounds` lists its latest rounds of elastic training. `rates` is a copy
+    of the learning rate changes that are stored in the model's file.
     """
 
     name: str
@@ -139,8 +139,9 @@ class StoredToken:
 class Manifest:
     """The contents of a backup.
 
-    `cluster` is the id of the original cluster, and `folders` are the ids of its data directories, all in hexadecimal.
-    `begun` and `finished` are UTC times in ISO 8601. The published versions of each model are listed oldest first.
+    `cluster` is the id of the original cluster, and `folders` holds the ids of its data directories. All ids are
+    hexadecimal. `begun` and `finished` are UTC times in ISO 8601. The published versions of each model are listed
+    oldest first.
     """
 
     cluster: str = ""
@@ -191,7 +192,7 @@ class BackupWriter:
         self.put(replace(found, cluster=cluster, folders=folders, begun=found.begun or _now()))
 
     def put(self, manifest: Manifest) -> None:
-        """Record `manifest` as the list of files that are durable so far, and delete the backup files that it omits.
+        """Record `manifest`, which lists the files that are durable so far. Delete the backup files that it omits.
 
         The omitted files were left by a killed process, or belong to models that no longer exist.
         """

@@ -2,10 +2,10 @@
 
 A node's certificate is valid for both serving and connecting. A client's certificate is valid only for connecting.
 
-When the CA is replaced, the old CA signs the new CA's key. This cross-signed certificate is called the bridge, and is
-appended to each new certificate. Machines with the old `ca.crt` therefore accept the new certificates. The new `ca.crt`
-contains both CAs, so machines that have it accept the old certificates too. As a result, the files can be replaced in
-any order.
+When the CA is replaced, the old CA signs the new CA's key. The resulting cross-signed certificate is called the bridge.
+It is appended to each new node or client certificate. Machines with the old `ca.crt` therefore accept the new
+certificates. The new `ca.crt` contains both CAs, so machines that have it accept the old certificates too. As a result,
+the files can be replaced in any order.
 
 Invariants:
 - Only the owner of a key file can read it.
@@ -98,8 +98,8 @@ def from_secret(folder: Path, secret: bytes, host: str | None) -> None:
     without exchanging files.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # An attacker with a certificate could try to guess the secret, and scrypt makes each guess expensive. The result
-    # has 248 bits, so it is always below the order of the curve, as a private key must be.
+    # An attacker with a certificate could try to guess the secret. Use scrypt, which makes each guess expensive. The
+    # digest has 248 bits, so it is always below the order of the curve, as a private key must be.
     digest = hashlib.scrypt(secret, salt=CA_NAME.encode(), n=1 << 15, r=8, p=1, maxmem=1 << 26, dklen=31)
     authority, now = ec.derive_private_key(int.from_bytes(digest) + 1, ec.SECP256R1()), datetime.now(UTC)
     issuer = _root(authority, now)

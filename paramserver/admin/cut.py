@@ -1,12 +1,13 @@
 """Takes a cut of a cluster: a consistent view of all models at one moment, for a backup to read.
 
-While training continues, the servers keep the model versions that were current at that moment. A *pin* makes them keep
-a version of a trained model, and a *hold* makes them keep a version of published weights. Pins and holds expire, so
-`Cut` renews them in the background. A model's pin is released when the model has been saved, and the remaining pins are
-released when the cut is closed.
+While training continues, the servers keep the model versions that were current at that moment. There are two kinds of
+model. A *trained* model is one that workers update, and a *pin* makes the servers keep one of its versions. A
+*published* model is a series of weights published for readers, and a *hold* makes the servers keep one of its versions.
+Pins and holds expire, so `Cut` renews them in the background. A model's pin is released when the model has been saved,
+and the remaining pins are released when the cut is closed.
 
-A read returns the state of that moment or raises `NotFound`, `Gone` or `FailedPrecondition`. After such an error, the
-caller must take another cut.
+A read either returns the state at the moment of the cut, or raises `NotFound`, `Gone` or `FailedPrecondition`. After
+such an error, the caller must take another cut.
 """
 
 from __future__ import annotations
@@ -41,8 +42,9 @@ CLOSE_S = 5.0
 class Cut:
     """A cut that the servers keep until it is closed.
 
-    `trained` lists the models that have values, and `without` the names of models that have none yet. `published` lists
-    the published models with their versions. `tokens` lists the access tokens with the hashes of their secrets.
+    `trained` lists the trained models whose weights have been initialized. `without` names the uninitialized ones.
+    `published` lists the published models with their versions. `tokens` lists the access tokens with the hashes of
+    their secrets.
     """
 
     def __init__(self, client: Client) -> None:

@@ -1,7 +1,8 @@
 """Computes the size and load of each group and node from the status of all nodes.
 
-A group's bytes are counted once, as its leader reports them. Without a leader, the replica with the most bytes is used.
-The load is summed over all replicas, because each serves different requests. Nodes that did not respond are ignored.
+A group's size is the size of one replica. That replica is the leader or, if there is no leader, the largest replica.
+A group's load (its client traffic) is summed over all replicas, because each serves different requests. Nodes that did
+not respond are ignored.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ CATALOGUE_GROUP = 0
 class GroupTotal:
     """The size and load of one data group.
 
-    `leader` is 0 if the group has none. `weight_bytes` is the size of one version of its blocks. `state_bytes` is the
-    size of one replica, which includes the previous version and the optimizer state. `load` is the sum over all
-    replicas.
+    `leader` is 0 if the group has none. `weight_bytes` is the size of one version of the group's blocks (slices of
+    model weights). `state_bytes` is the size of one replica, which includes the previous version and the optimizer
+    state. `load` is the sum over all replicas.
     """
 
     group: int

@@ -265,7 +265,7 @@ class Admin:
         return tuple(self._ask("Restore", pb.RestoreRequest(tokens=made, check_only=check_only)).behind)
 
     def restore_lock_token(self, floor: int) -> bool:
-        """Make all later fencing tokens higher than `floor`.
+        """Make all later fencing tokens (the numbers of lock grants) higher than `floor`.
 
         Return False if the leader runs an older release that does not support locks.
         """
@@ -275,9 +275,10 @@ class Admin:
         """Restore a model's history of elastic training rounds. The model must not have run a round in this cluster."""
         history = pb.RestoreHistory(model=model, generation=generation)
         had: dict[int, set[int]] = {}
-        """For each round, the blocks that its earlier records updated.
+        """For each round, the blocks of weights that its earlier items in `rounds` updated.
 
-        A round has several records if its list of members was replaced after some blocks had been updated.
+        A round's list of workers can be replaced after some blocks have been updated. That round then appears in
+        `rounds` more than once.
         """
         for one in rounds:
             before = had.setdefault(one.round, set())
@@ -291,7 +292,10 @@ class Admin:
         self._ask("Restore", pb.RestoreRequest(history=history))
 
     def restore_epochs(self, model: int, generation: int, epochs: Sequence[int]) -> None:
-        """Restore the epochs of a published model. `epochs` has one entry per version, oldest first."""
+        """Restore the epochs of published weights. A rollback to an earlier version raises the epoch.
+
+        `epochs` has one entry per version, oldest first.
+        """
         history = pb.RestoreHistory(model=model, generation=generation, epochs=epochs)
         self._ask("Restore", pb.RestoreRequest(history=history))
 
@@ -328,8 +332,8 @@ class Admin:
                 answer = self._call(address, method, request, attempt_s)
             except Refusal as refusal:
                 # A WRONG_CLUSTER error has two possible causes. If `field` is set, the server that received the call
-                # belongs to another cluster, so try the next server. Otherwise, the error is about a server that the
-                # request names, such as a node to add.
+                # belongs to another cluster, so try the next server. If `field` is empty, the error is about a server
+                # named in the request, such as a node to add.
                 if refusal.reason is Reason.WRONG_CLUSTER and refusal.field and len(waiting) > 1:
                     said[address] = refusal.message
                     waiting.remove(address)

@@ -73,8 +73,8 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
         for table in workload.tables
     )
     pushed, logged = workload.pushed_bytes() / groups, workload.pushed_bytes(workload.ranks) / groups
-    # Dense blocks are summed as they arrive, within a limited window. Table rows take more memory, because a leader
-    # keeps the rows of all ranks until the last rank has pushed.
+    # Dense gradients are summed as they arrive, and their incomplete sums take at most `WINDOW_BYTES`. Rows of
+    # embedding tables take more memory, because a leader keeps the rows of all ranks until the last rank has pushed.
     pushed_dense = 4 * workload.parameters / groups
     sums = min(defaults.WINDOW_BYTES, streams * pushed_dense) + streams * (pushed - pushed_dense)
     in_streams = streams * min(pushed, 2 * BLOCK_BYTES_MAX)
@@ -103,7 +103,7 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
 
 
 def smallest(workload: Workload, memory_bytes: float, step_seconds: float = math.inf, groups: int = 0) -> Estimate:
-    """Return the smallest cluster that meets both limits and the default stream limit.
+    """Return the smallest cluster that stays within `memory_bytes`, `step_seconds` and the default stream limit.
 
     If no cluster does, return the largest possible one.
     """

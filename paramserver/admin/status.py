@@ -1,7 +1,7 @@
 """Queries the status of one node or of all nodes of a cluster.
 
-The results are frozen dataclasses, so callers see no protobuf messages. A node that does not respond is returned as an
-`UnreachableNode` with the cause, instead of raising an exception.
+The results are frozen dataclasses, so callers see no protobuf messages. If a node does not respond, no exception is
+raised. Its result is an `UnreachableNode` with the cause.
 """
 
 from __future__ import annotations
@@ -67,7 +67,8 @@ class MemberSnapshot:
 class LoadSnapshot:
     """The client traffic of one replica, as totals since its process started and as recent rates.
 
-    `pushes` and `pulls` count blocks. Bytes are counted as they are encoded on the wire.
+    `pushes` and `pulls` count blocks, which are slices of a model's weights. Bytes are counted as they are encoded on
+    the wire.
     """
 
     pushes: int = 0
@@ -247,9 +248,9 @@ def cluster_of(
 ) -> paramserver_pb2.ClusterDescription | None:
     """Return one server's description of the cluster, or None if no server responds.
 
-    The servers are queried concurrently, and each response lists the cluster's members. If all servers that have not
-    responded yet are on that list, they belong to the same cluster, so this function does not wait for them. Raises
-    `Refusal` if the servers belong to different clusters.
+    The servers are queried concurrently, and each response lists the cluster's members. A listed server is known to
+    belong to that cluster. So this function stops waiting once a response lists all the servers that have not
+    responded. Raises `Refusal` if the servers belong to different clusters.
     """
     answers: dict[str, paramserver_pb2.ClusterDescription] = {}
     waiting = set(servers)

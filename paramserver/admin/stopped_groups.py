@@ -21,8 +21,8 @@ class Stopped:
     """A group without a quorum, and the reasons why its voters cannot vote.
 
     `forgetful` lists the nodes that may have lost entries that they acknowledged. `broken` lists the nodes with no
-    running replica, and `silent` lists those that did not respond. `outgoing` is true if the other fields describe the
-    old voters of a joint configuration.
+    running replica, and `silent` lists those that did not respond. `outgoing` is true if the group is in a joint
+    configuration and its old voters lack a quorum. The other fields then describe those old voters.
     """
 
     group: int
@@ -68,9 +68,9 @@ def _stopped(answers: Sequence[Answer], group: int) -> Stopped | None:
 class Unrecoverable:
     """A group that cannot be repaired from the nodes that responded.
 
-    The replica on node `diverged` has an incorrect state, so it must be rebuilt from another replica. However, it has
-    already removed some committed entries from its log, and no other reachable replica has those entries. The `silent`
-    nodes did not respond, and may still have them.
+    The replica on node `diverged` has an incorrect state, so it must be rebuilt from another replica. However, the
+    other reachable replicas lack some committed entries, and the diverged replica has already removed those entries
+    from its own log. The `silent` nodes did not respond, and may still have them.
     """
 
     group: int
