@@ -36,13 +36,13 @@ STARTING_S = 30.0
 
 
 def admit_when_empty(servers: Sequence[str], node_rank: int, say: Callable[[str], None]) -> NoReturn:
-    """Watch this machine's server, and rebuild it if it starts with an empty disk, as `paramserver node replace` does.
+    """Watch this machine's server. If it starts with an empty disk, replace it as `paramserver node replace` does.
 
     A server that has lost its disk starts with a new data directory. The other servers still have the old directory on
     record, so the server reports the state "waiting". It reports that state in no other situation.
 
-    The servers reject the replacement unless every group has a majority without this node, so no committed step can be
-    lost.
+    The other servers accept the replacement only if every Raft group has a majority without this node. No committed
+    training step can therefore be lost.
     """
     node, address = node_rank + 1, servers[node_rank]
     others = [one for one in servers if one != address]

@@ -65,8 +65,8 @@ class AgentLink:
     def join(self, check: Callable[[], None]) -> str:
         """Wait until the agent holds the lock on this machine's node rank, and call `check` periodically meanwhile.
 
-        Return the launch identifier that all machines of the job share, or "" if the agent does not need to coordinate
-        with other launchers. Raise `CommandError` if the agent fails.
+        Return the identifier of this launch (one run of the job), which is the same on all machines. Return "" if the
+        agent does not need to coordinate with other launchers. Raise `CommandError` if the agent fails.
         """
         while True:
             code = self._process.poll()

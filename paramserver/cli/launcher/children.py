@@ -24,10 +24,10 @@ from paramserver.processes.errors import ProcessError
 RESTARTS_MAX = 10
 """The maximum number of restarts of each server during one run of the launcher."""
 RELAY_AFTER_S = 1.0
-"""How long to wait before stopping a server that has received SIGTERM.
+"""How long the launcher waits before it stops a server that has a blocked SIGTERM pending.
 
 A signal for the whole job also reaches the launcher. If the launcher has not received SIGTERM within this time, the
-signal was meant for that server alone.
+signal was meant for that server alone, so the launcher stops that server.
 """
 _SHIELD = """
 import os, signal, sys
@@ -41,7 +41,7 @@ def shielded(module: str, *words: str) -> list[str]:
 
     A scheduler may send these signals to every process of a job.
     """
-    # -P prevents the user's modules in the working directory from shadowing the modules that we import.
+    # -P keeps the working directory off `sys.path`, so that the user's modules cannot shadow the ones that we import.
     flags = () if Path(paramserver.__file__).parents[1] == Path.cwd() else ("-P",)
     return [sys.executable, "-I", "-S", "-c", _SHIELD, sys.executable, *flags, "-m", module, *words]
 

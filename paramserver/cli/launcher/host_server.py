@@ -88,7 +88,10 @@ class HostServer:
         return self._children.pids()
 
     def check(self) -> None:
-        """Supervise the server before and after the workers run. Raise `CommandError` if it cannot start."""
+        """Restart the server if it has exited. Raise `CommandError` if it cannot start.
+
+        The launcher calls this before and after the workers run.
+        """
         if self._server.code in (codes.USAGE, codes.STORAGE) and "ready node=" not in self._server.output():
             place, lines = self._place, self._server.last_words().splitlines()
             cause = next((line for line in reversed(lines) if not line.startswith("hint: ")), "")

@@ -6,7 +6,7 @@
 - A rank restarts only after all processes of its previous run have exited.
 - There are at most `max_restarts` restarts in total, and none after the job has begun to stop.
 
-This module knows nothing about servers or other machines. They are supervised through the `ChildService` interface.
+This module knows nothing about servers or other machines. The code for those plugs in through `ChildService`.
 """
 
 from __future__ import annotations
@@ -83,8 +83,8 @@ class Job:
     def run(self) -> int:
         """Run the workers until all have exited, and return the launcher's exit code.
 
-        The code is 0 on success, or 128 + N if signal N stopped the job. Otherwise it is the exit code of the first
-        worker that failed with no restart left.
+        The code is 0 on success, or 128 + N if signal N stopped the job. If a worker fails when no restart is left, the
+        code is the exit code of the first such worker.
         """
         sessions = self._session_versions()
         with self._selector, self._signals(), self._guarded() as directory:
@@ -196,8 +196,8 @@ class Job:
             self._due[local] = f"{how}: restart {self._restarts} of {plan.max_restarts}"
             for one in (self._workers[due] for due in self._due if due in self._workers):
                 # The worker has exited, but its descendants may still be running. Normally they are killed at once.
-                # After a recent preemption warning, they get the rest of the grace period instead. The worker may have
-                # been only a wrapper script, whose training process is still saving a checkpoint.
+                # After a recent preemption warning, they get the rest of the grace period, because one of them may
+                # still be saving a checkpoint. That happens if the worker was only a wrapper script.
                 if one.kill_at_s is None:
                     one.kill_at_s = now_s if one.warned_s is None else one.warned_s + plan.grace_s
 
@@ -359,8 +359,8 @@ class Job:
     def _session_versions(self) -> list[tuple[int, int] | None]:
         """Return the inode and modification time of each rank's session file, or None if it is missing.
 
-        A worker's client stores its session with the servers in this file, and replaces the file whenever it connects.
-        An unchanged file therefore means that the worker never connected.
+        In this file, a worker's client stores the session that the servers gave it. The client replaces the file
+        whenever it connects. An unchanged file therefore means that the worker never connected.
         """
         versions: list[tuple[int, int] | None] = []
         for local in range(self._plan.workers):

@@ -106,7 +106,7 @@ def _given(values: flags.Values, flag: str) -> bool:
 
 
 def _slurm_nodes(environment: Mapping[str, str]) -> int:
-    """Return the number of machines in the current `srun` step, or 0 unless the step runs one task per machine.
+    """Return the number of machines in the current Slurm job step, if it runs one task per machine. Otherwise return 0.
 
     The result is also 0 if a batch script started the launcher without `srun`, because there is no step.
     """

@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def launch_id(job: object, number: int) -> str:
-    """Return the identifier of one launch, as `HASH.NUMBER`. The hash is the same for every launch of `job`."""
+    """Return the identifier of one launch (run) of `job`, as `HASH.NUMBER`. The hash depends only on `job`."""
     return f"{zlib.crc32(ascii(job).encode()):08x}.{number}"
 
 

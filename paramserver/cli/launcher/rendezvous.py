@@ -7,8 +7,9 @@ machine's node rank (its number in the job).
 - Each launcher holds the lock `JOB.node-K`, under a client name that contains its host and flags. So the list of locks
   shows which machines are present and whether their flags agree.
 - Each launcher also holds the lock `JOB.launch-N.K`. A launcher that starts later reads N from these lock names.
-- A barrier remembers the last step that it passed. When machine K finishes launch N, it passes the barrier
-  `JOB.left-K` with step N. That barrier therefore records the last launch that the machine has finished.
+- Clients wait at a barrier with a number, called the step. The barrier remembers the last step at which it opened. When
+  machine K finishes launch N, it opens the one-party barrier `JOB.left-K` at step N. That barrier therefore records the
+  last launch that the machine has finished.
 - If the launchers run the servers themselves, no launcher stops its server until all have reached the barrier
   `JOB.finished`.
 
@@ -49,7 +50,7 @@ REPORT_AFTER_S = 5.0
 DEPARTURE_S = 3.0
 """How long a server stays up after the final barrier, so that the other launchers can release their locks."""
 RANK_LEASE_S = 15.0
-"""How long a replacement machine waits for the previous machine's workers to lose their ranks.
+"""How long a replacement machine waits for the previous machine's workers to lose their ranks in the model.
 
 A worker holds its rank under a lease, which lasts 10 s by default.
 """
@@ -137,10 +138,10 @@ class Rendezvous:
                 return orders.get(timeout=STAY_POLL_S)
 
     def leave(self, finished: bool, grace_s: float) -> None:
-        """Release the locks. If the launchers run the servers, also wait while others need this machine's server.
+        """Release the locks. If the launchers run the servers, also wait while other machines need this one's server.
 
-        If this machine's workers have `finished`, wait until the other machines' workers finish too. Otherwise wait at
-        most `grace_s` seconds.
+        If this machine's workers have `finished`, that wait lasts until the other machines' workers finish too. If they
+        have not, it lasts at most `grace_s` seconds.
         """
         serves = self._settings.colocated
         if finished:
@@ -295,9 +296,9 @@ class Rendezvous:
         own, step, complete_s, told = self._settings, None, time.monotonic(), False
         while True:
             with contextlib.suppress(ParameterServerError):
-                # All launchers must wait at the barrier with the same step number. Each uses the last step that the
-                # barrier passed, plus one. They get the same number, because the barrier cannot pass again until all of
-                # them have arrived.
+                # All launchers must wait at the barrier with the same step number. Each takes the last step at which
+                # the barrier opened, and adds one. They get the same number, because the barrier cannot open again
+                # until all of them have arrived.
                 if step is None:
                     self._holders()
                     step = self._passed + 1

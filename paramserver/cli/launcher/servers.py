@@ -120,7 +120,7 @@ class LocalServers:
         return Child(f"server {node}", command, self._directory / f"server-{node}.log", environment=unset)
 
     def _await_ready(self) -> None:
-        # Watch all servers at once. On a cluster's first start, if one server exits, the others wait for it forever.
+        # Watch all servers at once. If one exits during a cluster's first start, the others never become ready.
         def failed() -> Child | None:
             return next((server for server in self._servers.values() if not server.running), None)
 

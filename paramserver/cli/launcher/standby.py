@@ -6,8 +6,8 @@ worker, the hook records the imports. In the standby, it repeats them and then w
 
 These rules keep warm restarts safe:
 
-- A standby starts only after a worker has shown that the command loads the hook. Without the hook, the standby would
-  run the script immediately.
+- Without the hook, a standby would run the script immediately. So a standby starts only after the worker has written to
+  its record of imports, which proves that the command loads the hook.
 - A standby is used only if the source files that the worker loaded have not changed.
 - If a standby fails in any way, the restart is cold.
 """
@@ -148,8 +148,8 @@ class Starter:
 
     def _start_standby(self) -> None:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        # Python checks at startup what kind of file its output is. The standby may become a worker, whose output is
-        # normally a pipe, so start the standby with a pipe too.
+        # At startup, Python checks whether its output is a terminal, a pipe or a file. The standby may become a worker,
+        # whose output is normally a pipe, so start the standby with a pipe too.
         read, write = os.pipe()
         try:
             environment = self._hooked(self.restarts + 1, theirs.fileno())
@@ -170,8 +170,8 @@ class Starter:
         self._receive()
         if self._control is None or self.standby is None:
             return None
-        # Normally the standby forks the new worker. If it is still importing, the launcher would have to wait for that
-        # fork, so the standby itself becomes the worker.
+        # Normally the standby forks the new worker. A standby that is still importing cannot fork yet, and the launcher
+        # would have to wait for it. Such a standby is told to become the worker itself.
         verb = "become" if self._busy else "fork"
         try:
             socket.send_fds(self._control, [f"{verb}\0{self.restarts}".encode()], streams)

@@ -70,7 +70,7 @@ class LineForwarder:
 class Process:
     """A child process of the launcher. Each such process is the leader of its own session.
 
-    `popen` is None if the launcher adopted the process as an orphan and did not start it.
+    `popen` is None if the launcher did not start the process itself, but adopted it as an orphan.
     """
 
     def __init__(self, pid: int, popen: subprocess.Popen[bytes] | None = None) -> None:

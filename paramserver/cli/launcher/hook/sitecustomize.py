@@ -1,16 +1,16 @@
 """Makes warm restarts possible. Python runs this module in each worker of `paramserver launch`, before its script.
 
-A warm restart skips the slow import of libraries such as PyTorch. A running worker writes the libraries that it imports
-to a file, called the record. The launcher then starts a spare process with the same command, called the standby. The
-standby imports the recorded libraries and waits inside this module. When the worker fails, the standby (or a fork of
-it) returns from this module, and the interpreter runs the script as usual. `launcher/standby.py` is the launcher's
-side, and docs/adr/0046-warm-restarts.md explains the design.
+A warm restart skips the slow import of libraries such as PyTorch. A running worker lists each library that it imports
+in a file, which is called the record. The launcher then starts a spare process with the same command, called the
+standby. The standby imports the recorded libraries and waits inside this module. When the worker fails, the standby (or
+a fork of it) returns from this module, and the interpreter runs the script as usual. `launcher/standby.py` is the
+launcher's side, and docs/adr/0046-warm-restarts.md explains the design.
 
-A standby never executes any of the user's modules. The script and its subprocesses see neither this directory on their
-path nor the PARAMSERVER_HOOK variable.
+A standby never executes any of the user's modules. Before the script runs, this module removes its own directory from
+the module search path and unsets PARAMSERVER_HOOK. The script and its subprocesses therefore see neither.
 
-This file imports only modules that are built in or already loaded. The worker may use a different interpreter from the
-launcher, and the user's modules may shadow the standard library.
+The worker may use a different interpreter from the launcher, and the user's modules may shadow the standard library.
+This file therefore imports only modules that are built in or already loaded.
 """
 
 import _thread
@@ -53,7 +53,7 @@ def _generator_state(name: str) -> object:
 
 
 def _settings() -> dict:
-    """Return the process-wide settings that a library may read at import time. The keys appear in messages."""
+    """Return the process-wide settings that a library may read at import time. Users see the keys in messages."""
     found: dict = {**os.environ, "sys.argv": sys.argv[1:], "the working directory": os.stat(".")[1:3]}
     torch, jax = sys.modules.get("torch"), sys.modules.get("jax")
     found["the default dtype"] = str(getattr(torch, "get_default_dtype", lambda: "torch.float32")())
@@ -98,7 +98,7 @@ class Imports:
         """The value of `sys.path` before the current library import began."""
         self._packages: dict = {}
         self._missing: set = set()
-        """The modules that failed to import. They are not observed again, since a loop may retry them every step."""
+        """The modules that failed to import. Later attempts are ignored, as a script may retry in every step."""
         self._inside = self._stopped = False
         self._user_module = self._main_file = ""
         self._states: dict = {}
@@ -135,7 +135,7 @@ class Imports:
         return {name: _generator_state(name) for name in self.initial_states}
 
     def _safely(self, observe, *arguments):
-        """Call `observe`. If it raises in a worker, suppress the error and stop recording. In a standby, re-raise it.
+        """Call `observe`. If it raises, a worker suppresses the error and stops recording, but a standby re-raises.
 
         An error in this hook, for example during interpreter shutdown, must not change the result of the worker's
         import.
@@ -225,7 +225,7 @@ class Imports:
         """Return why the import that just ended cannot safely run ahead of the script, or "" if it can.
 
         For example, if the script sets an environment variable and then imports torch, a standby would import torch
-        without that variable.
+        without that variable. That import must therefore be left to the script.
         """
         self._used |= {name for name in states if states[name] != self._states.get(name, self.initial_states[name])}
         self._states = self.generator_states()
@@ -315,8 +315,8 @@ class Standby:
         listed: list = []
 
         def noting_get(own, key):
-            # The restart count differs for each worker, so the standby must not fork if a library has read it. Ignore
-            # the read if the library is merely copying the entire environment.
+            # Each forked worker needs its own restart count. If a library has already read the count, the standby must
+            # therefore not fork. A read does not matter if the library is merely copying the entire environment.
             if key == RESTART_COUNT and not (listed and listed.pop()):
                 self._read_restart_count = True
             return get(own, key)
@@ -353,8 +353,9 @@ class Standby:
             return False
         if len(os.listdir("/proc/self/fd")) > self._descriptors + 2:  # allow for the two output streams just received
             return False
-        # Forking is unsafe while other threads run. OpenBLAS has threads, but stops them whenever the process forks. So
-        # fork a child that exits at once, and then count the threads that remain.
+        # Forking is unsafe while other threads run. The threads of OpenBLAS are harmless, because it stops them
+        # whenever the process forks. To exclude them, fork a child that exits at once, and count the threads that
+        # remain.
         if len(os.listdir("/proc/self/task")) > 1:
             os.waitpid(os.fork() or os._exit(0), 0)
         return len(os.listdir("/proc/self/task")) == 1
@@ -382,8 +383,8 @@ class Standby:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, _SIGKILL)
         if os.getppid() != self._launcher:
             os._exit(1)
-        # Reseed the generators, or every fork would produce the same numbers. `_can_fork` has checked that no library
-        # has seeded them.
+        # Reseed the generators, or every fork would produce the same numbers. This overwrites no library's seed,
+        # because `_can_fork` has checked that the generators are untouched.
         for name, state in self._imports.initial_states.items():
             if state is not None:
                 _GENERATORS[name][1](sys.modules[name])
@@ -403,7 +404,7 @@ class Standby:
 
 
 def _step_aside() -> None:
-    """Remove this directory from the module search path, and run the installation's own sitecustomize, if any."""
+    """Remove this directory from the module search path, and run the sitecustomize that this file shadows, if any."""
     directory, separator, rest = os.environ.pop("PYTHONPATH").partition(os.pathsep)
     if separator:
         os.environ["PYTHONPATH"] = rest
@@ -423,7 +424,8 @@ def _main() -> None:
     must_wait = bool(control)
     try:
         _step_aside()
-        # If the parent is not the launcher, a wrapper program started this interpreter, or the launcher has exited.
+        # Install the hook only if the launcher is the parent. Any other parent means either that a wrapper program
+        # started this interpreter or that the launcher has exited.
         if os.getppid() == int(launcher):
             imports = Imports(record)
             imports.install()
