@@ -208,9 +208,9 @@ def _network(values: flags.Values, plan: FaultPlan) -> str:
 def _hosts(network: str, nodes: int, tell: Callable[[str], None]) -> Iterator[Hosts | None]:
     """Yield one network namespace (a virtual host) per node, or None if proxies must emulate the network faults.
 
-    This process moves into the namespace of the virtual switch that connects the hosts. It must do so before gRPC
-    starts the threads that open connections. Raises `HostsUnavailable` if `network` is "namespaces" but the namespaces
-    cannot be created.
+    A virtual switch connects the hosts, and this process moves into the switch's namespace. The move must happen before
+    gRPC starts the threads that open connections. Raises `HostsUnavailable` if `network` is "namespaces" but the
+    namespaces cannot be created.
     """
     from paramserver.lab.hosts import Hosts, HostsUnavailable
 

@@ -91,12 +91,12 @@ class Demo:
     """The parts of the command that differ between demos."""
 
     prepare: Callable[[flags.Values, list[str]], Callable[[Reporter], Outcome]]
-    """Reads the flags, appends their problems to the list, and returns the function that runs the demo."""
+    """Takes the flags and a list of problems. Appends any flag errors, and returns the function that runs the demo."""
     summarize: Callable[[Any], Summary]
     """Converts the demo's outcome into a `Summary`."""
     flag: str = ""
     rejects: tuple[str, ...] = ()
-    """The flags that cannot be combined with `flag`."""
+    """The flags that cannot be combined with `flag`, which is the flag that selects this demo."""
     needs_digits: bool = True
 
 

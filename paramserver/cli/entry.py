@@ -1,8 +1,8 @@
 """Runs the subcommand named on the command line, and turns its errors into a message, a hint and an exit code.
 
-All flags are checked before any module is imported that could start a thread or a process. Users see no traceback
-unless they set `PARAMSERVER_TRACEBACK=1`. Every command imports this module at startup, so it must not import slow
-modules.
+A module that could start a thread or a process is imported only after all flags have been checked. Users see no
+traceback unless they set `PARAMSERVER_TRACEBACK=1`. Every command imports this module at startup, so it must not import
+slow modules.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ OF_PATHS = (
     errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EACCES, errno.EPERM, errno.EROFS, errno.ENAMETOOLONG, errno.ELOOP,
     errno.EDQUOT, errno.EFBIG, errno.EEXIST, errno.ENXIO, errno.ESTALE,
 )  # fmt: skip
-"""The OS errors that indicate a problem with a path that the user gave. They are not reported as bugs."""
+"""The OS errors that a bad path from the user can cause. They are not reported as bugs."""
 LINUX_ONLY = (
     "server", "demo", "launch", "chaos run", "chaos soak", "sim run", "sim replay", "wal verify", "wal dump",
     "wal accept-loss", "snapshot verify", "check-gpu",
@@ -285,8 +285,8 @@ def certificates(values: flags.Values | None) -> list[str]:
     """Copy the TLS flags into the environment, and return any problems with the certificate files.
 
     This process and its children read the certificate paths from the environment. `values` is None for a command that
-    takes no TLS flags, for example because it starts its own unencrypted servers on loopback. In that case the TLS
-    variables are removed.
+    takes no TLS flags, such as one that starts its own unencrypted servers on loopback. For such a command, the TLS
+    variables are removed from the environment.
     """
     told = {} if values is None else values.set_ones(flag.key for flag in flags.TLS)
     for flag in flags.TLS:

@@ -264,7 +264,7 @@ def text_value(text: str) -> str:
 
 
 def path(text: str) -> str:
-    """Parse a file or directory name, and expand a leading `~` unless a file with that literal name exists.
+    """Parse a file or directory name. Expand a leading `~`, unless the unexpanded path exists.
 
     The expansion is needed because no shell expands `~` in `--flag=~/x` or in a configuration file.
     """
@@ -281,8 +281,8 @@ def path(text: str) -> str:
 def name_value(text: str) -> str:
     """Parse a name that the servers store, such as a model name.
 
-    Bytes that the locale cannot decode are decoded as UTF-8. Paths do not need this, because the OS treats them as
-    bytes.
+    Bytes that the locale cannot decode are decoded as UTF-8. `path` needs no such decoding, because the OS treats paths
+    as bytes.
     """
     try:
         text.encode()

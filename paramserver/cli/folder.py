@@ -1,7 +1,8 @@
 """Opens a server's data directory for the commands that read it directly, such as `wal verify`.
 
-This module checks that the path is a data directory, and never writes to it. A directory can be read while its server
-is running, and the commands then print a warning. Storage modules are imported late, so that commands start quickly.
+This module checks that the path is a data directory, and never writes to it. The commands also work while the
+directory's server is running, but then print a warning. Storage modules are imported late, so that commands start
+quickly.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class DataFolder:
         return Identity(cluster=cluster, node=found["node"], node_uuid=uuid), ""
 
     def look(self, read: Callable[[], T], whole: Callable[[T], bool]) -> T:
-        """Call `read` and return its result. `whole` returns whether a result shows no corruption.
+        """Call `read` and return its result. `whole(result)` must return True if the result shows an intact log.
 
         While a server is using the directory, a concurrent write can cause a false error, so the read is retried.
         Raises `CommandError` if the directory cannot be read.

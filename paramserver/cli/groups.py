@@ -112,7 +112,7 @@ def unanswered(answers: Sequence[Answer]) -> CommandError:
 
 
 def lines(group: int, holding: list[tuple[NodeSnapshot, GroupSnapshot]]) -> list[str]:
-    """Format one group as text. Members and match indexes come from the leader with the highest term, if any."""
+    """Format one group as text. If it has a leader, members and match indexes come from the newest leader."""
     node, best = max(holding, key=lambda pair: (pair[1].leads, pair[1].term, pair[1].configuration_index))
     led = f"node {node.node} (replica {best.replica})" if best.leads else "none reachable"
     out = [f"group {group}: leader {led}, term {best.term}"]

@@ -1,7 +1,8 @@
 """Implements `paramserver health`, whose exit code tells scripts whether every Raft group is serving requests.
 
-The command exits with 0 only if it has seen a serving leader for every group of the cluster. Slow modules are imported
-inside the functions, so that the command starts quickly.
+A leader is *serving* once it has applied all entries that earlier leaders committed. The command exits with 0 only if
+it has seen a serving leader for every group of the cluster. Slow modules are imported inside the functions, so that the
+command starts quickly.
 """
 
 from __future__ import annotations

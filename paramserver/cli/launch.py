@@ -85,7 +85,7 @@ REMOTE_FLAGS = (flags.SERVERS, *flags.TLS)
 
 
 def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
-    """Make `REMOTE_FLAGS` optional and ignore their environment variables if --local-servers is given."""
+    """If --local-servers is given, make `REMOTE_FLAGS` optional and ignore their environment variables."""
     if parsed.local_servers is None:
         return known
     return tuple(flag._replace(required=False, environment="") if flag in REMOTE_FLAGS else flag for flag in known)

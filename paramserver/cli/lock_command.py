@@ -1,14 +1,15 @@
 """Runs the user's command for `paramserver lock`, and stops it before the lock can pass to another client.
 
-The command has its own process group, so that signals also reach its children. It becomes the terminal's foreground
-group when it tries to use the terminal. The lock is held until the command and all of its descendants have exited.
+The command has its own process group, so that signals also reach its children. When the command tries to use the
+terminal, that group becomes the foreground group. The lock is held until the command and all of its descendants have
+exited.
 
 Two helper processes make sure that the command does not outlive this process:
 
 - The keeper (`lock_keeper.py`) is the command's parent and tracks its descendants. If this process is killed, the
   keeper kills them all.
-- A small shell script (`WATCHDOG`) also kills the command's process group in that case. It is needed because
-  `pkill python` would kill the keeper too.
+- A small shell script (`WATCHDOG`) also kills the command's process group if this process is killed. The script is
+  needed because `pkill python` would kill both this process and the keeper.
 """
 
 from __future__ import annotations
@@ -193,9 +194,9 @@ def _follow_lease(lock: Lock, command: _Command, *, stopping: bool) -> bool:
 def _follow_stop(lock: Lock, command: _Command, number: int) -> None:
     """Handle job control when signal `number` has suspended the command.
 
-    If the command tried to use the terminal, move it to the foreground. That is impossible if this process is itself in
-    the background. In that case, and after Ctrl-Z, suspend this process too, because the user's shell sees only this
-    process.
+    If the command tried to use the terminal and this process is in the foreground, move the command to the foreground.
+    If this process is in the background, or if the user pressed Ctrl-Z, suspend this process too. The user's shell
+    watches only this process, so it would not notice that the command is suspended.
     """
     if number == signal.SIGTSTP or not _pass_terminal(os.getpgrp(), command.group):
         _pass_terminal(command.group, os.getpgrp())

@@ -1,11 +1,12 @@
-"""Runs the user's command for `paramserver lock` as its parent process (the keeper), and tracks its descendants.
+"""Implements the keeper, the process that starts the user's command for `paramserver lock` and tracks its descendants.
 
 This file runs as a script and uses only the standard library. On Linux the keeper is a subreaper: it adopts orphaned
 processes, so no descendant can leave its process tree. It exits after the last descendant has exited.
 
-A socket connects the keeper to `paramserver lock`, which holds the lock. The keeper writes one number per line to it.
-The first number is the command's process ID, or a negative errno if the command could not start. Each later number is a
-wait status of the command. If `paramserver lock` is killed, the socket closes and the keeper kills all descendants.
+A socket connects the keeper to `paramserver lock`, which holds the lock. The keeper writes lines to the socket, each
+with one number. The first number is the command's process ID, or a negative errno if the command could not start. Each
+later number is a wait status of the command. If `paramserver lock` is killed, the socket closes and the keeper kills
+all descendants.
 """
 
 from __future__ import annotations

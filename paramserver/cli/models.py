@@ -81,8 +81,8 @@ def told() -> Iterator[None]:
 def say_if_missing(client: Client, name: str) -> None:
     """Print a notice if `name` does not exist or has no version yet.
 
-    Commands that wait for weights call this first. Otherwise they could wait forever without any output, for example if
-    the name is mistyped or the servers rejected its first version.
+    Commands that wait for weights call this first. Such a wait can last forever, for example if the name is mistyped or
+    the servers rejected the first version. Without the notice, the user would see no output.
     """
     from paramserver.model.spec import Mode
     from paramserver.worker.errors import DeadlineExceeded, NotFound, Unavailable
@@ -270,8 +270,8 @@ def _save(values: flags.Values) -> int:
 def _round(one: Round) -> str:
     """Format the number of an elastic training round.
 
-    The workers that contributed to a round may have updated only some of the model's blocks. In that case, the result
-    also names those blocks.
+    If the round's workers updated only some of the model's blocks (slices of its weights), the result also names those
+    blocks.
     """
     if one.blocks is None:
         return str(one.round)

@@ -1,8 +1,8 @@
 """Implements `paramserver rebalance`, and `paramserver node drain` when it drains several nodes.
 
 Replicas are moved in rounds. The leader of the metadata group plans each round from the cluster's current state. This
-command only repeats its request and prints the progress. You can therefore safely interrupt the command, repeat it or
-run it twice at once.
+command only repeats its request and prints the progress. You can therefore safely interrupt the command, run it again,
+or run two copies at the same time.
 """
 
 from __future__ import annotations

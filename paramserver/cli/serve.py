@@ -1,7 +1,8 @@
 """Implements `paramserver serve`, which serves predictions over HTTP from the newest version of a model's weights.
 
-The weights can be published weights, a model that is being trained, or an exported file. This module checks the flags
-and turns errors into messages and exit codes. `paramserver.serving` handles HTTP and loads the weights.
+The weights can come from a publisher, from a model that is being trained on the servers, or from an exported file. This
+module checks the flags and turns errors into messages and exit codes. `paramserver.serving` handles HTTP and loads the
+weights.
 """
 
 from __future__ import annotations

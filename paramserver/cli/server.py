@@ -178,8 +178,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
         settings["tls"] = from_environment()
     config = NodeConfig(**settings)
     problems += [in_flags(problem) for problem in config.validate()]
-    # A real start finds an unusable --data-dir when it opens the directory. --check-config never opens it, so check the
-    # path here.
+    # A server normally detects an unusable --data-dir when it opens the directory. With --check-config, the directory
+    # is never opened, so check the path here.
     if values["check_config"]:
         problems += paths.no_folder(Path(config.data_dir), "--data-dir")
     flags.raise_problems(problems, "server")

@@ -1,6 +1,6 @@
 """Displays training progress and the final result, as a live panel on a terminal or as plain lines elsewhere.
 
-The live panel uses the `rich` package, and only if it is installed and the stream is a terminal. Text from servers or
+The live panel appears only if the `rich` package is installed and the stream is a terminal. Text from servers or
 users is never interpreted as markup. No information is conveyed by colour alone.
 """
 

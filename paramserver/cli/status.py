@@ -283,7 +283,7 @@ def _ranks(ranks: Sequence[RankSnapshot]) -> str:
 
 
 def _digests(blocks: Sequence[BlockSnapshot]) -> str:
-    """Describe whether all replicas that have the same version of a block also have the same digest for it."""
+    """Describe whether the replicas' digests (checksums) of each block of weights match at equal versions."""
     seen: dict[tuple[int, int], set[str]] = {}
     for block in blocks:
         if block.digest:

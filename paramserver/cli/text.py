@@ -1,4 +1,4 @@
-"""Formats tables and wraps lines for a terminal. All widths are measured in terminal columns.
+"""Formats tables and wraps lines for a terminal. All widths are measured in character cells.
 
 Callers must first pass any text from servers or users through `escape`, which replaces control characters.
 """
@@ -16,7 +16,7 @@ __all__ = ["SENTENCE_MAX", "WIDTH_MAX", "escape", "listing", "table", "terminal_
 SENTENCE_MAX = 1000
 """The length limit to pass to `escape` for a message from a server.
 
-It is larger than the default, `WIDTH_MAX`, because such a message often ends with the instructions for a fix.
+It is larger than the default limit (`WIDTH_MAX`), because such a message often ends with the instructions for a fix.
 """
 CELL_MIN = 14
 """A column is never shrunk below this width, so that numbers and short names stay on one line."""
@@ -55,7 +55,7 @@ def listing(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 def wrapped(text: str, width: int | None, indent: str = "  ") -> list[str]:
-    """Wrap text into lines of at most `width` columns, and indent all lines except the first."""
+    """Wrap text into lines that are at most `width` wide, and indent all lines except the first."""
     text = _as_written(text)
     if width is None or columns(text) <= width:
         return [text]

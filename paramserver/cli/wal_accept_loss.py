@@ -4,8 +4,8 @@ A replica that may have lost acknowledged entries is called forgetful, and may n
 group stops until an operator accepts the loss with this command.
 
 The command holds the data directory's lock, so the server must be stopped. Without `--keep-up-to`, the command only
-reports what the replica still has. With `--keep-up-to INDEX`, the operator accepts that entries above INDEX may be
-lost, but no others. `paramserver.consensus.storage.accept_loss` reads and changes the log.
+reports what the replica still has. With `--keep-up-to INDEX`, the operator accepts the possible loss of entries above
+INDEX, and only of those entries. `paramserver.consensus.storage.accept_loss` reads and changes the log.
 """
 
 from __future__ import annotations

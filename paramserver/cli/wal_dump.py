@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 GROUP_MAX = 2**32 - 1
 HEAD = "head"
-"""The kind of the record at the start of a log segment. That record does not belong to any one group."""
+"""The record type that starts each log segment (file). Such a record does not belong to any one Raft group."""
 DESCRIPTION = "Print the records of a node's write-ahead log in replay order. The command is read-only."
 EPILOG = "example:\n  paramserver wal dump data/1 --group 1\n"
 FLAGS = (

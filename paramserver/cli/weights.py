@@ -57,8 +57,9 @@ def _list(values: flags.Values) -> int:
     from paramserver.worker.publish.parts import size_of
 
     with connected(values) as client:
-        # The servers store each published name as a placeholder model that has a single parameter. The placeholder's
-        # description lists the versions. The weights are stored in separate models, whose names contain "@".
+        # For each name under which weights are published, the servers keep a placeholder model with a single parameter.
+        # The placeholder's description lists the versions. The weights themselves are stored in separate models, whose
+        # names contain "@".
         small = [client.describe(one.name) for one in client.models() if one.parameters == 1]
     published = {model.spec.name: model for model in small if model.spec.mode is Mode.PUBLISHED}
     found = [model for name, model in published.items() if "@" not in name]
@@ -121,7 +122,7 @@ def _rollback(values: flags.Values) -> int:
 
     name = values["NAME"]
     with connected(values) as client:
-        # Check that the name exists. A Publisher would create an unknown name instead of failing.
+        # Check that the name exists. If it did not, the `Publisher` below would create it instead of failing.
         client.describe(name)
         with Publisher(client, name) as publisher:
             made = publisher.rollback(values["to"])

@@ -106,8 +106,8 @@ class Recorder:
     """Appends the worker's events to a file as JSON lines, or does nothing if `path` is None.
 
     `paramserver.lab.records` describes and reads the format. Each line is written with one system call, so it is never
-    interleaved with another line. A killed worker may leave a truncated last line. After a restart, the worker
-    therefore begins on a new line.
+    interleaved with another line. A killed worker may leave a truncated last line. If the file does not end with a
+    newline, the constructor therefore adds one.
     """
 
     def __init__(self, path: Path | None) -> None:
@@ -343,9 +343,9 @@ class EventReporter:
                 session = f"; session {event.session_file}" if event.session_file else ""
                 self._shown.event(f"computing gradients with {event.device} ({event.hardware}){session}")
             case events.Started():
-                # A failover leaves objects in reference cycles, which only the garbage collector can free. That
-                # collection would also scan all imported modules, which takes 60 ms. Freezing the existing objects
-                # excludes them from the scan.
+                # A failover leaves objects in reference cycles, which only the garbage collector can free. A collection
+                # normally also scans the objects of all imported modules, which takes 60 ms. Freeze the existing
+                # objects now, so that later collections skip them.
                 gc.freeze()
                 self._step, self._rank = event.first_step, event.rank
                 again = f", resuming at step {event.first_step}" if event.first_step else ""
