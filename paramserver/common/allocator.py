@@ -1,16 +1,16 @@
 """Configures glibc's malloc to keep freed memory. Servers and workers do this before their first large allocation.
 
 By default, glibc serves each large allocation with a new mmap and returns the memory to the kernel when it is freed.
-Faulting in the new pages is several times slower than memcpy. The protobuf library also makes malloc return all free
-memory periodically (`trimming.py`). A parameter server allocates and frees the same sizes in every step, so this module
-makes malloc keep the memory instead. The cost is that resident memory stays at its peak. `PARAMSERVER_MALLOC=default`
-leaves glibc and protobuf unchanged.
+Faulting in the new pages is several times slower than memcpy. In addition, the protobuf library periodically tells
+malloc to return all free memory to the kernel (`trimming.py`). A parameter server allocates and frees the same sizes in
+every step, so this module configures malloc to keep freed memory for reuse. The cost is that resident memory stays at
+its peak. `PARAMSERVER_MALLOC=default` leaves glibc and protobuf unchanged.
 
 The module also requests huge pages for the heap. With 4 KiB pages, each 4 KiB of a buffer costs a page table walk,
 which takes twice as long in a virtual machine. With 2 MiB pages, copying and summing take a quarter to a third less
 time. Most systems provide huge pages only after `madvise`, which glibc does not call by default. So this module extends
 the heap to a server's usual size and calls `madvise` on all of it. The extension uses address space but no memory. If
-either step fails, the heap keeps its small pages.
+the extension or the `madvise` call fails, the heap keeps its small pages.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ def lengthen_heap(libc: Any, set_top_pad: Any, usual_pad_bytes: int) -> bool:
         return False
     libc.malloc.argtypes, libc.malloc.restype = (ctypes.c_size_t,), ctypes.c_void_p
     libc.free.argtypes, libc.free.restype = (ctypes.c_void_p,), None
-    # Allocate more than the heap can hold. malloc must then extend the heap, and it adds RESERVED_BYTES to the
-    # requested size.
+    # Allocate more than the heap can hold, which forces malloc to extend it. Because of the padding set above, malloc
+    # asks the kernel for an extra RESERVED_BYTES.
     libc.free(libc.malloc(before[1] - before[0] + HUGE_BYTES))
     set_top_pad(usual_pad_bytes)
     after = heap()
@@ -85,7 +85,7 @@ def collect_seldom() -> None:
 
 
 def give_back_free_memory(environment: Mapping[str, str] | None = None) -> None:
-    """Return free memory to the kernel, which does not happen automatically after `keep_memory`.
+    """Return free memory to the kernel. Once `keep_memory` has run, malloc no longer does so automatically.
 
     Call this after freeing a lot of memory, such as the log segments read at startup or a deleted replica.
     """

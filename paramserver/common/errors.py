@@ -18,8 +18,9 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 ERROR_METADATA_KEY = "paramserver-error-bin"
 TEXT_CHARACTERS_MAX = 400
-"""The length at which an error text is truncated. The text may quote a client's input, and gRPC limits trailing
-metadata to a few KiB.
+"""The length at which an error text is truncated.
+
+A limit is needed because the text may quote a client's input, and gRPC allows only a few KiB of trailing metadata.
 """
 
 
@@ -127,8 +128,8 @@ RETRYABLE: frozenset[Reason] = frozenset(
 )
 """The reasons after which a retry may succeed, possibly at another server or with refreshed metadata.
 
-Repeating a request is always safe. Replicas detect a duplicate push when they apply it, and commands carry sequence
-numbers.
+Repeating a request is always safe. Replicas detect a duplicate gradient push when they apply it. They detect a
+duplicate command by its sequence number.
 """
 
 

@@ -1,11 +1,12 @@
 """Stops protobuf from returning the process's free memory to the kernel.
 
-Protobuf's C runtime calls `malloc_trim(0)` after every 10,000 message buffers that it frees, which happens every few
-seconds on a server's event loop. Each call releases hundreds of MB while holding the GIL and the allocator's lock. The
+Protobuf's C runtime calls `malloc_trim(0)` each time it has freed 10,000 message buffers. On a server's event loop,
+that call comes every few seconds. Each call releases hundreds of MB while holding the GIL and the allocator's lock. The
 kernel must later fault in and zero those pages again. Upstream protobuf has since disabled the call.
 
-The library calls `malloc_trim` through a slot in its global offset table. This module points that slot at `abs`,
-because `abs(0)` does nothing. Other libraries are not affected. The slot is changed only if all these checks pass:
+Protobuf's shared library calls `malloc_trim` through a slot in its global offset table. This module points that slot at
+`abs`, because `abs(0)` does nothing. Other libraries are not affected. The slot is changed only if all these checks
+pass:
 
 - The library is a 64-bit ELF file for Linux.
 - It has exactly one such slot, in writable memory.
