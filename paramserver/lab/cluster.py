@@ -6,7 +6,7 @@
         worker.wait(30)
 
 The cluster manages directories, ports and command lines. It never sleeps for a fixed time: every wait is for a server's
-`ready` line or for a condition with a deadline. All processes are killed and reaped, however the caller ends.
+`ready` line or for a condition with a deadline. All processes are killed and reaped, no matter how the caller exits.
 """
 
 from __future__ import annotations
@@ -208,7 +208,9 @@ class Cluster:
             self.await_ready([node])
 
     def join(self, node: int) -> str:
-        """Start a server with --join and an empty data directory. Return its address when it is waiting to be admitted.
+        """Start a server with --join and an empty data directory.
+
+        Wait until the server reports that it is waiting to be admitted, and then return its address.
 
         `node` is a new number or the number of a dead server.
         """
@@ -431,8 +433,8 @@ PARAMSERVER = (sys.executable, "-m", "paramserver")
 def wait_for(condition: Callable[[], T | None], what: str, timeout_s: float, poll_s: float = POLL_S) -> T:
     """Poll `condition` until it returns a value other than None or False, and return that value.
 
-    Raises DeadlinePassed, with `what` in its message. A slow condition is polled less often, because status requests
-    take CPU time from the servers.
+    Raises DeadlinePassed, with `what` in its message. If `condition` takes long to evaluate, it is polled less often,
+    because its status requests take CPU time from the servers.
     """
     patience = Patience(timeout_s)
     while True:

@@ -4,8 +4,8 @@ Each rank owns PART consecutive elements of every block. Step s adds 1 to elemen
 example, with PART = 4, six steps give [2, 2, 1, 1]. If step 2 is lost and step 3 is applied twice, the result is [2, 2,
 0, 2], so the two errors do not cancel out.
 
-The counts stay far below 2^24, so float32 holds them exactly. A weight that is not an integer counts as one missing and
-one extra update. This module does no I/O.
+The counts stay far below 2^24, so float32 holds them exactly. If a weight is not an integer, `check` reports one
+missing and one extra update. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -67,7 +67,8 @@ def expected(steps: int) -> npt.NDArray[np.int64]:
 def check(block: Array, acknowledged: Sequence[int], attempted: Sequence[int]) -> Count:
     """Count the missing and extra updates in one block.
 
-    For each rank, the block must contain its first `acknowledged` steps, and may contain its first `attempted` steps.
+    The block must contain the first `acknowledged[r]` steps of rank r. It may also contain later steps of that rank, up
+    to a total of `attempted[r]`.
     """
     found = np.nan_to_num(np.asarray(block, np.float64), nan=-1.0, posinf=2.0**40, neginf=-1.0)
     whole = np.rint(found)

@@ -47,7 +47,7 @@ def around(times: Sequence[float], start_s: float, limit_s: float) -> list[float
 def stall_ms(
     workers: Sequence[Sequence[float]], start_s: float, limit_s: float, *, until_s: float = math.inf
 ) -> float | None:
-    """Return how long a fault stalled training, in milliseconds (F1 stall).
+    """Return how long a fault stalled training, in milliseconds (the metric "F1 stall").
 
     A worker's stall is its longest gap between completed steps around the fault, minus its median gap. For example, a
     gap of 250 ms with a median of 10 ms is a stall of 240 ms. The result is the longest stall of any worker, or None if

@@ -29,8 +29,8 @@ class Need(StrEnum):
     LINKS = "links"
     """A proxy between the nodes."""
     HOSTS = "hosts"
-    """A network namespace for each node. If namespaces are available, the kinds of faults that set `on_hosts` use them
-    instead of the proxy (LINKS).
+    """A network namespace for each node. If namespaces are available, a fault with `on_hosts=True` uses them instead of
+    the proxy (LINKS).
     """
     SEAMS = "seams"
     """Servers started with `--fault-injection`, whose disks, clocks and data connections can be made to fail."""

@@ -1,9 +1,9 @@
 """Runs one stage of a chaos plan: starts a cluster and its workloads, then injects the faults one at a time.
 
 As in Jepsen, the component that injects faults is called the nemesis. Before each fault, it waits for the workers to
-complete some training steps. If training should continue during the fault, it also waits for steps while the fault is
-active. The next fault starts only when the cluster is healthy and training has resumed. Every failure is recorded, and
-a hang or a failed recovery ends the stage.
+complete some training steps. Some faults must not stop training. The nemesis keeps such a fault active until the
+workers have completed more steps. The next fault starts only when the cluster is healthy and training has resumed.
+Every failure is recorded, and a hang or a failed recovery ends the stage.
 """
 
 from __future__ import annotations
@@ -82,8 +82,9 @@ def run_stage(
 ) -> StageRun:
     """Run one stage and return its outcome.
 
-    `faults` is usually `stage.faults`, but a soak passes a generator that runs until its time is up. `struck` is called
-    after each fault. Process failures are recorded in the outcome, so only Ctrl-C and bugs raise exceptions.
+    `faults` is usually `stage.faults`, but a soak (a long chaos run) passes a generator that yields faults until the
+    soak's time is up. `struck` is called after each fault. Process failures are recorded in the outcome, so only Ctrl-C
+    and bugs raise exceptions.
     """
     run = StageRun(stage, time.monotonic(), folder)
     options = ServerOptions(flags=(*SERVER_FLAGS, *server_flags), environment=environment or {})

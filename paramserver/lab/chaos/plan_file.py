@@ -44,7 +44,7 @@ LIMITS: Mapping[str, tuple[float, float]] = {
     "moves": (1.0, 7.0),
     "kills": (0.0, 1.0),
 }
-"""The allowed values of each fault parameter, which servers and proxies can handle."""
+"""The lowest and highest value of each fault parameter. Servers and proxies can handle values in these ranges."""
 
 
 class PlanError(ValueError):
@@ -56,7 +56,10 @@ class PlanError(ValueError):
 
 
 def load(path: Path) -> FaultPlan:
-    """Read a JSON or TOML plan. The content decides the format, because suffixes are unreliable. Raises PlanError."""
+    """Read a JSON or TOML plan. Raises PlanError.
+
+    Suffixes are unreliable, so a file that starts with `{` is read as JSON even if its suffix is not `.json`.
+    """
     try:
         text = read_text(path, FILE_BYTES_MAX)
     except TextFileError as error:
@@ -200,7 +203,7 @@ def _did_you_mean(word: str, known: Any) -> str:
 
 
 def narrowed(plan: FaultPlan, kinds: Sequence[str], repetitions: int | None) -> FaultPlan:
-    """Return the plan restricted to `kinds`, if any are given, with `repetitions` of each.
+    """Return a plan that contains only `kinds`, with `repetitions` of each. If `kinds` is empty, keep all kinds.
 
     A kind that the plan lacks is added with its defaults. Raises PlanError for an unknown kind.
     """

@@ -31,8 +31,8 @@ from paramserver.worker.errors import NotFound, ParameterServerError, Unavailabl
 CONNECT_S = 60.0
 CALL_S = 1.0
 RAW_CALL_S = 0.5
-"""The timeout of a direct read. A read must include the updates that were acknowledged before it began, so a later read
-is a stricter check. The timeout is short, so that a waiting read is soon replaced by a new one.
+"""The timeout of a direct read. It is short, so that a waiting read is soon replaced by a new one. The new read is a
+stricter check, because each read must include all updates that were acknowledged before it began.
 """
 
 
@@ -74,7 +74,7 @@ class Probe:
         self, begun_s: float, node: int, before: tuple[list[int], list[int], list[int]],
         blocks: dict[int, tuple[int, Array]], rows: TableRows | None = None,
     ) -> None:  # fmt: skip
-        """Check a read against `before`, the result of `Known.look` at its start, and record the outcome.
+        """Check a read and record the outcome. `before` is what `Known.look` returned when the read began.
 
         `node` is 0 for a read through the public client. `rows` are the table rows near the acknowledged version.
         """

@@ -1,4 +1,4 @@
-"""Computes the expected weights of the digits model at each version, without servers or faults.
+"""Computes the expected weights at each version of the model that trains on handwritten digits, without servers.
 
 The gradients come from the bundled network. Sums and optimizer updates use the simulator's NumPy reference, which
 shares no code with the servers.

@@ -57,13 +57,13 @@ class FaultResult:
     healed_ms: float
     until_ms: float
     invalid: str
-    """The reason why this fault is inconclusive, or "" if it is valid."""
+    """Why this injection proves nothing (for example, too few steps completed around it), or "" if it is valid."""
     error: str
     """The name of the first exception that a client raised, or "none"."""
     hang: bool
     """Whether training failed to continue or resume within the time limit."""
     stall_ms: float | None
-    """The longest stall of any worker while the fault was active (F1 stall)."""
+    """The longest stall of any worker while the fault was active (see `figures.stall_ms`)."""
     steps: Around
     """The number of steps completed by the slowest worker of any workload."""
     commits: Around
@@ -148,7 +148,7 @@ class Stage:
     """The problems found at the end of the stage. It is empty if every replica was correct."""
     lost: int = 0
     duplicated: int = 0
-    """`lost` and `duplicated` count only the updates whose loss or duplication was first observed after the last fault.
+    """`lost` and `duplicated` count only the errors that were first observed after the stage's last fault.
     """
     stale_reads: int = 0
     """The number of stale reads after the last fault."""
@@ -220,7 +220,7 @@ class ChaosResult:
     problems: tuple[str, ...]
     """The failed checks. It is empty if the run passed."""
     skipped: Mapping[str, str]
-    """Maps each requested kind of fault that could not be run to the reason."""
+    """The requested kinds of faults that could not be run, each with the reason."""
     growth: tuple[Growth, ...] = ()
     kept: str = ""
     """The directory with the logs and server data, or "" if they were removed."""

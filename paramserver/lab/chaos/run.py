@@ -162,8 +162,8 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
 def _endless(plan: FaultPlan, seed: int, end_s: float) -> Iterator[Planned]:
     """Yield the plan's faults repeatedly until `end_s`, with new random draws in each pass.
 
-    Faults that end server processes run only in every GENTLE_ROUNDS-th pass. In between, the servers run long enough to
-    measure their memory growth.
+    Only one pass in every GENTLE_ROUNDS includes the faults that end server processes. During the other passes, the
+    servers stay up long enough for their memory growth to be measured.
     """
     number = 0
     while True:

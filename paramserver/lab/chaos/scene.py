@@ -122,7 +122,9 @@ class Scene:
         return Admin(self.cluster.running_endpoints.split(","), timeout_s=timeout_s)
 
     def wish(self, *, drain: bool = False, **fields: Any) -> None:
-        """Send a request like those of `paramserver node` and `paramserver group`. Return once it is recorded."""
+        """Send a request like those of `paramserver node` and `paramserver group`. Return as soon as the cluster has
+        recorded the request.
+        """
         from paramserver.v1 import paramserver_pb2 as pb
 
         request = pb.ReshapeRequest()
@@ -164,7 +166,7 @@ class Scene:
     # --- recovery
 
     def heal_all(self) -> None:
-        """Undo what a failed fault may have left: broken links, disk faults, and paused or dead processes."""
+        """Clean up after a fault that raised an error: repair links and disks, and resume or restart processes."""
         if self.links:
             self.cluster.network.heal()
         for node, server in self.cluster.servers.items():

@@ -1,8 +1,8 @@
 """Computes the impact of each fault from a stage's observations, and decides whether the run passed.
 
 If too few training steps completed around a fault, the fault proves nothing. It is then marked invalid, and the run
-fails. A lost update stays missing in all later checks, but it is counted only once, for the fault that preceded its
-discovery.
+fails. A lost update stays missing in all later checks. It is counted only once, for the fault whose checks first find
+it.
 
 This module does no I/O, so a test can pass it a history that contains a lost update.
 """
@@ -32,8 +32,9 @@ Reference = Mapping[int, Sequence[str]]
 class Struck:
     """The record of one injected fault.
 
-    Times are seconds of CLOCK_MONOTONIC, and `FaultResult` explains them. `commits` and `terms` hold the sums over all
-    groups at `before_s`, `start_s`, `end_s` and `until_s`.
+    Times are seconds of CLOCK_MONOTONIC. `before_s` is the start of the undisturbed period before the fault, and
+    `FaultResult` explains the other times. `commits` and `terms` hold the commit indexes and the terms, summed over all
+    groups, at `before_s`, `start_s`, `end_s` and `until_s`.
     """
 
     kind: str
@@ -108,8 +109,8 @@ def judge(
 def beyond(struck: Sequence[Struck], observed: Observed) -> tuple[int, int]:
     """Return the numbers of lost and duplicated updates that were first observed after the last fault.
 
-    A stage that ended early has no final check of its replicas. Updates that are missing from the last linearizable
-    read therefore also count as lost.
+    Updates that are missing from the last linearizable read also count as lost. This covers a stage that ended early,
+    whose replicas get no final check.
     """
     known = _Known()
     for one in struck:

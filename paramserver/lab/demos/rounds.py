@@ -43,7 +43,7 @@ from paramserver.processes.errors import ProcessError
 @dataclass(frozen=True, kw_only=True)
 class RoundsOptions(Options):
     between: int = 8
-    """The number of rounds after each event."""
+    """The number of rounds that must complete after each event before the demo continues."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,7 +43,7 @@ def partition_bridge(scene: Scene, draw: Draw) -> Injection:
 def clog_links(scene: Scene, draw: Draw) -> Injection:
     """Block two thirds of the directed links one by one, reopening some early. Then reopen the rest in random order.
 
-    The blocked links may leave no two nodes that can communicate, so training may have to wait.
+    It is possible that no two nodes can communicate during the fault, so training may have to wait.
     """
     choice = random.Random(draw.seed)
     members = scene.members()

@@ -1,6 +1,6 @@
 """Injects disk, clock and interpreter faults into running servers.
 
-These faults need servers that were started with `--fault-injection`, whose injection hooks are called seams.
+The servers must be started with `--fault-injection`. That flag enables the hooks (seams) that these faults use.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ def full_disk(scene: Scene, draw: Draw) -> Injection:
     """Make the disk of one node, or of all nodes, appear full.
 
     The nodes first use up their preallocated space, so the fault counts as started only when they report a full disk. A
-    node may never report that, because its log can recycle old files instead of allocating space. In that case the
-    fault counts as started after FULL_S, and a note is recorded.
+    node's log can recycle old files instead of allocating space, so that report may never come. If a report is still
+    missing after FULL_S, the fault counts as started anyway, and a note is recorded.
     """
     nodes = scene.members() if draw.choice.random() < 0.3 else scene.some_nodes(draw, 1)
     for node in nodes:

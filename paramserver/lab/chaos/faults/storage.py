@@ -71,7 +71,7 @@ def come_back(scene: Scene, node: int) -> None:
     """Start a server whose data is corrupt, and wait for it to recover.
 
     The server either resynchronizes from the other nodes or leaves the corrupt replicas stopped. If it does not
-    recover, replace it with an empty data directory, as docs/operate/disks.md describes.
+    recover, restart it with an empty data directory and request a node replacement, as docs/operate/disks.md describes.
     """
     server = scene.cluster.servers[node]
     server.start()
