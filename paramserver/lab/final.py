@@ -1,6 +1,7 @@
 """Reads a model's versions, digests and weights from every replica at the end of a run.
 
-Each replica is read directly, which works because any replica serves a pull of an exact version (R1 versioned-pulls).
+Each replica is read directly. This works because a pull that names an exact version can be served by any replica, not
+only by the leader (R1 versioned-pulls).
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Checks the PyTorch adapter on a CUDA device, with one local server.
 
 If the adapter forgets to synchronize with the device, the results are wrong only while the device lags behind the host.
-Each test case therefore keeps the device busy. It stores copies of the gradients and weights on the device, and
-compares them only after the last step, because an earlier comparison would let the device catch up.
+Each test case therefore keeps the device busy. In each step, it stores copies of the gradients and weights on the
+device. It checks them against plain SGD only after the last step, because an earlier check would let the device catch
+up.
 """
 
 from __future__ import annotations

@@ -111,8 +111,8 @@ class Hosts:
     def entered(self, host: int | None = None) -> Iterator[None]:
         """Move the calling thread to the host, or with None to the switch, for the duration of the context.
 
-        Sockets, threads and processes created in the context stay there. gRPC connects on its own threads, so enter the
-        context before this process first uses gRPC.
+        Sockets, threads and processes that are created in the context remain in that network namespace afterwards. gRPC
+        connects on its own threads, so enter the context before this process first uses gRPC.
         """
         home = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         try:

@@ -158,11 +158,11 @@ def median_step_s(records: Sequence[Record]) -> float:
 
 
 def stall_ms(records: Sequence[Record], fault_s: float, until_s: float | None = None) -> float:
-    """Return how long a fault stalled training, in milliseconds (F1 stall).
+    """Return how long a fault stalled training, in milliseconds (the metric "F1 stall").
 
-    The stall is the longest gap between two completed steps of any worker, minus the median gap. A gap counts if it
-    ends after the fault, and begins within STALL_WINDOW_S of it and before `until_s`, the time of the next action on
-    the cluster. The result is NaN if no worker completed a step after the fault.
+    The stall is the longest gap between two completed steps of any worker, minus the median gap. Only gaps that end
+    after the fault count. A gap must also begin at most STALL_WINDOW_S after the fault, and no later than `until_s`,
+    the time of the next action on the cluster. The result is NaN if no worker completed a step after the fault.
     """
     limit_s = fault_s + STALL_WINDOW_S if until_s is None else min(until_s, fault_s + STALL_WINDOW_S)
     lengths = [end - start for record in records for start, end in gaps(record) if end >= fault_s and start <= limit_s]

@@ -175,8 +175,8 @@ def _inject(watch: _Watch, plan: KillSchedule) -> tuple[Fault, ...]:
     watch.say(f"kill -9 of server {leader}, a leader that is handling updates")
     killed_s = cluster.kill(leader)
     watch.until_new_leader(group, leader)
-    # On a busy machine, training may have reached the planned restart step before the kill. Wait for more steps in any
-    # case, because some steps must complete while the server is down.
+    # On a busy machine, training may have reached the planned restart step before the kill. Some steps must complete
+    # while the server is down, so always wait for at least two more.
     watch.until_step(max(plan.restart_server, watch.steps_now() + 2))
     watch.say(f"restarting server {leader}")
     restarted_s = time.monotonic()
@@ -291,8 +291,8 @@ class _Watch(Run):
     # --- polling
 
     def look(self) -> None:
-        # Check whether the workers are running before reading their records. In the opposite order, a worker could
-        # write its last events and exit in between, and those events would be missed.
+        # Check whether the workers are running before reading their records. If the records were read first, a worker
+        # could write its last events and exit before the check, and those events would be missed.
         self._running = any(rank.process.running for rank in self._ranks.values())
         for number, rank in self._ranks.items():
             self._read(number, rank)

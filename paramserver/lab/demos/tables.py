@@ -40,7 +40,7 @@ from paramserver.wire.table_usage import TableUsage, totals
 ACCURACY_MIN = 0.75
 
 Digests = Mapping[tuple[int, int], str]
-"""The digest for each (block, node). Each group's part of the table counts as one block."""
+"""The digest for each (block, node). The rows of the table that one Raft group stores count as one block."""
 
 
 @dataclass(frozen=True, kw_only=True)

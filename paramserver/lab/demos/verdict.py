@@ -1,15 +1,15 @@
 """Checks a training run with faults against a reference run that has the same seed and no faults.
 
 - An update to a block is lost if it was acknowledged, but some replica's final version does not include it.
-- An update is duplicated if some replica's version exceeds the number of pushed steps. If an update was applied twice
-  without raising the version, the weights differ from the reference instead.
+- An update is duplicated if some replica's version exceeds the number of pushed steps. A duplicate that did not raise
+  the version is detected too, because the weights then differ from the reference.
 - The runs are bit-identical if all replicas of each block have the same version, digest and bytes in both runs.
 
 A run is invalid unless training was in progress before, during and after each fault. If the data for a check is
 missing, the check fails.
 
 An asynchronous run has no reference, because its result depends on timing. Its replicas are compared with each other
-instead, and each push counts as one update.
+instead. In such a run, each rank's push is a separate update.
 
 This module does no I/O, so a test can pass it a corrupted result.
 """
@@ -246,8 +246,8 @@ def invalid(run: RunResult, requirements: Requirements) -> list[str]:
 def _load_during(run: RunResult, fault: Fault, requirements: Requirements) -> bool:
     """Return whether training was in progress during the fault.
 
-    For a killed server, steps must have completed while it was down. A killed worker blocks all synchronous steps, so
-    the other workers must have completed steps before and after the kill.
+    For a killed server, steps must have completed while it was down. No synchronous step can complete while a worker is
+    down, so for a killed worker it is enough that the other workers completed steps before and after the kill.
     """
     if requirements.mode == "asp":
         until_s = fault.restored_s if fault.kind == KILL_LEADER else math.inf

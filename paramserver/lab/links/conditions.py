@@ -6,8 +6,8 @@ TCP hides lost and duplicated packets from applications, so the proxy emulates t
   later bytes by RETRANSMIT_MS, doubled for each further loss. For example, three losses add 200 + 400 + 800 ms.
   LOSSES_MAX losses in a row break the connection.
 - `duplicate` is the probability that a chunk is delivered and the connection then breaks. The sender reconnects and
-  sends its message again, so the receiver sees it twice. Each connection draws at most once per DUPLICATE_EVERY_MS, so
-  that some traffic still gets through.
+  sends its message again, so the receiver sees it twice. On each connection, this random choice is made at most once
+  per DUPLICATE_EVERY_MS, so that some traffic still gets through.
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ class Connection:
     # --- setup
 
     def start(self) -> None:
-        """Connect to the target. If packets cannot pass yet, do nothing, because `change` calls this again."""
+        """Connect to the target. If a fault blocks packets, do nothing: `change` retries when the faults change."""
         if self._closed or self._far is not None:
             return
         if RESET in (self.forth.condition.mode, self.back.condition.mode):

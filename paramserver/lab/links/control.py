@@ -183,7 +183,7 @@ class Links:
         self.both(one, other).cut(mode)
 
     def partition(self, *sides: Iterable[int], mode: str = DROP) -> None:
-        """Cut all links between nodes on different sides. A node on no side can still reach every node."""
+        """Cut all links between nodes on different sides. A node that is not listed keeps all its links."""
         named = [tuple(side) for side in sides]
         pairs = [pair for at, side in enumerate(named) for across in named[at + 1 :] for pair in _across(side, across)]
         Link(self, self._known(pairs)).cut(mode)

@@ -2,7 +2,7 @@
 
 Bytes are delivered in order, and end-of-file follows the last byte. On a healthy link, `splice` copies them inside the
 kernel, which keeps the overhead low. The queue of delayed bytes has a limit, and the flow stops reading when it is
-full. All code runs on the reactor's thread.
+full. All code runs on the thread of the proxy's event loop (`Reactor`).
 """
 
 from __future__ import annotations
@@ -46,7 +46,9 @@ CUT = "cut"
 
 @dataclass(slots=True)
 class Waiting:
-    """A queued item: either bytes, or the action END, BREAK or CUT."""
+    """A queued item: either bytes or an action. END delivers end-of-file, BREAK resets both sides of the connection,
+    and CUT resets only the source's side.
+    """
 
     due_s: float
     content: memoryview | str

@@ -2,9 +2,10 @@
 
 Unless the caller chooses a kind of simulation, every sixteen consecutive seeds are divided as follows:
 
-* Six run ledger clients, and five more do so under constant membership changes.
-* Two run training on the data groups.
-* Three run the complete system. One of them also moves replicas, and another saves, loads and deletes the model.
+* Six test the consensus layer alone, with clients of a simple state machine (the ledger). Five more do the same under
+  constant membership changes.
+* Two run training with extra stress on the Raft groups that store the weights (the data groups).
+* Three run the complete system. One of these also moves replicas, and another saves, loads and deletes the model.
 
 A seed's report does not depend on the process or the order in which it runs. An interrupted campaign returns the totals
 of the finished seeds.

@@ -45,16 +45,18 @@ the next possible step. The remaining changes name a future step.
 SAVE_PERCENT = 40
 LOAD, DELETE = 100, 101
 KEEPS = (0, LOAD, LOAD, LOAD, LOAD, DELETE)
-"""The choices of a client that also loads and deletes the model (`keeping=True`). For each operation, the client adds
-its usual random request to these entries, and picks one with equal probability. The entry 0 stands for a save.
+"""The extra operations of a client that also loads and deletes the model (`keeping=True`). The entry 0 is a save.
+
+Such a client first draws a save or a learning rate change, as usual. It then chooses uniformly among that operation and
+these entries.
 """
 SAVE_S = 8.0
-"""The timeout of a save, load, deletion or cut (see `_cut`). Without a timeout, a save could wait for a version that
+"""The timeout of a save, load, deletion or cut (see `_cut`). It is needed because a save may wait for a version that
 the run never reaches.
 """
 RATES = (0.2, 0.05, 0.01, 0.003, 0.0)
 CHANGES_AFTER = 3
-"""The number of operations to complete after the faults end, to show progress."""
+"""The number of operations that the client must complete after the faults end, to prove that the cluster works."""
 
 
 class SimulatedChanger:
@@ -225,8 +227,8 @@ class SimulatedChanger:
     async def _cut(self, saver: Saver, catalogue: Catalogue) -> None:
         """Take a cut and check it. A cut pins all models at one moment, so that the servers keep those versions.
 
-        All groups must pause together for the cut. So when a model's pin was created, none of its blocks may have been
-        newer than the pinned version.
+        All groups must pause together for the cut. It is therefore a violation if a block was already newer than the
+        pinned version when the pin was created.
         """
         system, cluster = self._system, self._system.cluster
         cluster.trace.add(self.name, "takes a cut")

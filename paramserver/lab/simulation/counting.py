@@ -4,8 +4,9 @@ The weights are viewed as a matrix in which each rank owns two columns. A rank's
 column and `s + 1` to its second. The weights therefore show which pushes each block has applied, independently of the
 servers' own push counters (clocks).
 
-Every read and every checkpoint is checked against the invariants Y1 to Y4, and so is each replica at the end. In fully
-asynchronous (ASP) mode, workers do not wait for each other. Some of those runs kill one worker permanently.
+Every read and every checkpoint is checked against the invariants of asynchronous training (Y1 to Y4). Each replica is
+checked in the same way at the end. In fully asynchronous (ASP) mode, workers do not wait for each other. Some ASP runs
+therefore kill one worker permanently.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class CountingWorker(SimulatedWorker):
             try:
                 saved = await self._saver.run(spec.name, None, lambda *_: None)
             except FailedPrecondition:
-                continue  # The servers keep a version only while a save's pin on it lasts, and this pin has expired.
+                continue  # The save's pin, which makes the servers keep the version, has expired.
             counts = counts_in(saved.weights, spec.ranks, "a checkpoint")
             if (counts != saved.scalars[:, -spec.ranks :]).any() or (counts < before).any():
                 raise Violated(f"a checkpoint has the pushes {counts.tolist()}; {before} were acknowledged before it")

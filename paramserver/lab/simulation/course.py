@@ -42,9 +42,7 @@ class Course:
         return self._settled
 
     def decided(self, model: ModelRecord) -> None:
-        """Record and check the model's learning rate changes. `model` is the state that one replica of the metadata
-        group holds.
-        """
+        """Record and check the learning rate changes in `model`, which comes from one replica of the metadata group."""
         for change in model.rates:
             if change.stage is RateStage.HOLDING:
                 continue

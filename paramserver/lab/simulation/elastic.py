@@ -1,9 +1,8 @@
 """Computes the expected result of elastic training, in which workers join and leave.
 
-The ranks that contribute to a block can change in every step. The log command that updates the block names them, and
-the update must use the mean of their gradients (E1 elastic-ranks). The reference run cannot predict these ranks, so it
-takes them from the first replica that applies the step. It is a violation if another replica applies different
-contributors.
+The ranks that contribute to a block can change in every step. Each update in the Raft log lists its contributors, and
+must use the mean of their gradients (E1 elastic-ranks). The reference run cannot predict these ranks, so it takes them
+from the first replica that applies the step. It is a violation if another replica applies different contributors.
 """
 
 from __future__ import annotations
@@ -45,8 +44,9 @@ class ElasticSteps(WholeSteps):
     def decided(self, view: RankView, rounds: Sequence[RoundRecord]) -> bool:
         """Record a view, which assigns ranks to workers.
 
-        In training in rounds, a view is also the roster of a round: the list of workers that take part. Return True if
-        the view is new and replaces the roster of an unfinished round. `rounds` is the metadata group's list of rounds.
+        When the model trains in rounds, a view is also the roster of a round: the list of workers that take part.
+        Return True if this view was not recorded before and replaces the roster of an unfinished round. `rounds` is the
+        metadata group's list of rounds.
         """
         before, new = self._views.get(view.number - 1), view.number not in self._views
         self._views[view.number] = view

@@ -26,7 +26,7 @@ TRICKLE_US = (5 * MS, 200 * MS)
 LAME_AFTER = 20
 """The maximum number of messages that pass before a one-way fault starts."""
 LAME_OF = 200
-"""An eligible connection gets a one-way fault with probability `client_loss_permille / LAME_OF`."""
+"""A connection with `lame=True` gets a one-way fault with probability `client_loss_permille / LAME_OF`."""
 LINES_KEPT = 512
 """When more connections than this are tracked, the broken ones are discarded."""
 

@@ -42,7 +42,9 @@ HOLD_MS = ((1, 30), (1, 30), (100, 900))
 PATIENCE_S = (0.01, 0.3, 5.0, 5.0)
 PAUSE_MS = (100, 800)
 GRANTS_AFTER = 2
-"""After the faults end, each contender acquires a lock this many times, and the barrier passes this many more steps."""
+"""After the faults end, each contender acquires a lock this many times, and the ranks pass the barrier this many more
+times.
+"""
 
 
 class LocksLoad(SystemLoad):

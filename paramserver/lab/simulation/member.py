@@ -1,8 +1,8 @@
 """A simulated worker that trains in rounds, where each round is many local steps followed by one exchange.
 
 The worker joins, contributes, leaves, stalls, crashes and restarts. It checks that each round starts from weights that
-are bit-identical to the reference run. It also checks that a contribution reported as counted appears on the round's
-roster (its list of members).
+are bit-identical to the reference run. If the servers report that the worker's contribution counted, the worker checks
+that it is on the round's roster (list of members).
 """
 
 from __future__ import annotations
@@ -82,8 +82,9 @@ class SimulatedMember(SimulatedWorker):
             await engine.close(release=False)
 
     def _dies_soon(self) -> None:
-        """Schedule a kill of this worker shortly. By then, the worker may be on the round's roster but have sent its
-        contribution for only some blocks.
+        """Kill this worker after a short random delay.
+
+        The kill may come when the worker is already on the round's roster but has sent only some of its blocks.
         """
         life, scheduler = self.life, self._system.cluster.scheduler
         delay_us = between(self._random, DIES_WITHIN_MS) * MS

@@ -1,10 +1,10 @@
-"""Silently flips a bit in a replica's memory (fault: a replica that diverges).
+"""Silently flips a bit in a replica's memory, so that the replica diverges from its peers.
 
 Until the replica is rebuilt, workers may receive wrong values and servers may raise alarms. The flipped bit is chosen
 so that later updates cannot correct it.
 
-Replicas detect a flip by comparing their states. If only two replicas compare, they cannot tell which of them is right.
-A flip is therefore injected only if all other replicas of the group are correct and running.
+Replicas detect a flip by comparing their states. If only two replicas take part and they differ, they cannot tell which
+of them is right. A flip is therefore injected only if all other replicas of the group are correct and running.
 """
 
 from __future__ import annotations

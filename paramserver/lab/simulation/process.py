@@ -1,4 +1,4 @@
-"""A simulated client process, which is killed at random until the fault phase ends."""
+"""A simulated client process, which is killed at random for as long as the simulation injects faults."""
 
 from __future__ import annotations
 

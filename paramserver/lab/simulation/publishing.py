@@ -3,8 +3,8 @@
 Two publishers compete for one name and are killed at random. Two readers follow that name. The checks are:
 
 * A reader gets only complete versions that a publisher offered (P1 whole-versions).
-* The newest version never decreases, in the metadata group (group 0) or for a reader, and includes every acknowledged
-  version (P2 never-backwards).
+* The newest version never decreases, either in the metadata group (group 0) or as seen by a reader. It is never older
+  than an acknowledged version (P2 never-backwards).
 * Each version comes from the publisher that held the lease at that moment (P3 one-publisher).
 * A reader that downloads only a delta gets bit-identical weights (P5 exact-deltas).
 
@@ -42,7 +42,7 @@ AGAIN_MS = (100, 500)
 TIMEOUT_S = 6.0
 ROLLBACK_PERCENT = 12
 VERSIONS_AFTER = 3
-"""The number of versions to publish after the faults end, to show progress."""
+"""The number of versions that must be published after the faults end, to prove that the cluster works."""
 
 
 class PublishingLoad(SystemLoad):

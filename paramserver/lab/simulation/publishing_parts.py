@@ -118,8 +118,8 @@ class _Part(SimulatedClient):
     async def _go_back(self, publishing: PartPublishing, *, again: bool = False) -> None:
         """Roll back to the target of the latest rollback decision, if this process has not done so yet.
 
-        A publish can be rejected because another process has rolled back in the meantime, possibly for a decision that
-        this process has already followed. The caller then passes `again`, which repeats the rollback anyway.
+        With `again`, roll back even if this process has already followed that decision. The caller sets `again` after a
+        rejected publish. The cause of the rejection may be that another process followed the same decision later.
         """
         load, counts = self._parts_load, self.load.cluster.counts
         while load.decisions and (again or self.followed < len(load.decisions)):

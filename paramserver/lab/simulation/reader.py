@@ -1,8 +1,8 @@
 """Sends linearizable and bounded-staleness reads to random replicas while a simulated worker trains.
 
-A linearizable read must include every step that any rank had finished when the read began. A read bounded by 100 ms
-must include every step that had finished 100 ms earlier. Whichever codec a read requests, its values must be
-bit-identical to the reference run (`reference.py`) after rounding to that codec.
+A linearizable read must include every step that any rank had finished when the read began. A read with a staleness
+limit of 100 ms must include every step that had finished 100 ms before the read began. Each read requests a codec. The
+returned values must be bit-identical to the weights of the reference run (`reference.py`), rounded to that codec.
 
 Some reads ask for the weights only if they are newer than a given version. A response of "nothing newer" must meet the
 same freshness rules. A rejected read is normally not a violation, because a replica without a quorum must reject reads.

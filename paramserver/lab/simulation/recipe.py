@@ -112,8 +112,8 @@ class RecipeLoad(SystemLoad):
         """Occasionally inject a fault between the summing of a step's gradients and their application.
 
         The servers hold back the summed gradients until the ranks *release* the step. This method is called when a rank
-        is about to do so. It kills one data group's leader before the release arrives. It usually kills the rank too,
-        after the other groups have applied the step.
+        is about to do so. The fault kills one data group's leader before the release arrives there. Usually the rank is
+        killed too, after the other groups have applied the step.
         """
         cluster, source = self.cluster, self._random
         leader = cluster.leader_of(source.choice(cluster.groups[1:]).group)

@@ -4,8 +4,9 @@ A rank may compute a different gradient after a restart, so the result does not 
 therefore report each attempt at a step to this reference. When any replica first updates a block, the reference
 computes the same update.
 
-To do so, the reference must know which attempts the servers summed. Each update names a *view*, which records the lease
-under which each rank was held. The reference selects each rank's attempt by that lease.
+To do so, the reference must know which attempts the servers summed. A worker holds its rank under a lease, and leases
+are numbered. Each update names a *view*, which lists the lease number of every rank. For each rank, the reference
+selects the last attempt that began under that lease or an earlier one.
 
 The reference shares only the layout and the optimizers' `textbook` methods with the servers.
 """
@@ -35,7 +36,7 @@ from paramserver.wire.protos import RankView
 
 @dataclass(slots=True)
 class Attempt:
-    """One attempt by a rank to send a step. It is valid under `lease_epoch` and any later lease.
+    """One attempt by a rank to send a step. It is valid under the lease numbered `lease_epoch` and any later lease.
 
     `values` holds the gradient followed by the buffers, or is None if the rank skips the step. `absent` holds the
     positions of the tensors without a value.
@@ -188,7 +189,7 @@ class Recipe(Training):
     def _norm(self, step: int, attempts: dict[int, Attempt]) -> float:
         """Return the norm of the mean gradient, with float32 squares and exact sums.
 
-        The servers compute the same value for blocks of up to 4 KiB. Only for larger blocks do they add in float32.
+        The servers compute the same value for blocks of up to 4 KiB. They use float32 additions only for larger blocks.
         """
         if _skips(attempts):
             return SKIPPED

@@ -4,9 +4,9 @@ In each step, the script first stores its *tracked state* on the servers. This s
 restart, such as a scheduler's state. The script then gathers one value from every rank, submits its gradient, and
 gathers again.
 
-The script may also send the gradient early, before submitting it, and then withdraw it. Each attempt at a step uses a
-different gradient. In addition to the simulator's faults, the worker is killed at the points in a step where recovery
-is hardest.
+Submitting a gradient makes it final. The script may also send the gradient early, before submitting it, and may then
+withdraw it. Each attempt at a step uses a different gradient. In addition to the simulator's faults, the worker is
+killed at the points in a step where recovery is hardest.
 """
 
 from __future__ import annotations
@@ -58,10 +58,12 @@ class Script:
     resumed: set[tuple[int, int]] = field(default_factory=set)
     """The (rank, step) pairs at which a rank started or resumed training."""
     disputed: set[int] = field(default_factory=set)
-    """The steps for which a rank has sent a wrong plan."""
+    """The steps for which a rank deliberately sent the wrong hyperparameters (`StepPlan`)."""
     offered: defaultdict[tuple[int, str], set[tuple[int, bytes]]] = field(default_factory=lambda: defaultdict(set))
     gathered: dict[tuple[int, str], dict[int, bytes]] = field(default_factory=dict)
-    """The first result of each gather, by (position, key). `offered` holds the values that the ranks sent."""
+    """The first result of each gather, by (position, key). The position is the number of steps completed before the
+    gather. `offered` holds the values that the ranks sent.
+    """
     resumed_early: set[tuple[int, int]] = field(default_factory=set)
     """The subset of `resumed` in which the rank sent the gradient of its first step early, before submitting it."""
 
@@ -203,7 +205,9 @@ class RecipeWorker(SimulatedWorker):
         return control
 
     def _count_local(self, local: LocalStep) -> None:
-        """Count the situations that occur in a local update. `_train` checks the results."""
+        """Count the situations that occur in a local update, in which the worker applies the summed gradient itself.
+        `_train` checks the resulting weights.
+        """
         summed, applied = local.summed, local.applied
 
         def counted_sum(frame: BlockFrame) -> None:

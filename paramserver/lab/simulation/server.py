@@ -126,7 +126,7 @@ class _Everybody:
 
 
 class _Folder:
-    """A mock of `hosting.HostedDirectory`. The simulated node finds the replicas on its disk itself."""
+    """A mock of `hosting.HostedDirectory`. The simulated node scans its own disk for replicas."""
 
     joined = True
     activated = True
@@ -188,7 +188,7 @@ class SimulatedServer:
         host, scheduler = self._host, system.cluster.scheduler
 
         def later(delay_us: int, action: Callable[[], None]) -> None:
-            # A response may arrive after the process has restarted. Drop it in that case.
+            # Drop a response that arrives after the process has restarted.
             if host.life == self.life:
                 host.later(delay_us, "", action)
 

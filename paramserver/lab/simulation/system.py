@@ -93,7 +93,7 @@ class SystemLoad:
             keeping: That client also loads its checkpoints and deletes the model.
             cutting: That client also takes cuts, which pin all models at one moment for a backup.
             mode: In any mode except `FIXED`, training continues while workers join and leave.
-            stall_s: After this long without progress, a save uses the last complete step.
+            stall_s: If training makes no progress for this many seconds, a save uses the last complete step.
         """
         self._stall_s = stall_s
         source = stream(seed, "training")
@@ -286,7 +286,8 @@ class SystemLoad:
     def _is_kept_out(self, move: Move) -> bool:
         """Return whether the move is blocked because the target node's disk is corrupt.
 
-        Such a move waits until an operator cancels it or replaces the node. The simulation does not wait for either.
+        Such a move stays blocked until an operator cancels it or replaces the node, so the simulation does not wait for
+        the move to finish.
         """
         host = self.cluster.nodes[move.to_node]
         away = bool(host.damaged) and move.group not in host.handles
@@ -430,7 +431,9 @@ class SystemLoad:
 
 
 def lay_out(nodes: Sequence[NodeId]) -> tuple[GroupSpec, ...]:
-    """Place groups as the bootstrap does: the metadata group on the first five nodes, and one data group per node on
+    """Place groups as the bootstrap does.
+
+    The metadata group is on the first five nodes. There are as many data groups as nodes, and each data group is on
     three consecutive nodes.
     """
     homes = [tuple(nodes[:5])]

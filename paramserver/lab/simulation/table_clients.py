@@ -1,4 +1,7 @@
-"""Simulated clients of a model with embedding tables. They extend the dense clients with row pushes and lookups."""
+"""Simulated clients of a model with embedding tables.
+
+They extend the simulated clients of a model without tables, and also push and look up rows.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +129,8 @@ class RecipeTableWorker(TableWorker, RecipeWorker):
 
 class TableChanger(SimulatedChanger):
     """A client that pins a version instead of saving it, so that the servers keep that version readable. After training
-    has continued, the client looks up the rows of the pinned version. It may raise the tables' row limits in between.
+    has continued, the client looks up the rows of the pinned version. Before that lookup, it sometimes increases the
+    tables' row limits.
     """
 
     async def _save(self, saver: Saver, model: Description) -> None:

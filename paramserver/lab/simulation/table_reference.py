@@ -1,7 +1,8 @@
 """A reference implementation of an embedding table: a dictionary of rows, updated one key at a time.
 
 It shares only the hash, the initial values and the optimizers' NumPy definition with the servers. It counts key
-occurrences exactly. The servers' admission filter is approximate, but gives the same result for a few hundred keys.
+occurrences exactly. The servers count them only approximately when they decide whether a key gets a row, but with only
+a few hundred keys the result is the same.
 """
 
 from __future__ import annotations

@@ -32,8 +32,8 @@ HASHES = distinct(KEYS).hashes
 
 
 def draw_tables(source: random.Random) -> tuple[TableSpec, ...]:
-    """Return two random tables. The wide table's updates span several log entries. The narrow table filters keys and
-    fills up.
+    """Return two random tables. The wide table's updates span several log entries. The narrow table admits a key only
+    on its second occurrence, and reaches its row limit.
     """
     optimizers: list[RowOptimizer] = [sgd(0.1), adagrad(0.1), adam(0.01), rowwise_adagrad(0.1), ftrl(0.5, l1=0.01)]
     wide = TableSpec(

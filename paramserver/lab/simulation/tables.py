@@ -1,8 +1,8 @@
 """Simulates the complete system under faults while ranks train a model with embedding tables.
 
-Each seed adds tables to one of four other simulations: learning rate changes with pins, moving replicas, elastic
-training, or the training script of `recipe.py`. Every replica's rows are compared with the reference run after each log
-entry and each restored snapshot.
+Each seed adds tables to one of four other simulations: learning rate changes with pins (which keep an old version
+readable), moving replicas, elastic training, or the training script of `recipe.py`. Every replica's rows are compared
+with the reference run after each log entry and each restored snapshot.
 """
 
 from __future__ import annotations
@@ -96,8 +96,8 @@ class TableLoad(SystemLoad):
                 self.cluster.counts["snapshots restored with rows"] += any(one.counters.rows for one in shard.stores)
 
         def checked_snapshot() -> Iterator[Payload]:
-            """Take a snapshot, and test it by restoring it into a spare state machine. The replicas themselves restore
-            few snapshots during a run.
+            """Take a snapshot, and test it by restoring it into a spare state machine. Otherwise few snapshots would be
+            tested, because replicas rarely restore one during a run.
             """
             versions = [shard.published[-1].version for shard in shards()]
             return read_back(snapshot(), versions)

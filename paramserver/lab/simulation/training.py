@@ -90,8 +90,8 @@ class ImpatientWorker(SimulatedWorker):
     def _check_weights(self, step: int, tensors: Tensors, course: Course) -> None:
         """Check the weights, after correcting any wrong values that came from a replica with a flipped bit.
 
-        Such a replica sends wrong values until the corruption is detected. In a real cluster, an alarm notifies the
-        operator.
+        Such a replica sends wrong values until the corruption is detected, so these values are not a violation. In a
+        real cluster, an alarm would tell the operator about them.
         """
         layout, right = course.training.layout, course.training.seen(self.rank, step)
         for group, blocks in course.blocks.items():

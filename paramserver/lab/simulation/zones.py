@@ -23,8 +23,9 @@ GROUPS = 4
 OUTAGE_MS = 2500
 """The minimum duration of the outage. It is long enough for elections, and for the workers to find the new leaders."""
 CHANGES_MAX = 16
-"""The zone fails after the n-th membership change, where n is random and at most CHANGES_MAX. Every rebalance, whether
-it grows or shrinks the cluster, makes more changes than that.
+"""The zone fails after the n-th membership change, where n is random and at most CHANGES_MAX. Every rebalance makes
+more than CHANGES_MAX changes, whether it grows or shrinks the cluster, so the failure always comes during the
+rebalance.
 """
 
 
