@@ -1,7 +1,8 @@
 """Reads and writes the clocks of asynchronous training (Y1 one-clock-per-rank).
 
-Each block of a model has one *clock* per rank, which counts the gradient pushes of that rank that the block has
-applied. For example, the clocks (5, 3) mean that the block expects step 5 from rank 0 and step 3 from rank 1.
+Each block (fixed-size slice) of a model has one *clock* per rank. The clock counts how many of the rank's gradient
+pushes the block has applied. For example, the clocks (5, 3) mean that the block expects step 5 from rank 0 and step 3
+from rank 1.
 
 A block also has *scalars*, a tuple of float64 numbers with optimizer state. The clocks are appended to this tuple, so
 everything that hashes, copies or saves a block includes its clocks.
@@ -48,9 +49,9 @@ def of_parts(saved: Sequence[Clocks], parts: int) -> Sequence[Clocks]:
     A part is the set of table rows that one Raft group stores. If the number of parts is unchanged, each part keeps its
     saved clocks.
 
-    Otherwise, a new part can contain rows from several saved parts, and a push may have reached only some of those
-    parts. Every new part then gets the highest saved clock of each rank, so that no row receives a push twice. For
-    example, two parts saved with (5, 3) and (4, 3) are loaded as three parts with (5, 3).
+    If the number changes, a new part can contain rows from several saved parts, and a push may have reached only some
+    of those parts. Every new part then gets the highest saved clock of each rank, so that no row receives a push twice.
+    For example, two parts saved with (5, 3) and (4, 3) are loaded as three parts with (5, 3).
     """
     return saved if len(saved) == parts else [tuple(map(max, zip(*saved, strict=True)))] * parts
 
@@ -65,7 +66,7 @@ def lowest(rows: Iterable[Sequence[int]]) -> Clocks:
 
 
 def floor(spec: ModelSpec, step: int) -> int:
-    """Return the clock that every rank must reach before any rank computes `step` (Y3 bounded-staleness).
+    """Return the value that all clocks must reach before a rank may compute `step` (Y3 bounded-staleness).
 
     For example, with a staleness of 2, step 10 needs weights that contain 8 pushes of every rank.
     """

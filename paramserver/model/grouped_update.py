@@ -1,10 +1,10 @@
-"""Updates one block of a model with parameter groups, tensor by tensor, as PyTorch does.
+"""Updates one block (fixed-size slice) of a model that has parameter groups, tensor by tensor, as PyTorch does.
 
 Each tensor uses the hyperparameters of its group and has its own update count. A tensor stays unchanged if no rank had
 a gradient for it. A buffer (a tensor that is not trained) is overwritten with the pushed values.
 
 Each block stores a tuple of float64 numbers, its *scalars*. Here the first scalar is the gradient norm of the last
-step. The update count of each of the block's tensors follows.
+step. The remaining scalars are the update counts of the block's tensors.
 """
 
 from __future__ import annotations

@@ -4,9 +4,10 @@ The flat array holds the tensors in the order of the spec, row-major, as little-
 `block_bytes / 4` elements, and is the unit that is pushed, replicated and pulled. A step always sends the blocks in
 ascending order.
 
-Buffers (tensors that are not trained) come last and start a new block. Only the last trained block and the last buffer
-block can be shorter than the others. For example, with 1,024 elements per block, 2,500 trained elements and 100 buffer
-elements give four blocks of 1,024, 1,024, 452 and 100 elements.
+Buffers (tensors that are not trained) come last and start a new block. The blocks before them are called *trained
+blocks*. Only the last trained block and the last buffer block can be shorter than the others. For example, with 1,024
+elements per block, 2,500 trained elements and 100 buffer elements give four blocks of 1,024, 1,024, 452 and 100
+elements.
 
 Every element belongs to exactly one tensor and one block. Per-tensor work is either done inside NumPy or precomputed,
 so a step with ten thousand small tensors costs little more than a step with one tensor of the same total size.
@@ -114,8 +115,8 @@ class Layout:
         return slice(start, start + self.spec.tensors[position].elements)
 
     def tensor_at(self, element: int) -> tuple[str, int]:
-        """Return the name of the tensor that holds an element of the flat array, and its row-major index in that
-        tensor.
+        """Return the name of the tensor that holds an element of the flat array, and the element's row-major index
+        within that tensor.
         """
         if not 0 <= element < self.elements:
             raise invalid("element", f"0 to {self.elements - 1}", element)
@@ -204,8 +205,8 @@ class _TensorIndex:
         except KeyError:
             return None
         plain = len(tensors) == len(found) and set(map(type, found)) == {np.ndarray}
-        # Compare the shapes one at a time. Building a list of all shapes would trigger the garbage collector in every
-        # step.
+        # Compare the shapes one at a time. This avoids a list of all shapes, which would trigger the garbage collector
+        # in every step.
         if not plain or not all(map(eq, map(_SHAPE, found), self._shapes)):
             return None
         return found if all(dtype.kind == "f" for dtype in set(map(_DTYPE, found))) else None

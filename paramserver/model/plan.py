@@ -1,7 +1,7 @@
 """Encodes and decodes the *plan* of a step: the hyperparameters and options that ranks send with their gradients.
 
 All ranks must send the same plan for a step (S14 one-plan). Equal plans have equal encodings, so the Raft leader
-compares only the bytes. It decodes two different plans to explain the difference in its error.
+compares only the bytes. If two plans differ, the leader decodes both, so that its error can name the difference.
 """
 
 from __future__ import annotations
@@ -99,9 +99,9 @@ def _decoded(data: bytes, kind: type[OptimizerSpec], groups: int) -> StepPlan:
 def table_rates(spec: ModelSpec, plan: StepPlan, changed: float | None) -> list[float]:
     """Return the learning rate of each embedding table for one step.
 
-    A rate in `plan.table_rates` is used as it is. Otherwise, the table's rate in the spec is scaled by the same factor
-    as the model's rate. For example, if the model's rate has dropped from 0.1 to 0.05, a table with a rate of 0.4 gets
-    0.2.
+    If `plan.table_rates` gives a rate for a table, that rate is used unchanged. Otherwise the table's rate starts from
+    its value in the spec, and changes in proportion to the model's rate. For example, if the model's rate has dropped
+    from 0.1 to 0.05, a table with a rate of 0.4 gets 0.2.
 
     `changed` is the model's rate for this step if `set_learning_rate` has set one, and otherwise None.
     """

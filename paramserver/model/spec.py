@@ -36,7 +36,7 @@ BLOCKS_MAX = 262_144
 RANKS_DEFAULT = 64
 """The default number of ranks when workers may join and leave.
 
-Servers of earlier releases support no more than this.
+Servers of earlier releases support at most this many ranks.
 """
 PARAM_GROUPS_MAX = 1024
 """The maximum number of parameter groups per model. Every pushed block carries the hyperparameters of all groups."""
@@ -57,15 +57,15 @@ BLOCKS_TO_SPREAD = 32
 """The target number of blocks per model. A block is a fixed-size slice of the weights, and is sent and replicated as a
 unit.
 
-Each block has a fixed CPU cost, which favors large blocks. But with too few blocks, the network would be idle while the
-first blocks are sent, summed and replicated. The default block size is therefore the largest size that still gives this
+Each block has a fixed CPU cost, which favors large blocks. But blocks are sent, summed and replicated as a pipeline,
+and too few blocks leave the network idle. The default block size is therefore the largest size that still gives this
 many blocks.
 """
 SPREAD_BLOCK_BYTES_MIN = 256 << 10
 SMALL_MODEL_BYTES = 8 << 20
 """Models below this size use large blocks, because fixed per-block costs dominate their step time.
 
-These costs are highest with parameter groups.
+These costs are highest in a model with parameter groups.
 """
 
 
@@ -97,15 +97,15 @@ class Mode(IntEnum):
     """The training mode, which decides which ranks contribute to a step."""
 
     FIXED = 1
-    """Every rank contributes. A step also waits for ranks that no worker has claimed."""
+    """Every rank contributes. A step waits for all ranks, even for those that no worker has claimed yet."""
     ELASTIC = 2
-    """The ranks that workers currently hold contribute. Their number can change from step to step."""
+    """A rank contributes only while a worker holds it, so the number of contributors can change from step to step."""
     PUBLISHED = 3
     """The model is not trained. Rank 0 is a publisher, which replaces all weights atomically."""
     ROUNDS = 4
     """Each step is a round, as in DiLoCo: workers train locally, and those that are ready send weighted contributions.
 
-    The metadata group (group 0) first records which workers take part.
+    Before the contributions are sent, the metadata group (group 0) records which workers take part.
     """
     ASP = 50
     """Asynchronous training. Each push is a separate update, and no rank waits for another."""
@@ -307,8 +307,8 @@ class ModelSpec:
         if len(groups) > PARAM_GROUPS_MAX:
             yield Problem("param_groups", f"at most {PARAM_GROUPS_MAX} groups", f"{len(groups)} groups")
             return
-        # A model that trains in rounds needs a parameter group if it has buffers or tied tensors, so a single group is
-        # allowed. That group must equal `optimizer`, because contributions to a round carry no hyperparameters.
+        # Buffers and tied tensors require a parameter group, so a model that trains in rounds may have a single group.
+        # That group must equal `optimizer`, because contributions to a round carry no hyperparameters.
         only_for_buffers = self.mode is Mode.ROUNDS and groups == (self.optimizer,)
         if groups and self.mode not in (Mode.FIXED, Mode.ELASTIC, Mode.ASP, Mode.SSP) and not only_for_buffers:
             yield Problem("param_groups", "a model that is trained in steps", f"mode {Mode(self.mode).name}")
@@ -371,7 +371,7 @@ _PLAIN_NAME = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.:-]{{0,{NAME_CHARACTERS_MAX 
 
 
 def _plain(tensor: TensorSpec) -> bool:
-    """Return True if a quick check shows that the tensor is valid. After False, the caller must run `validate`.
+    """Return True if a quick check shows that the tensor is valid. False is inconclusive, so run `validate` then.
 
     This is much faster than `validate`, which matters for a model with thousands of tensors.
     """

@@ -1,7 +1,7 @@
 """Defines how published weights are named, and finds the versions that a reader needs.
 
-A publisher stores each version of its weights in full, as a *delta* from the previous version, or both (P5
-exact-deltas). Several processes can publish a version together, each with one *part* of the tensors.
+A publisher stores each version of its weights in full, as a *delta* (the changes since the previous version), or in
+both forms (P5 exact-deltas). Several processes can publish a version together, each with one *part* of the tensors.
 
 The data for the published name `NAME` is stored in internal models with these names:
 
@@ -64,9 +64,9 @@ def needed_together(heads: Mapping[str, int], name: str) -> set[int]:
     """Return the versions of `name` that readers need in order to read the newest weights.
 
     `heads` maps each published name to its newest version. The result contains the newest version of `name`. If `name`
-    is a part, the result also contains the newest version of the combined weights. That version can be older, because
-    the parts are published first. For example, if `w@part1` is at version 8 and `w` is at version 7, versions 7 and 8
-    of `w@part1` are needed.
+    is a part, the result also contains the newest version of the combined weights, which consist of all parts. The
+    combined weights can lag behind a part, because the parts are published first. For example, if `w@part1` is at
+    version 8 and `w` is at version 7, versions 7 and 8 of `w@part1` are needed.
     """
     whole, _, part = name.rpartition(SEPARATOR)
     return {heads[one] for one in (name, whole if part.startswith(PART) else name) if one in heads}
