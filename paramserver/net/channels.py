@@ -18,15 +18,16 @@ from paramserver.net.tls import CertificateFiles, Certificates
 Options: TypeAlias = Iterable[tuple[str, int | str]]
 
 CONNECT_MS = 2_500
-"""The timeout of one connection attempt. An attempt takes two round trips. gRPC calls this timeout the minimum backoff.
+"""The timeout of one connection attempt. An attempt takes two round trips. gRPC's name for this timeout is "minimum
+backoff".
 
 If the host refuses the connection, the attempt fails immediately and is repeated after the backoff in OPTIONS. If a
-server has moved, the attempt at its old address must end before the new address is tried. A longer timeout would
-therefore delay finding the server.
+server has moved, the attempt at its old address must end before the new address is tried. The timeout is therefore
+short, so that a moved server is found soon.
 """
 OPTIONS: tuple[tuple[str, int | str], ...] = (
-    # Parameter servers run close to their workers, and a web proxy from the environment would only break the streams.
-    # The second option disables GRPC_ADDRESS_HTTP_PROXY, which the first does not cover.
+    # Parameter servers run close to their workers, so ignore any web proxy in the environment. It would only break the
+    # streams. The second option disables GRPC_ADDRESS_HTTP_PROXY, which the first does not cover.
     ("grpc.enable_http_proxy", 0),
     ("grpc.address_http_proxy_enabled_addresses", ""),
     ("grpc.min_reconnect_backoff_ms", CONNECT_MS),

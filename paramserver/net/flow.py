@@ -1,9 +1,10 @@
 """Shares a host's network link among the connections that carry model data (docs/internals/flow-control.md).
 
-Without this module, TCP connections fill the queue in front of a link, lose packets, and advance unevenly. Here each
-receiver limits its TCP window to the bytes in flight on the path plus a fixed allowance. Only the allowances wait in
-the queue, so the queue stays short. At any link rate, connections share the link in proportion to their allowances. For
-example, a 128 KiB allowance gets four times the bandwidth of a 32 KiB allowance.
+Without this module, TCP connections fill the queue in front of a link, lose packets, and advance unevenly. With it,
+each receiver limits its TCP window to the bytes that the path can hold in flight, plus a fixed number of extra bytes,
+the *allowance*. Only these extra bytes wait in the queue, so the queue stays short. At any link rate, connections share
+the link in proportion to their allowances. For example, a 128 KiB allowance gets four times the bandwidth of a 32 KiB
+allowance.
 
 The bytes on the connection do not change, so the peer needs no support (N1 window-only). A connection is not limited if
 it stays within one host, has a long round trip, or runs on a kernel that may mishandle the limit.
@@ -43,7 +44,7 @@ NEAR_S = 0.002
 SLACK_S = 0.002
 """A margin that is added to the round-trip time, because network cards and kernels handle packets in batches."""
 SLOW_SAMPLES = 3
-"""This many consecutive samples below a third of the usual rate indicate competing traffic."""
+"""Other traffic is assumed to compete if this many samples in a row are below a third of the usual receive rate."""
 BOOST_MAX = 32
 """The largest factor by which an allowance grows to compete with other traffic."""
 WINDOW_BYTES_MAX = 1 << 30
@@ -137,7 +138,7 @@ class ControlledSocket:
         self._window = Window(max(allowance, allowance * SEGMENTS_MIN * path.segment_bytes // LANE_BYTES))
         self._limited = False
         self._sample: tuple[int, float] | None = None
-        """The bytes received and the time when the current measurement began."""
+        """The start of the current measurement, as (bytes received until then, time)."""
         self._uses_bbr = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).startswith(b"bbr")
         self._limit(path)
 
@@ -151,8 +152,8 @@ class ControlledSocket:
         return _Path(segment, received, round_trip_us / 1e6, window)
 
     def _limit(self, path: _Path) -> None:
-        """Set the window limit. The kernel raises the limit whenever it enlarges its buffer, so this method sets the
-        limit again even if our value has not changed.
+        """Set the window limit, even if the desired value has not changed. This is necessary because the kernel raises
+        the limit whenever it enlarges its buffer.
 
         A connection with a long round trip is not limited, so any earlier limit is removed.
         """
@@ -174,7 +175,8 @@ class ControlledSocket:
         wanted = min(nbytes or len(buffer), self._window.sample_bytes)
         count = self._connection.recv_into(buffer[:wanted], 0, flags)
         path = self._path()
-        # Count the bytes that arrived, not the bytes read. Buffered bytes would make the link look very fast.
+        # Count the bytes that arrived, not the bytes read. Reads of already buffered bytes would make the link look
+        # very fast.
         arrived = path.received_bytes - before
         if count == wanted or arrived >= self._window.sample_bytes:
             self._sample = None

@@ -29,9 +29,9 @@ class ClusterIdentity:
     """The id of a cluster, and the known ids of its nodes' data directories (`folders`).
 
     The cluster id is derived from the initial members, the token and the number of groups. A cluster that is recreated
-    on the same addresses therefore has the same id, but shares no data directory with the old cluster. In contrast,
-    when nodes are replaced one by one, the identities before and after a replacement still have some directories in
-    common.
+    on the same addresses therefore has the same id. It is recognized because it shares no data directory with the old
+    cluster. Replacing nodes one by one is not mistaken for this, because each replacement keeps the directories of the
+    other nodes.
     """
 
     cluster: bytes

@@ -1,10 +1,11 @@
 """The protocol of data connections (lanes): TCP connections that carry gradients and weights outside gRPC.
 
-A lane carries one push stream, or a series of pulls. It is set up inside a gRPC call:
+A lane carries either one push stream (a worker's gradients and the responses to them) or a series of pulls (reads of
+weights). It is set up inside a gRPC call:
 
-1. The server offers a port and a random key, which can open one lane.
-2. The client connects and sends a hello with the key. The server responds with a welcome.
-3. For a push stream, the client reports on the gRPC call whether it uses the lane.
+1. The server offers a port and a random key. The key can be used only once. 2. The client connects and sends a hello
+with the key. The server responds with a welcome. 3. For a push stream, the client reports on the gRPC call whether it
+uses the lane.
 
 Each frame has an 8-byte prefix, a protobuf header and a payload. The prefix holds "LF" and the lengths of the header
 and the payload. A payload larger than a block (a fixed-size slice of a model) is rejected before it is read.
@@ -39,7 +40,7 @@ _MAGIC = b"LF"
 STALLED, CUT_SHORT = "the connection stalled within a frame", "the connection ended within a frame"
 _EMPTY = memoryview(b"")
 END = b"", b""
-"""The frame after the last block of a pull."""
+"""The empty frame that marks the end of a pull."""
 ANSWER_S = 4.0
 """How long a client waits for the server's handshake response after the TCP connection is open. This allows for a busy
 server, which needs several iterations of its event loop for the handshake. The server keeps an offered key valid
@@ -194,8 +195,8 @@ class Lane:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
             if hasattr(socket, "TCP_USER_TIMEOUT"):
                 # Without this option, the kernel retransmits unacknowledged data for about 15 minutes. The limit is
-                # twice the send timeout, so that the send timeout fires first when a client stops reading. That client
-                # then learns why it was disconnected.
+                # twice the send timeout. If a client stops reading, the send timeout therefore fires first, and the
+                # client learns why it was disconnected.
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 2 * stall_ms)
         self._connection = flow.controlled(connection, flow.LANE_BYTES)
         self.stall_ms = stall_ms

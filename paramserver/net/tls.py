@@ -107,8 +107,7 @@ class CertificateFiles:
     server: ssl.SSLContext
     probe: ssl.SSLContext
     """A client context for diagnosing failed handshakes. When this client rejects a server's certificate, the server
-    should log the reason too. A gRPC server does not log it with versions after TLS 1.2, so this context is limited to
-    TLS 1.2.
+    should log the reason too. A gRPC server logs that reason only up to TLS 1.2, so this context is limited to TLS 1.2.
     """
 
 
@@ -139,8 +138,9 @@ class Certificates:
             return self._loaded
 
     def require_node(self, host: str | None = None) -> None:
-        """Require a node certificate, which identifies a server instead of a client. Raise `BadCertificates` if the
-        current certificate is not a node certificate. Each renewed certificate is checked too.
+        """Require this process's certificate to be a node certificate, which is the kind issued to servers.
+
+        Raise `BadCertificates` if the current certificate is not one. Each renewed certificate is checked too.
 
         If the certificate is valid for `host` now, renewed certificates must be valid for that host too.
         """
@@ -161,8 +161,8 @@ class Certificates:
             return
         try:
             self._loaded = self._load()
-        # Keep the previous certificates, and load the same files again at the next check. The files may be valid, and
-        # the process may only have run out of file descriptors.
+        # Keep the previous certificates, and retry the new files at the next check even if they are unchanged. They may
+        # be valid, because loading also fails when the process has run out of file descriptors.
         except (BadCertificates, OSError) as error:
             self.rejected = f"the new certificate files were rejected, and the previous ones stay in use: {error}"
             if stamp != self._refused:

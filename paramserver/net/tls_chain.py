@@ -41,7 +41,7 @@ def chain(cert: bytes, ca: bytes) -> list[x509.Certificate]:
 
 
 def problem(cert: bytes, ca: bytes) -> str:
-    """Return why gRPC cannot use the certificate, as the end of a sentence, or "" if gRPC can use it."""
+    """Return why gRPC cannot use the certificate, or "" if it can. The text is worded to follow the file's name."""
     found = chain(cert, ca)
     if not found:
         # `cryptography` cannot parse the certificate, so leave the decision to OpenSSL. It either reports the error or
@@ -60,7 +60,9 @@ def problem(cert: bytes, ca: bytes) -> str:
 
 
 def out_of_date(cert: bytes, reason: str) -> str:
-    """Extend `reason`, such as "has expired", with the certificate that it applies to and this machine's time."""
+    """Extend `reason`, such as "has expired", with this machine's time. If `cert` itself is within its validity period,
+    attribute the problem to its CA.
+    """
     now = datetime.now(UTC)
     if any(one.not_valid_before_utc <= now <= one.not_valid_after_utc for one in _parsed(cert)[:1]):
         reason = f"was issued by a CA that {reason}"

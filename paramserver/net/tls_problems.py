@@ -43,7 +43,7 @@ def is_plain(error: OSError) -> bool:
 
 
 def why(error: OSError) -> str:
-    """Describe a failed handshake as the end of a sentence whose subject is the peer."""
+    """Describe a failed handshake in words that follow the peer's address, such as "presented no certificate"."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"presented a certificate that {reason_of(error)}"
     reason = getattr(error, "reason", None) or ""

@@ -30,7 +30,8 @@ Buffer: TypeAlias = "bytes | bytearray | memoryview"
 
 _turn = threading.Lock()
 """A process-wide lock that lets only one thread at a time decrypt a large buffer. Python releases the GIL for each TLS
-record. Threads that decrypt concurrently would wake each other at every record, which doubles the cost.
+record. Without this lock, threads that decrypt concurrently would wake each other at every record, which doubles the
+cost.
 """
 
 
@@ -78,8 +79,8 @@ class TlsSocket:
 
     def _receive(self, wanted: int, flags: int) -> int:
         """Pass ciphertext from the socket to OpenSSL, and return the number of bytes. Socket errors propagate."""
-        # With MSG_WAITALL, request only bytes that are certain to arrive. OpenSSL may already hold almost a complete
-        # record of the wanted data.
+        # With MSG_WAITALL, request only bytes that are certain to arrive. OpenSSL may already hold almost one complete
+        # record of the wanted data, so request one record less.
         surely = wanted - RECORD_BYTES
         if surely <= 0 or not flags & socket.MSG_WAITALL:
             surely, flags = len(self._received), flags & ~socket.MSG_WAITALL
