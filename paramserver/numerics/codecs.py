@@ -6,8 +6,9 @@
 Each 16-bit codec is an entry of `SCHEMES`. It converts every element independently and rounds to nearest, with ties to
 even. Infinities are preserved, values outside the range become infinite, and every NaN gets the same bit pattern.
 
-The codecs have no state, so equal floats give equal bytes on every machine (S12 encode-once). Stateful features such as
-error feedback wrap these functions on the worker. The codecs that compress further are in `gradient_codecs.py`.
+The codecs have no state, so equal floats give equal bytes on every machine (S12 encode-once). Features that need state,
+such as error feedback, are built on top of these functions in the worker. The codecs that compress further are in
+`gradient_codecs.py`.
 
 Decoding checks the size of the payload before it allocates memory, and never returns more elements than the block has.
 The NumPy code processes a block in pieces that fit in the CPU cache, using thread-local scratch arrays.
@@ -400,8 +401,8 @@ def finite(values: Values) -> bool:
     if compiled(values):
         return math.isfinite(kernels.native.scan(*raw(values), False)[0])
     if not isinstance(values, Encoded):
-        # Two alternatives are not worthwhile. Testing `max` and `min`, or a sum, is no faster. Combining this pass with
-        # the passes that checksum and copy the block saves at most 10%.
+        # This plain test is used because the alternatives gain little. Testing the maximum and minimum, or the sum, is
+        # no faster. Merging the test into the passes that checksum and copy the block saves at most 10%.
         return bool(np.isfinite(values).all())
     exponent = SCHEMES[values.codec].exponent
     for start in range(0, values.size, PIECE_ELEMENTS):

@@ -20,7 +20,8 @@ Invariants:
 - The size of the block determines the size of the payload, which is checked before any memory is allocated.
 - If the input contains NaN or infinity, so does the decoded output.
 
-The codecs have no state. The worker keeps the compression error (see `worker/push/error_feedback.py`).
+The codecs have no state. The worker stores what compression lost, for error feedback (see
+`worker/push/error_feedback.py`).
 """
 
 from __future__ import annotations
@@ -49,8 +50,8 @@ _SHORT, _WORD = np.dtype("<u2"), np.dtype("<u4")
 _MAGNITUDE = np.uint32(0x7FFFFFFF & ~(GROUP - 1))
 """The mask of the float32 bits that `topk` compares.
 
-The mask clears the sign. It also clears the lowest ten bits, which the sort key uses for the value's index in its
-group.
+The mask clears the sign. It also clears the lowest ten bits, where `_encode_topk` puts the value's index within its
+group to break ties.
 """
 if TYPE_CHECKING:
     Array: TypeAlias = np.ndarray[Any, np.dtype[Any]]

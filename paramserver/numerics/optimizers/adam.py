@@ -1,7 +1,7 @@
 """Adam (Kingma and Ba, 2015, algorithm 1), in the form of `torch.optim.Adam`.
 
 The bias corrections need beta1^t and beta2^t, but the result of `pow` differs between platforms. Each block of weights
-therefore stores both powers as fp64 numbers, and each update multiplies them by their beta.
+therefore stores both powers as fp64 numbers, and each update multiplies the first by beta1 and the second by beta2.
 """
 
 from __future__ import annotations

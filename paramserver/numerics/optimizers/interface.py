@@ -108,9 +108,11 @@ class OptimizerSpec(ABC):
     usual_rates: ClassVar[Mapping[str, float]]
     """A suitable learning rate for each of the example networks that `paramserver worker` trains."""
     known_answer: ClassVar[str]
-    """The digest of the results of `examples` for fixed inputs. `paramserver/server/known_answers.py` checks it.
+    """The digest of the results that the optimizers in `examples()` compute from fixed inputs.
+    `paramserver/server/known_answers.py` checks it.
 
-    The digest changes only if `update` changes. Servers with different digests would compute different weights.
+    The digest changes only if `update` changes. It must be the same on all servers, or they would compute different
+    weights.
     """
 
     if TYPE_CHECKING:
@@ -224,8 +226,8 @@ def decimal(value: float) -> float:
 class _Scratch(threading.local):
     """Two temporary arrays per thread, which all optimizers share.
 
-    A server has one optimizer per model and Raft group. If each of a thousand optimizers had its own arrays, they would
-    need a gigabyte.
+    They are shared because a server has one optimizer per model and Raft group. Separate arrays for a thousand
+    optimizers would take a gigabyte.
     """
 
     def __init__(self) -> None:
