@@ -1,4 +1,7 @@
-"""The exceptions of the client. Import them from `paramserver.errors`, because `paramserver.NonFinite` is a policy.
+"""The exceptions of the client.
+
+Import them from `paramserver.errors`. The top-level name `paramserver.NonFinite` is not the exception below, but the
+policy for gradients that contain NaN or infinity.
 
 ```text
 ParameterServerError
@@ -162,7 +165,7 @@ class LockLost(FailedPrecondition):
 
 
 class StepPassed(FailedPrecondition):
-    """Another worker pushed this step, so the model completed it without the gradient from this `Model` object."""
+    """Another worker pushed this step. The servers completed the step without this `Model` object's gradient."""
 
 
 class Unavailable(ParameterServerError):
@@ -181,7 +184,8 @@ class ResourceExhausted(Unavailable):
 class DeviceFailed(ParameterServerError):
     """A CUDA call failed or the GPU was lost. Restart the process.
 
-    The failure never causes a partial step, because a gradient is sent only when all of it is in host memory.
+    The client sends a gradient only after copying all of it to host memory, so this failure never leaves a step partly
+    sent.
     """
 
     code = "INTERNAL"
