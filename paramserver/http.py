@@ -40,14 +40,14 @@ TIMEOUT_S = 10.0
 IDLE_S = 75.0
 """How long a keep-alive connection may wait for its next request.
 
-If the server closes a connection just as the client sends a request, that request is lost. This limit is therefore
-longer than the time for which clients keep idle connections, so that the client closes first.
+If the server closes a connection just as the client sends a request, that request is lost. The client should therefore
+close first, so this limit is longer than the idle timeout of clients.
 """
 LAST_S = 0.5
 """How long a shutdown waits for requests that are in transit on open connections."""
 LINGER_S = 2.0
-"""How long the server keeps discarding the rest of a rejected request. If it closed the connection while the client was
-still sending, the client would not receive the error response.
+"""How long the server keeps discarding the rest of a rejected request. The server waits because a client that is still
+sending would miss the error response if the connection closed at once.
 """
 TEXT = "text/plain; charset=utf-8"
 JSON = "application/json"
@@ -343,8 +343,8 @@ def _parsed(text: bytes) -> _Request | Answer:
 def _wants_json(headers: Mapping[str, str]) -> bool:
     """Return whether errors should be sent as JSON.
 
-    The client must list JSON in its Accept header, or accept any type while sending JSON itself. In both cases, it must
-    not give plain text a higher priority.
+    Errors are JSON if the client's Accept header lists JSON, or if the client sends JSON and accepts any type. They
+    remain plain text if the header ranks plain text above JSON.
     """
     weights: dict[str, float] = {}
     for one in headers.get("accept", "*/*").lower().split(","):
