@@ -3,9 +3,9 @@
 A lane carries either one push stream (a worker's gradients and the responses to them) or a series of pulls (reads of
 weights). It is set up inside a gRPC call:
 
-1. The server offers a port and a random key. The key can be used only once. 2. The client connects and sends a hello
-with the key. The server responds with a welcome. 3. For a push stream, the client reports on the gRPC call whether it
-uses the lane.
+1. The server offers a port and a random key. The key can be used only once.
+2. The client connects and sends a hello with the key. The server responds with a welcome.
+3. For a push stream, the client reports on the gRPC call whether it uses the lane.
 
 Each frame has an 8-byte prefix, a protobuf header and a payload. The prefix holds "LF" and the lengths of the header
 and the payload. A payload larger than a block (a fixed-size slice of a model) is rejected before it is read.
