@@ -148,8 +148,7 @@ class Stage:
     """The problems found at the end of the stage. It is empty if every replica was correct."""
     lost: int = 0
     duplicated: int = 0
-    """`lost` and `duplicated` count only the errors that were first observed after the stage's last fault.
-    """
+    """`lost` and `duplicated` count only the errors that were first observed after the stage's last fault."""
     stale_reads: int = 0
     """The number of stale reads after the last fault."""
     bit_identical: bool = True
