@@ -7,9 +7,9 @@ If a tree node covers n ranks, its left child covers the first k, where k is the
 child covers the rest. For example, six ranks are added as ((g0 + g1) + (g2 + g3)) + (g4 + g5). Two siblings are added
 as soon as both are available.
 
-A rank's gradient for one block (slice) of the model is called its *contribution*. An empty contribution is skipped
-instead of being added as zeros, because adding 0.0 would turn -0.0 into 0.0. An encoded contribution is decoded piece
-by piece while it is added. Contributions are never modified.
+A rank's gradient for one block (slice) of the model is called its *contribution*. A rank without a gradient sends an
+*empty* contribution. It is skipped instead of being added as zeros, because adding 0.0 would turn -0.0 into 0.0. A
+compressed contribution is decoded piece by piece while it is added. Contributions are never modified.
 """
 
 from __future__ import annotations
@@ -163,7 +163,7 @@ class TreeSum:
 def weighted(values: Values, weight: int) -> Values:
     """Return `float32(weight) * values`, with each product rounded once.
 
-    A model that is trained in rounds weights each worker's contribution in this way before summing (E5 round-weights).
+    When a model trains in rounds, each worker's contribution is scaled in this way before summing (E5 round-weights).
     """
     return values if weight == 1 else np.multiply(codecs.floats(values), np.float32(weight))
 

@@ -1,4 +1,4 @@
-"""Sums and encodes the gradients that one step has for the rows of an embedding table.
+"""Sums and encodes the row gradients of an embedding table for one training step.
 
 A *batch* holds one gradient per key, sorted by the hash of the key. All additions have a fixed order. Within a rank,
 the gradients of a repeated key are added in their input order. The ranks are then added in the tree order of
@@ -61,7 +61,8 @@ class RowGradients:
     def decode(cls, spec: TableSpec, buffer: Buffer, buckets: range | None = None) -> RowGradients:
         """Decode the output of `buffers` without copying.
 
-        Raises ValueError if the data is malformed, or if a key is outside the hash ranges `buckets`.
+        Raises ValueError if the data is malformed, or if a key belongs to none of `buckets`. A bucket is a range of key
+        hashes.
         """
         data = np.frombuffer(buffer, np.uint8)
         count = rows_in(spec, len(data))
@@ -127,7 +128,7 @@ def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> RowGradients:
 
 
 def merged(spec: TableSpec, by_rank: Sequence[RowGradients | None]) -> RowGradients:
-    """Add the batches of all ranks. A key's sum skips the ranks that lack the key or whose batch is None."""
+    """Add the batches of all ranks. A rank is skipped for a key if its batch is None or lacks that key."""
     if len(by_rank) <= 1:
         return by_rank[0] if by_rank and by_rank[0] is not None else RowGradients.empty(spec)
     half = 1 << ((len(by_rank) - 1).bit_length() - 1)

@@ -187,8 +187,8 @@ def rule_of(
 ) -> RowUpdateRule:
     """Return the rule for the next update of a table that has been updated in `updates` earlier steps.
 
-    Gradients are divided by `divisor`. Older servers compute FTRL differently, and all replicas must get the same
-    result. `revised` is therefore false until all servers have been upgraded, which selects the older rule.
+    Gradients are divided by `divisor`. If `revised` is false, FTRL uses the formula of older servers. All replicas must
+    get the same result, so `revised` stays false until all servers have been upgraded.
     """
     rate = optimizer.learning_rate if learning_rate is None else float32(learning_rate)
     if isinstance(optimizer, Ftrl):
@@ -256,8 +256,8 @@ def updated(rule: RowUpdateRule, values: Flat, gradients: Flat) -> Flat:
 def pretrained(optimizer: RowOptimizer, weights: Flat) -> Flat:
     """Return the rows to store for pretrained weights.
 
-    FTRL computes the weights from its state, so its first update would discard them. For FTRL, the rows therefore
-    include a state that reproduces the weights.
+    FTRL computes the weights from its state, so its first update would discard the pretrained values. For FTRL, the
+    rows therefore include a state that reproduces the weights.
     """
     if not isinstance(optimizer, Ftrl):
         return weights

@@ -1,8 +1,8 @@
 """Encodes and decodes pages of an embedding table.
 
 A *page* holds the stored rows for a range of key hashes. Snapshots, checkpoints and readers transfer a table as a
-sequence of pages. A page can also hold blocks of the table's *admission filter*, which counts how often keys without a
-row have occurred.
+sequence of pages. A page can also hold blocks of the table's *admission filter*, which counts the occurrences of each
+key that has no row yet.
 
 The encoding is little-endian. The header `_HEAD` is followed by the hashes (u64), the steps (i64), the evicted hashes
 (u64), the values (f32) and the filter blocks (u8).
