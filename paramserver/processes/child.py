@@ -1,8 +1,8 @@
 """Starts, signals and reaps child processes. A child's standard output and error go to one log file.
 
-No child outlives this process. On a normal exit, an `atexit` handler kills and reaps them. Otherwise the kernel sends
-them SIGKILL, because each child sets PR_SET_PDEATHSIG. The kernel sends that signal when the parent *thread* ends, so
-start children on the main thread.
+No child outlives this process. If this process exits normally, an `atexit` handler kills and reaps the children.
+Otherwise the kernel sends them SIGKILL, because each child sets PR_SET_PDEATHSIG. The kernel sends that signal when the
+parent *thread* ends, so start children on the main thread.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LOG_TAIL_LINES = 8
 TERMINATE_TIMEOUT_S = 10.0
 
 # This script runs in the child before its command. It asks the kernel to kill the child when the parent exits. The
-# parent may have exited before that request, so the script then checks that it is still alive. The script also resets
+# parent may have exited before that request, so the script then checks that the parent is alive. The script also resets
 # all signal handlers, because the child would inherit ignored signals: a shell ignores SIGINT in background jobs, and
 # Python ignores SIGPIPE.
 _BECOME = """
