@@ -2,7 +2,7 @@
 
 These are pure functions of the member list, the cluster's `--token` and the number of groups. Nodes that start with the
 same arguments therefore agree without communicating, and nodes with other arguments get a different cluster id. The
-preferred leaders are spread evenly over the nodes, and so are their successors after a failure.
+preferred leaders are spread evenly over the nodes, and so are the replicas that take over when a leader fails.
 """
 
 from __future__ import annotations
@@ -44,9 +44,10 @@ def cluster_id(members: Mapping[NodeId, str], token: str, groups: int = 0) -> by
 
 
 def groups_for(members: int, servers: int) -> int:
-    """Return the smallest multiple of `members` that gives each of `servers` nodes a data group to lead.
+    """Return how many data groups a cluster of `members` nodes needs in order to grow to `servers` nodes.
 
-    For example, 5 members that should grow to 12 servers get 15 groups. The result never exceeds `GROUPS_MAX`.
+    Every node should lead a group, so this is `servers` rounded up to a multiple of `members`. For example, 5 members
+    that should grow to 12 servers get 15 groups. The result never exceeds `GROUPS_MAX`.
     """
     return min(-(-servers // members), GROUPS_MAX // members) * members
 
@@ -61,10 +62,12 @@ def layout(members: Mapping[NodeId, str], groups: int = 0) -> dict[GroupId, Conf
     """Return the initial voters of each group, with the preferred leader first.
 
     The metadata group (group 0) is placed on the first nodes. Each data group is placed on three consecutive nodes, and
-    group g prefers the g-th node, wrapping around. If `groups` is 0, there is one data group per node.
+    the preferred leader of group g is the g-th node, wrapping around. If `groups` is 0, there is one data group per
+    node.
 
-    The order of the followers rotates on each pass over the nodes, so that a failed node's groups get different
-    successors. With three nodes and six groups, group 1 is (1, 2, 3) and group 4 is (1, 3, 2).
+    If several groups prefer the same leader, their followers are listed in rotated orders. When that leader fails,
+    different nodes take over its groups. With three nodes and six groups, group 1 is (1, 2, 3) and group 4 is (1, 3,
+    2).
 
     An initial replica has the id of its node. Replicas that are added later must never get one of these ids.
     """

@@ -67,8 +67,8 @@ class RegisterNode:
 class CreateModel:
     """Create a model.
 
-    `rule` selects how the model's blocks are assigned to data groups. Commands in older logs do not name a rule. They
-    decode to the rule that the servers used when those logs were written.
+    `rule` selects how the model's blocks are assigned to data groups. A command in an older log may have no rule. It
+    then decodes to the rule that the servers used when that log was written.
     """
 
     spec: ModelSpec
@@ -77,7 +77,7 @@ class CreateModel:
 
 @dataclass(frozen=True, slots=True)
 class LoadModel:
-    """Create a new generation of the named model, which a client will fill from a checkpoint."""
+    """Create a new generation (incarnation) of the named model. A client then loads a checkpoint into it."""
 
     spec: ModelSpec
     loaded: CheckpointOrigin
@@ -124,7 +124,8 @@ class ClaimInitialization:
 @dataclass(frozen=True, slots=True)
 class ModelOpened:
     """Open the model for training. The leader proposes this after every data group has confirmed that it has all
-    initial values. `epoch` identifies the initialization lease under which the client sent those values.
+    initial values. A client needs the model's *initialization lease* to send those values, and `epoch` identifies the
+    lease that it held.
     """
 
     model: int
@@ -160,7 +161,7 @@ class ExpireLease:
 
 @dataclass(frozen=True, slots=True)
 class ChangeRate:
-    """Request a new learning rate from `step` on, or from a later step if training passes `step` first."""
+    """Request a new learning rate, starting at `step`. If training passes `step` first, the rate starts later."""
 
     model: int
     generation: int
@@ -253,7 +254,7 @@ class PublishVersion:
 
 @dataclass(frozen=True, slots=True)
 class RollBack:
-    """Make an earlier version the newest one, in a new epoch."""
+    """Make an earlier published version the newest one. Each rollback starts a new epoch of the version history."""
 
     model: int
     generation: int
@@ -265,7 +266,7 @@ class RollBack:
     """Roll back the combined model and all its parts. The leader sets this only when every node supports parts."""
     discard: bool = False
     """Parts are published before their combined model, so a part can have versions that the combined model never
-    published. If this is true, the command drops those versions instead of rolling back, and ignores `version`.
+    published. If `discard` is true, the command drops those versions instead of rolling back, and ignores `version`.
     """
 
 
@@ -273,8 +274,8 @@ class RollBack:
 class SetRoster:
     """Set the roster of a round of elastic training: the list of workers that contribute to the round.
 
-    `view` is the number of the model's `RankView` when the command was proposed. The command takes effect only if that
-    view is still current.
+    A `RankView` records which lease holds each rank of the model. `view` is the number of the `RankView` that was
+    current when the command was proposed. The command takes effect only if that view is still current.
 
     Replacing a roster takes two commands. The first has no `members`, and ends the old roster. The second sets the new
     roster, and its `before` lists the blocks that had already completed the round.

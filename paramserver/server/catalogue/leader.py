@@ -1,11 +1,11 @@
 """Handles client requests on the leader of the metadata group (group 0), which stores the cluster's metadata.
 
 For a typical request, the leader first commits a command in group 0. A background task, the *reconciler*, forwards the
-decision to the data groups, which store the models. The leader waits for that and then responds. Requests about models
-are delegated to `models/`.
+decision to the data groups, which store the models. The leader responds once those groups have applied the decision.
+Requests about models are delegated to `models/`.
 
-The reconciler, the replica moves and the lease timers run only while this node leads. `leading` starts them. `deposed`
-stops them and redirects all waiting clients to the new leader.
+The reconciler, the replica moves and the lease timers run only while this node leads. The method `leading` starts them.
+The method `deposed` stops them and redirects all waiting clients to the new leader.
 
 Invariants:
 - The leader responds only after the command is committed and all affected data groups have applied it.
@@ -184,8 +184,8 @@ class CatalogueLeader:
         Readers request their holds repeatedly, so a new leader learns of them.
         """
         self._cut: set[ModelId] = set()
-        """The published weights that the most recent backup needs. The number of holds is limited, and these weights
-        take priority.
+        """The published weights that the most recent backup needs. Only `HELD_MAX` holds per model take effect, and the
+        holds on these weights come first.
         """
         self.cutting = asyncio.Lock()
         """Blocks publishing while a backup records which published weights it needs."""
@@ -343,8 +343,8 @@ class CatalogueLeader:
             raise self._rank_taken(model, rank, refused.answer) from None
         self.renewed(LeaseKey(model, rank, answer.value))
         confirmed = await leadership.reconciler.everywhere(model, lambda group: group.view >= answer.view)
-        # Another rank may have been claimed in the meantime, which creates a newer view. Return the current view in any
-        # case. The data groups either have it or will receive it soon.
+        # If another rank was claimed in the meantime, the current view is newer than the one that this call waited for.
+        # Return the current view anyway, because the data groups either have it or will receive it soon.
         return RankClaim(
             lease_epoch=answer.value,
             view=self.describe(model=model).view,
@@ -363,9 +363,9 @@ class CatalogueLeader:
     ) -> RankView:
         """Renew a lease without writing to the log, and return the model's view.
 
-        This renews the pin or the initialization lease if `pin` or `initialization_epoch` is given, and otherwise the
-        rank's lease. A pin keeps one version of a model while it is saved. Renewing one pin renews all pins of the
-        session, because a backup has a pin on every model.
+        By default, this renews the rank's lease. With `initialization_epoch`, it renews the lease for sending initial
+        values. With `pin`, it renews a pin, which keeps one version of a model while that version is saved. Renewing
+        one pin renews all pins of the session, because a backup has a pin on every model.
         """
         self.require_leadership()
         self._authenticate(caller)
@@ -633,7 +633,7 @@ class CatalogueLeader:
                 log.info("the lease of %s of model %d ended, epoch %d", what, expire.model, expire.lease_epoch)
 
     async def _register_nodes(self) -> None:
-        """Register the members that this node knows and that the catalogue does not list yet."""
+        """Register each cluster member that is known to this node but missing from the catalogue."""
         for node in self._nodes().values():
             if node.node not in self._machine.nodes:
                 await self._quietly(RegisterNode(node))

@@ -7,7 +7,7 @@ Invariants:
 - A command with a session takes effect at most once.
 - Ids, view numbers and epochs only increase.
 - A model's spec never changes, except that `max_rows` can increase.
-- A model accepts no initial values once it is open.
+- A model is *opened* for training when it has all its initial values. After that, it accepts no more of them.
 - The machine is deterministic. It reads no clock, and a lease ends only through a command.
 
 `apply` runs on the apply thread. Any thread may read `models`, `nodes` and `session()`, because their values are
@@ -460,8 +460,8 @@ class CatalogueMachine:
         epochs = _with(model.view.lease_epochs, command.rank, taken.epoch)
         view = RankView(model.view.number + 1, model.view.first_step, epochs)
         if model.spec.mode is Mode.ROUNDS:
-            # When a model trains in rounds, a claim does not change the view. The view changes only when the rank is
-            # chosen to contribute to a round.
+            # The view lists the ranks that must contribute. When a model trains in rounds, a claim does not change the
+            # view. The view changes only when the rank is chosen to contribute to a round.
             view = model.view
         self._put(replace(model, leases=_with(model.leases, command.rank, taken), view=view))
         return CommandResult(ok=True, value=taken.epoch, view=view.number)

@@ -1,10 +1,10 @@
 """Forwards the decisions of the metadata group (group 0) to the data groups, which store the models.
 
 For each model and data group, the reconciler compares what group 0 has decided with what the data group has confirmed
-to this leader. Decisions include that the group's shard of the model exists, that it is open for training, and which
-worker holds each rank (the view). A task sends the missing commands one at a time, and retries each until it is
-confirmed (I3 state-in-its-own-log, M2 created-everywhere, S9 view-changes). A new leader starts with nothing confirmed
-and resends commands, which is safe because they are idempotent.
+to this leader. For example, group 0 decides to create the group's shard of the model, and later to open that shard for
+training. It also decides the *view*, which records the worker that holds each rank. A task sends the missing commands
+one at a time, and retries each until it is confirmed (I3 state-in-its-own-log, M2 created-everywhere, S9 view-changes).
+A new leader starts with nothing confirmed and resends commands, which is safe because they are idempotent.
 
 Only the leader of group 0 runs a reconciler, and every wait ends when the leadership ends.
 """
@@ -46,7 +46,7 @@ T = TypeVar("T")
 COMMANDS_MAX = 16
 """The maximum number of commands to data groups that are in flight."""
 URGENT_MAX = 16
-"""The number of additional commands in flight for models that a client is waiting for."""
+"""This many more commands may be in flight if a client is waiting for their models."""
 AT_ONCE_MAX = 20
 """The number of models to process before yielding to other work on the event loop, such as heartbeats."""
 BACK_OFF_MS = (20, 50, 100, 250, 500, 1000)
@@ -368,8 +368,8 @@ class ShardReconciler:
     async def _raise(self, command: HoldShard | PinShard, first: int) -> None:
         """Move a pin or learning rate change to a later step, because a group has passed the requested one.
 
-        The new step is ahead of the group by the number of steps that the request was late, plus one. For example, if
-        step 100 was requested and the group is at 103, the new step is 107.
+        If the request was n steps late, the new step is n + 1 steps ahead of the group. For example, if step 100 was
+        requested and the group is at 103, the new step is 107.
         """
         later = first + (first - command.step) + 1
         place = (command.model, command.generation, command.number, later)

@@ -6,7 +6,8 @@ metadata group's replicated state (A4 catalogue-deduplication).
 Invariants:
 - Session ids are never reused.
 - A sequence number that is older than the stored results is rejected, and never applied again.
-- At the limit of sessions, the least recently used session without a lease is evicted, and is unknown from then on.
+- When the table of sessions is full, opening another evicts the least recently used session that holds no lease. Later
+  commands in the evicted session are rejected.
 """
 
 from __future__ import annotations

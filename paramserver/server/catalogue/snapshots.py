@@ -126,8 +126,8 @@ def write(
 def read(chunks: Iterable[Payload]) -> CatalogueContents:
     """Parse a snapshot.
 
-    The checksums have already been verified, so unreadable data raises `UnknownFormat` and is not treated as
-    corruption.
+    The snapshot's checksums have already been verified, so data that cannot be parsed is not corrupt. It raises
+    `UnknownFormat`.
     """
     records = _records(chunks)
     first = next(records, None)

@@ -129,7 +129,7 @@ class RateStage(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class RateChange:
-    """A float32 `learning_rate` that applies from `step` on. `number` counts from 1 in each model and generation."""
+    """A float32 `learning_rate` that starts at `step`. Each generation of a model numbers its changes from 1."""
 
     number: int
     step: int
@@ -248,8 +248,8 @@ class ModelRecord:
     published: tuple[VersionRecord, ...] = ()
     """The versions that a PUBLISHED model keeps, oldest first."""
     rollbacks: int = 0
-    """The number of rollbacks. Weights can be published in parts, each of which is a separate model. The count of a
-    part then includes the rollbacks of the other parts.
+    """The number of rollbacks. Weights can be published in parts, each of which is a separate model. All parts roll
+    back together, so a rollback of one part increases this number in every part.
     """
     rounds: tuple[RoundRecord, ...] = ()
     """The latest rounds. A round whose roster was replaced has one entry per roster."""

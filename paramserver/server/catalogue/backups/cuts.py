@@ -1,7 +1,8 @@
 """Takes a cut: a consistent view of all models at one moment, while training continues (R4 pinned-step).
 
-A cut consists of one pin per trained model. Here, a *trained* model is any model that has its initial values and is not
-in published mode, even if it is idle. A pin makes the data groups keep one version of the model until it is saved.
+A *pin* makes the data groups (the Raft groups that store the weights) keep one version of a model until that version is
+saved. A cut pins every model that has its initial values, except models in published mode, which only distribute
+weights to readers. The code calls the models to pin *trained*, even if no worker is training them at the moment.
 
 The leader of the metadata group (group 0) takes a cut in four steps, which last a few round trips:
 
@@ -10,13 +11,13 @@ The leader of the metadata group (group 0) takes a cut in four steps, which last
 3. It waits until the data groups have the pins of all models that workers may be training right now.
 4. It resumes the groups, and each group reports whether it stayed paused throughout.
 
-If a group resumed early because its leader changed or its pause timed out, the cut fails and the client retries. The
-pins of idle models are placed after the pause, because there may be a thousand of them.
+If a group resumed early because its leader changed or its pause timed out, the cut fails and the client retries. There
+may be a thousand idle models, so the leader waits for their pins only after the pause.
 
 The cut respects causality. Suppose that a client reads version 5 of model A and then updates model B. A cut that
 contains this update also contains version 5 of A, or a later one.
 
-Each group has its own timeout for the pause, so a failure of group 0's leader cannot prolong it.
+Each group has its own timeout for the pause, so the pause ends even if group 0's leader fails.
 """
 
 from __future__ import annotations
@@ -163,7 +164,8 @@ def _may_advance(model: ModelRecord) -> bool:
     """Return whether the model may be training, in which case its pin must be placed during the pause.
 
     A synchronous model may be training if a worker holds one of its ranks. An asynchronous model is always treated as
-    training. Its pin names no version, so `_placed` could not detect that the pin was placed too late (Y4 one-moment).
+    training. Its pin names no version, so if the pin were placed after the pause, `_placed` would not notice that the
+    model had changed (Y4 one-moment).
     """
     return model.spec.mode.asynchronous or any(lease.held for lease in model.leases)
 

@@ -7,7 +7,7 @@ Invariants:
 - Each model has at most one pin, so pinning costs at most one extra copy of its weights and optimizer state.
 - The cluster has at most `PINS_MAX` pins. The exception is a backup, which pins all models at once (a *cut*).
 - A pin's step can only increase, and is final once all groups have the pin.
-- A pin ends when the client's session releases it, or when group 0's leader finds that it has expired.
+- A pin ends when the client that requested it releases it, or when group 0's leader finds that it has expired.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Tracks the leases of lock holders and waiters, on the leader of the metadata group (L2 holder-knows-first).
 
-A claim is a client's place in a lock's queue. Its lease runs from the last renewal on this leader, or from when this
-leader first saw the claim. Renewals are not written to the Raft log.
+A claim is a client's place in a lock's queue. Its lease starts when this leader first sees the claim, and restarts with
+each renewal. Renewals are not written to the Raft log.
 
 After a successful renewal, the holder assumes that it has the lock for another lease period. A deposed leader could not
-keep that promise, so the leader confirms its leadership with a quorum before each renewal. For the same reason, it
-rejects renewals once it has started to expire the claim.
+guarantee that, so the leader confirms its leadership with a quorum before each renewal. Nor can the leader guarantee it
+after proposing the end of the claim, so it rejects renewals from then on.
 """
 
 from __future__ import annotations

@@ -73,8 +73,8 @@ LockCommand: TypeAlias = EndClaim | RaiseLockToken | PassBarrier
 class Locks:
     """All locks and barriers.
 
-    `last_token` is 0 until the cluster first uses a lock or barrier. `barriers` starts with the least recently passed
-    one.
+    `last_token` is 0 until the cluster first uses a lock or barrier. `barriers` is ordered by when each barrier was
+    last passed, oldest first.
     """
 
     last_token: int = 0

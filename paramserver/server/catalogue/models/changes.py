@@ -3,8 +3,9 @@
 A pin makes the data groups keep one version of a model while it is saved. Both kinds of request take effect at the same
 step in all blocks, and return once all data groups have the change.
 
-A request is validated before it is proposed, so that the state machine rarely has to reject it. A retry of a committed
-request skips the check of its step, because training may have passed that step by then.
+A request is validated before it is proposed, so that the state machine rarely has to reject it. One check is that
+training has not passed the requested step. A retry of a committed request skips this check, because training may have
+advanced since the first attempt.
 """
 
 from __future__ import annotations
@@ -117,8 +118,8 @@ class ModelChanges:
     ) -> int:
         """Return the step at which a change or pin should first be attempted.
 
-        This is `from_step` if it is given. Otherwise it is `soon` steps after the earliest step that no data group has
-        passed.
+        If `from_step` is given, return it. Otherwise, find the earliest step that no data group has passed, and add
+        `soon` to it.
         """
         question = HoldShard(model=model.model, generation=model.generation, number=0, step=0, check_only=True)
         replies = await reconciler.ask_all(model, question)

@@ -1,7 +1,7 @@
 """Computes the memory that models need in each data group, and checks that a new model fits on every node.
 
-The figures are derived from the models' specs. An embedding table therefore counts at its maximum size, and a model
-counts even before its values arrive. The check uses the memory that the nodes report, and runs before the model is
+The figures are derived from the models' specs. They therefore assume that every embedding table is full, and include
+models whose values have not arrived yet. The check uses the memory that the nodes report, and runs before the model is
 proposed. It is not part of the replicated state machine.
 """
 

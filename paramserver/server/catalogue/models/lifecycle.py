@@ -1,6 +1,6 @@
 """Handles requests to create, load, initialize, open, publish and delete models, on the metadata group's leader.
 
-Creating, opening and deleting return only after all data groups of the model have applied the change (M2
+A request to create, open or delete a model returns only after all data groups of the model have applied the change (M2
 created-everywhere). A model is opened for training when it has all its initial values. Opening cannot be undone, so the
 leader commits it only after every group has confirmed that its values are complete.
 """
@@ -55,8 +55,8 @@ UNCHECKED_BYTES = 64 * 10**6
 """Any server can hold this many bytes, so the memory check is skipped while all models together are smaller."""
 SURVEY_MS = 30_000
 """The memory check needs a *survey*, in which all nodes report their memory. For models without tables, a survey is
-reused for this long. Each published version is stored as a new model, so it would otherwise need a survey of its own.
-That can be slow, because a dead node delays every survey.
+reused for this long. Without reuse, every published version would wait for its own survey, because each version is
+stored as a new model. A survey can be slow, because it waits for dead nodes.
 """
 
 
@@ -77,8 +77,8 @@ class MemoryAdmission:
         """Raise `Refusal` if the model would not fit in the memory of some node.
 
         When a checkpoint replaces a model of the same name, the old model stays in memory until the new one is open, so
-        both count. With `grows`, `spec` describes the existing model with higher row limits, so the model counts only
-        once.
+        the check includes both. With `grows`, `spec` describes the existing model with higher row limits, so the check
+        includes that model only once.
         """
         new, machine = footprint(spec, shards), self._machine
 
@@ -272,7 +272,7 @@ class Lifecycle:
         await reconciler.until_gone(model)
 
     async def _grow_existing(self, caller: SessionProof, spec: ModelSpec) -> ModelSpec:
-        """Raise the row limits of an existing model, if it is open and differs from `spec` only in those limits.
+        """Increase the row limits of an existing model, if it is open and differs from `spec` only in those limits.
 
         Returns that model's updated spec, or `spec` if there is no such model. Limits are never lowered.
         """
@@ -303,8 +303,8 @@ class Lifecycle:
     def _rule(self, spec: ModelSpec, *, stripes: bool) -> ShardingRule:
         """Choose between striped shards, which assign blocks to groups round-robin, and contiguous shards.
 
-        Stripes help only if gradients arrive during a backward pass. They do not affect results. If some node is too
-        old to support stripes, the model therefore gets contiguous shards instead of being rejected.
+        Stripes are faster only if workers send gradients while the backward pass is still running. They do not affect
+        results, so a model is not rejected if some node is too old to support them. It gets contiguous shards instead.
         """
         in_steps = spec.mode not in (Mode.ROUNDS, Mode.PUBLISHED)
         return (
@@ -316,7 +316,8 @@ class Lifecycle:
     def _check_all_nodes_know(self, spec: ModelSpec) -> None:
         """Raise `Refusal` if some node may lack a feature that the model needs.
 
-        During a rolling upgrade, an older server could not decode the command, and its state would diverge.
+        This can happen during a rolling upgrade. If the command were committed, an older server would fail to decode
+        it, and that server's state would diverge.
         """
         for name in needed(spec):
             if lacking := nodes_without(name, self._leader.lacking):
@@ -436,8 +437,8 @@ class Lifecycle:
     def _check_initialization_lease(model: ModelRecord, caller: SessionProof, epoch: int) -> None:
         """Raise `Refusal` if the caller does not hold the initialization lease in `epoch`.
 
-        The state machine checks this too, but its error message does not distinguish a wrong epoch from an expired
-        lease. That message is part of the replicated state, so it cannot be changed.
+        The state machine checks this too, but this method gives a clearer error: it distinguishes a wrong epoch from an
+        expired lease. The state machine's message is part of the replicated state, so it cannot be changed.
         """
         lease = model.initialization
         if epoch != lease.epoch:

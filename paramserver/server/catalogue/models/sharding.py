@@ -3,7 +3,7 @@
 The shards cover every block exactly once and are ordered by their first block. Each group gets at most one shard.
 
 The result depends only on the metadata group's log and uses only integers, so every replica computes the same shards.
-Each command names its `ShardingRule`, so replaying an old log gives the original shards.
+The command that creates a model records its `ShardingRule`, so replaying an old log gives the original shards.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _of_blocks(
 
 
 def loads(groups: Iterable[GroupId], models: Iterable[ModelRecord]) -> dict[GroupId, int]:
-    """Return the bytes of weights in each group, which is also the amount that a step pushes, logs and pulls."""
+    """Return the bytes of weights in each group. Each step pushes, logs and pulls that many bytes."""
     held = dict.fromkeys(groups, 0)
     for model in models:
         add(held, model)

@@ -1,15 +1,15 @@
 """Applies the commands that create, load and delete models (M1 ids-never-reused, M2 created-everywhere).
 
-A checkpoint is loaded into a new model with its own id, which cannot be found by name until all its values have
-arrived. The command that opens the new model also deletes the old model of that name, so a name always refers to one
-complete model. The metadata group's state machine calls these pure functions.
+A checkpoint is loaded into a new model with its own id. That model cannot be found by name until all its values have
+arrived and it is *opened* for training. The command that opens the new model also deletes the old model of that name,
+so a name always refers to one complete model. The metadata group's state machine calls these pure functions.
 
 Invariants:
 
 - Ids only increase, and are never reused.
 - Each name has at most one visible model, and at most one model that is being loaded.
 - While a model is being loaded, no other model is created under its name.
-- A model's generation increases with each load under its name. It starts again at 1 after a deletion.
+- Each load under a name increases the model's *generation* number. The number starts again at 1 after a deletion.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ def being_loaded(models: Iterable[ModelRecord], name: str) -> ModelRecord | None
 def known_as(models: Iterable[ModelRecord], name: str) -> str:
     """Return the stored name that equals `name` after Unicode normalization, or else the normalized name.
 
-    The state machine must not call this function, because it has to compare names exactly, as older servers do. A
-    cluster may therefore hold names that are not normalized.
+    The state machine has to compare names exactly, as older servers do, so it must not call this function. A cluster
+    may therefore hold names that are not normalized.
     """
     if name.isascii():
         return name

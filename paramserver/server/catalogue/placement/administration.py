@@ -2,7 +2,7 @@
 
 Each request starts with a survey, which queries the status of all nodes. A plan is made from the survey, and a dry run
 stops there. Otherwise, the plan is committed as one command in the caller's session. Sessions deduplicate commands, so
-a retry starts nothing twice. Leadership transfers come last.
+a retry starts nothing twice. If the plan includes leadership transfers, they run after that commit.
 
 The plan's replica moves continue in the background (`replica_moves.py`), whether or not the caller waits.
 """
@@ -153,8 +153,8 @@ class Administration:
     async def carry_out(self, plan: PlacementPlan, commit: Callable[[Reshape], Awaitable[CommandResult]]) -> list[int]:
         """Record the plan and transfer leaderships. Return the numbers of the moves that now run in the background."""
         moves: list[int] = []
-        # Delete former members and change voters first. Once `plan.reshape` is committed, a retry of the request skips
-        # planning and would not repeat these steps.
+        # First delete the replicas that have left their groups, and change the voters. Once `plan.reshape` is
+        # committed, a retry of the request skips planning and would not repeat these steps.
         await asyncio.gather(*map(self._delete, plan.strays))
         for regroup in plan.regroups:
             await self._regroup(regroup)
@@ -176,7 +176,7 @@ class Administration:
     def _with_enough_streams(self, plan: PlacementPlan, survey: Survey) -> PlacementPlan:
         """Return the plan, or raise `Refusal` if some model's ranks could not all open their streams afterwards.
 
-        Only nodes that are up count, so a dead node can always be drained.
+        The check ignores nodes that are down, so it never prevents draining a dead node.
         """
         now = {group: observed.voter_nodes() for group, observed in survey.groups.items()}
         for model in self._machine.models.values():

@@ -10,9 +10,9 @@ reduce:
 5. bytes in excess of a node's memory,
 6. the imbalance of bytes, and then the imbalance of leaders.
 
-Each round improves one goal without harming an earlier one. A rebalance therefore terminates, and can be resumed
-without a stored plan. When a replica moves off a node, the freed memory is not used until the next round. The changes
-of one round are therefore safe in any order.
+Each round improves one goal without harming a goal of higher priority. A rebalance therefore terminates, and can be
+resumed without a stored plan. When a replica moves off a node, the freed memory is not used until the next round. The
+changes of one round are therefore safe in any order.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ Layout: TypeAlias = Mapping[GroupId, Voters]
 class NodeCapacity:
     """A node as the balancer sees it.
 
-    `room` is the number of bytes of state that it can hold. `leaving` means that it must end up empty. `leads` means
-    that it may lead groups.
+    `room` is how many bytes of state the node can hold. `leaving` means that all its replicas must move elsewhere.
+    `leads` means that the node may lead groups.
     """
 
     zone: str = ""
@@ -171,7 +171,7 @@ class Balance:
     def _drain(self, group: GroupId) -> tuple[NodeId, NodeId] | None:
         voters = self._layout[group]
         leaving = [node for node in voters if self._hosts[node].leaving]
-        # Move dead voters first, because they leave the group one failure closer to losing its quorum.
+        # Move dead voters first, because each of them brings the group one failure closer to losing its quorum.
         for sources in ([node for node in leaving if not self._hosts[node].up], leaving):
             best = self.best_move(group, sources) if sources else None
             if best is not None and (best[0] <= self.crowding(voters) or not self.can_spread(len(voters))):

@@ -1,7 +1,7 @@
 """Defines the observed state of nodes and groups, and the interface for querying and changing them.
 
-Every plan and every step of a replica move starts from a fresh observation, which may still be out of date. Each
-membership change therefore names the configuration that was observed, and the group rejects the change if its
+Every plan and every step of a replica move starts from a fresh observation, but the group may change right after it.
+Each membership change therefore names the configuration that was observed, and the group rejects the change if its
 configuration differs.
 """
 
@@ -79,8 +79,9 @@ class ObservedGroup:
 class Survey:
     """The state of the cluster as its nodes just reported it.
 
-    `up` lists the nodes that responded. `silent` lists the groups for which no replica responded. `directories` gives
-    the version of each node's copy of the cluster directory, which lists the nodes, group members and access tokens.
+    `up` lists the nodes that responded. `silent` lists the groups for which no replica responded. The *cluster
+    directory* lists the nodes, group members and access tokens. `directories` gives the version of each node's copy of
+    it.
     """
 
     up: frozenset[NodeId]

@@ -346,7 +346,7 @@ def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] =
 
 
 def layout_of(placement: Placement, survey: Survey, cancelled: Collection[GroupId] = ()) -> Layout:
-    """Return each group's voters after the recorded moves, ignoring the moves of the groups in `cancelled`."""
+    """Predict each group's voters once the recorded moves finish. Moves of the groups in `cancelled` are ignored."""
     layout = {group: observed.voter_nodes() for group, observed in all_groups(survey)}
     for one in placement.moves.values():
         voters = layout[one.group]
@@ -436,7 +436,7 @@ def one_at_a_time(placement: Placement, group: GroupId) -> None:
 
 def nothing_arrives(placement: Placement, number: NodeId) -> None:
     """Raise `Refusal` if a replica is being moved to this node. A drain moves only the replicas that the node has now,
-    so the arriving replica would be left behind.
+    so a drain that started now would leave the arriving replica behind.
     """
     for move in placement.moves.values():
         if move.to_node == number and not move.cancelled:
@@ -495,8 +495,9 @@ def _unchanged(survey: Survey) -> tuple[str, ...]:
 
 
 def _replaced_already(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
-    """Return the plan for replacing a node's data directory when the new directory is already registered. An earlier
-    request has then recorded any necessary moves, so the plan only reports on them.
+    """Handle a request to replace a node's data directory with one that is already registered.
+
+    An earlier request has recorded any necessary moves, so the returned plan only reports on those moves.
     """
     moving = [one.group for one in placement.moves.values() if one.from_node == one.to_node == number]
     if moving:

@@ -135,7 +135,7 @@ def _check_nodes(
 
 
 def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout, request: Rebalance) -> list[str]:
-    """Check the layout after the last round, and return warnings. Raises `Refusal` if the layout misses a goal."""
+    """Check the final layout, and return warnings. Raises `Refusal` if nodes, memory or zones are insufficient."""
     balance = Balance(hosts, final, survey.reserved)
     targets = balance.targets
     for group, voters in sorted(final.items()):

@@ -4,14 +4,15 @@ The metadata group (group 0) stores these records, which describe where replicas
 members are decided only by its own log. The records hold each group's last known members, so that a node without a
 replica can find the group.
 
-Nodes, members and access tokens together form the cluster's *directory*, which group 0's leader sends to every node. It
-is unrelated to a node's data directory on disk.
+Nodes, members and access tokens together form the *cluster directory*, which group 0's leader sends to every node. A
+*data directory* is something else: the place on disk where a node stores its state.
 
 Invariants:
 - A replica id is assigned only once, and is higher than every id in the group's log.
 - A data directory that was removed or replaced never rejoins the cluster.
 - Each group has at most one move at a time, and a move's stage only advances.
-- The version number `directory` increases with every change of nodes, members or tokens.
+- `Placement.directory` is the version of the cluster directory. It increases with every change of nodes, members or
+  tokens.
 
 All values are immutable, and the functions are deterministic.
 """
@@ -31,12 +32,12 @@ from paramserver.server.catalogue.state import AccessToken, NodeRecord, NodeStat
 from paramserver.wire.messages import ProtoName
 
 FIRST_REPLICA: ReplicaId = 1 << 16
-"""The first id for replicas that are added later. Initial replicas use their node's number, which is lower."""
+"""The first id for replicas that are added later. An initial replica has its node's number, which is lower."""
 NODES_MAX = 1024
 MOVES_MAX = 1024
 LEFTOVERS_MAX = 4096
 """The maximum number of removed replicas that await deletion. At the limit, the oldest `Leftover` record is dropped.
-That is safe, because the replica's group has already told it that it was removed.
+That is safe, because the replica has already learned of its removal from its group.
 """
 WHY_CHARACTERS_MAX = 200
 ADDRESS_CHARACTERS_MAX = 255

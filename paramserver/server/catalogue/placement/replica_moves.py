@@ -7,9 +7,9 @@ Only the leader of group 0 runs this code. A move has four steps:
 3. Once it has caught up, promote it and remove the old voter in one joint configuration change.
 4. Delete the old replica.
 
-The next step is always derived from the group's current configuration, so a new leader continues where the previous one
-stopped. A replica is deleted only after a configuration without it has been committed. Every change names the
-configuration that it is based on, so a stale leader cannot change anything.
+The next step is always derived from the group's current configuration, so a new leader of group 0 continues where the
+previous one stopped. A replica is deleted only after a configuration without it has been committed. Every change names
+the configuration that it is based on, so a stale leader cannot change anything.
 
 `Mover` also sends the directory, which lists the nodes, group members and access tokens, to every node.
 """
@@ -75,7 +75,7 @@ class Mover:
     # --- methods for the leader
 
     def poke(self) -> None:
-        """Start a task for each piece of recorded work that has none yet."""
+        """Start a task for each pending move, deletion, notification or node removal, unless one is running."""
         if self._ended:
             return
         placement = self._placement()

@@ -1,11 +1,12 @@
 """Applies the commands that publish and roll back weights (P1 whole-versions, P2 never-backwards, P3 one-publisher).
 
 A published model has no weights of its own, only a list of versions. The bytes of each version are stored in a separate
-model, `NAME@VERSION`, which is uploaded like a checkpoint. The command that opens that model also makes it the newest
-version. A version is stored in full, as a delta from the previous version, or both.
+model, `NAME@VERSION`, which is uploaded like a checkpoint. When the upload is complete, one command *opens* that model
+(makes it readable) and makes it the newest version. A version is stored in full, as a delta from the previous version,
+or both.
 
 Several processes can publish one model in *parts*. Each part is a published model of its own. The *combined model*
-(`whole` in the code) lists the parts, and its versions are the ones that readers see.
+(`whole` in the code) lists the parts. Readers see only the versions of the combined model.
 
 Invariants:
 - Versions are ordered by (epoch, version). Only a rollback or a new tensor layout increases the epoch.
@@ -39,9 +40,10 @@ def publish(
 ) -> tuple[VersionRecord, ...] | CommandResult:
     """Return the model's versions after the command, or an error.
 
-    The caller must then open `weights` (or `delta`, if there are no weights), and reject the command if that fails.
-    Opening the other uploads cannot fail. `relatives` holds the combined model and its parts by name, if the command
-    involves parts.
+    `weights`, `delta` and `later_whole` are the models that hold the command's uploads. The caller must open them
+    afterwards, starting with `weights`, or with `delta` if there are no weights. If that first upload cannot be opened,
+    the caller must reject the command. Opening the others cannot fail. `relatives` holds the combined model and its
+    parts by name, if the command involves parts.
     """
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced
@@ -103,8 +105,8 @@ def _kept(
     4. Up to `command.keep_deltas` consecutive deltas that lead to the newest version.
 
     A version is kept together with everything that it is based on. For example, if version 3 is stored in full and
-    versions 4 and 5 are deltas, keeping version 5 keeps all three. The predecessor of a kept delta stays in the list,
-    even if its weights are dropped.
+    versions 4 and 5 are deltas, keeping version 5 keeps all three. If a delta is kept, the record of the version before
+    it stays in the list, even if that version's weights are dropped.
 
     If this model is a part, `whole` contains the versions of the combined model. They are treated like versions that
     are being pulled, and the newest of them is always kept.
@@ -197,8 +199,8 @@ def roll_back_together(
         published = one.published
         if published and published[-1].version > command.version:
             there = available(published)
-            # An earlier run may have used more parts. Its extra parts are left over and have no publisher, so they are
-            # allowed to lack the version.
+            # An earlier run may have used more parts. The extra parts are left over and have no publisher, so the
+            # rollback succeeds even if they lack the version.
             if command.version not in there and (one.leases[0].held or whole_name(one.spec.name) == one.spec.name):
                 return refusal(Reason.GONE, f"version {command.version} of {one.spec.name!r} is not kept")
             published = _up_to(published, command.version)
@@ -213,7 +215,8 @@ def discard_parts(
     """Drop the versions of parts that are newer than the combined model, and return the parts (P1 whole-versions).
 
     Readers see only the versions of the combined model, so they are not affected. A request from a dead publisher could
-    still arrive and add a version to a part afterwards. To prevent that, the leases of all parts except `model` end.
+    still arrive and add a version to a part afterwards. To prevent that, this function ends the publisher's lease on
+    every part except `model`.
     """
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced

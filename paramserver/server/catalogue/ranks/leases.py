@@ -19,8 +19,8 @@ from paramserver.server.catalogue.state import ModelId, ModelRecord, PinStage
 
 PIN_LIFE_MS = 30 * 60_000
 """The maximum lifetime of a pin, even if it is renewed. The limit exists because the pinned version takes memory on
-every replica. Whenever a pin ends, the lifetime of the other pins restarts. A long backup therefore keeps its pins as
-long as it makes progress.
+every replica. Whenever a pin ends, the lifetime of the other pins restarts. A backup pins many models, so it keeps its
+remaining pins as long as it releases one from time to time.
 """
 
 

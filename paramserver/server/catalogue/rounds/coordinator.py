@@ -3,7 +3,7 @@
 In a round, each member (worker) trains locally and then contributes one update. Members call `ready` to report that
 they are ready for a round. A background task then proposes the round's roster, which is the list of members that
 contribute. A member's call returns as soon as the round has a roster, whether or not the member is on it. If the call
-times out first, it returns the members that the round is waiting for.
+times out first, its response lists the members that are not ready yet.
 
 If a member is lost during a round, the task asks the data groups whether the round has already finished. If it has not,
 the task replaces the roster.
@@ -42,8 +42,9 @@ ROUNDS_LISTED = 100
 class ReadyResult:
     """The response to a member's report that it is ready.
 
-    `standing` tells which members the next roster is still waiting for. If the member was late, `begin_with` is the
-    version of the weights from which it should resume training, or 0 for any newer version.
+    `standing` tells which members the next roster is still waiting for. A member is late if the latest roster was made
+    without it. For such a member, `begin_with` is the version of the weights from which to resume training, or 0 if any
+    newer version will do.
     """
 
     model: ModelRecord
@@ -165,8 +166,8 @@ class RoundCoordinator:
     async def _make_again(self, model: ModelRecord, roster: SetRoster) -> None:
         """Replace the roster of the current round.
 
-        First, tell the data groups that the old roster has ended. Their responses show exactly which blocks of the
-        model were updated under the old roster (E7 listed-rounds).
+        First, tell the data groups that the old roster has ended. Their responses show exactly which blocks (slices) of
+        the model were updated under the old roster (E7 listed-rounds).
         """
         if not stands_still(model):
             await self._leader.commit(replace(roster, members=()))

@@ -1,13 +1,13 @@
 """Decides when a round of elastic training gets its roster, and who is on it (E2 roster-first, E4 lost-members).
 
 A roster lists the members (workers) that contribute to a round. Each member reports to the metadata group's leader that
-it is ready, and states the weight of its update. This module tracks those reports. They are not written to the Raft
-log, because members repeat them until the round has a roster. The module only returns commands to propose, and the
-state machine validates them.
+it is ready, and states how much its update counts in the round's weighted sum. This module tracks those reports. They
+are not written to the Raft log, because members repeat them until the round has a roster. The module only returns
+commands to propose, and the state machine validates them.
 
-A roster is due when at least `min_workers` members are ready, and either no other member is expected or the grace
-period has passed. For example, take four members, `min_workers=2` and a grace period of 5 s. The roster is made when
-the fourth member is ready, or at the latest 5 s after the second member was ready.
+Once `min_workers` members are ready, a *grace period* begins. The roster is due when that period ends, or earlier if
+all expected members are ready. For example, take four members, `min_workers=2` and a grace period of 5 s. The roster is
+made when the fourth member is ready, or at the latest 5 s after the second member was ready.
 
 A member reports ready only after it has seen the previous round finish. When round n gets its roster, every block of
 the model has therefore completed round n - 1 (E3 ready-has-seen).
@@ -80,7 +80,7 @@ class RoundReadiness:
         """The last round that is known to have ended."""
 
     def ready(self, model: ModelRecord, round_: int, member: Member, now_ms: int) -> None:
-        # No member was reporting until now, so restart the measurement of silence for all of them.
+        # If no member has been waiting for the round to finish, restart the timer that detects silent members.
         if not self._waiting(model, now_ms):
             self._view[model.model] = model.view.number, now_ms
         self._offers.setdefault(model.model, {})[member.rank] = ReadyNotice(round_, member, now_ms)
@@ -149,8 +149,8 @@ class RoundReadiness:
         """Return the version of the weights from which a late member should train, to be in time for a later round.
 
         A member is late if the latest roster was made without it. Normally it should train from the version that the
-        latest round produces. If that round began more than the grace period ago, the member would be late again, so it
-        gets the following version.
+        latest round produces. However, if that round began more than the grace period ago, a member that used this
+        version would be late again. The member is then told to wait for the version after it.
 
         A return value of 0 tells the member to start from any newer version. This happens if the other members cannot
         continue without the late member. It also happens if the latest round is taking longer than the previous round
@@ -219,7 +219,7 @@ class RoundReadiness:
         staying = {rank: offer.member for rank, offer in waiting.items() if on.get(rank) == offer.member.lease_epoch}
         if len(staying) == len(on) and not stands_still(model):
             return None
-        # Too few members of the old roster remain, so include the members that were late for this round.
+        # If too few members of the old roster remain, include the members that were late for this round.
         if len(staying) < model.spec.min_workers:
             staying = {rank: offer.member for rank, offer in waiting.items()}
         if len(staying) < model.spec.min_workers:

@@ -1,11 +1,11 @@
 """Applies the command that sets the roster of a round of elastic training (E2 roster-first).
 
-A roster lists the members (workers) that contribute to one round. It is stored as the model's next view, which is the
-record of which lease holds each rank. The command is rejected if the view has changed since it was proposed, if a
-member has lost its lease, or if the command skips a round.
+A roster lists the members (workers) that contribute to one round. A model's *view* records which lease holds each rank,
+and each roster is stored as a new view. The command is rejected if the view has changed since the command was proposed,
+if a member has lost its lease, or if the command skips a round.
 
 The roster of the latest round can be replaced in two steps. The first command ends the roster, so that no further block
-is updated under it. The second sets a new roster for the remaining blocks (E7 listed-rounds).
+(slice of the model) is updated under it. The second sets a new roster for the remaining blocks (E7 listed-rounds).
 
 The metadata group's state machine calls these pure functions.
 """
