@@ -1,4 +1,4 @@
-"""Adds the data that the monitoring page needs to this node's status.
+"""Extends this node's status with the data for the monitoring page.
 
 The size of the response is limited, regardless of how many models exist.
 """
@@ -78,8 +78,8 @@ class Contribution:
         counts = {model: local.steps for model, local in self._models().items()}
         replayed, self._replaying = self._replaying, set(self._groups_replaying())
         # After a restart, a replica replays its log, which raises its step counts. These increases must not count as
-        # new steps. A group without a leader can appear to be replaying indefinitely, so exclude only the models of the
-        # replaying groups.
+        # new steps. Ignore them only for the models of the replaying groups. Suspending all sampling could last
+        # indefinitely, because a group without a leader can appear to be replaying forever.
         groups = replayed | self._replaying
         stale = {shard.info.create.model for group in groups - {0} for shard in self._shards_of(group)}
         if 0 in groups:

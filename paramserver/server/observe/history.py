@@ -36,8 +36,8 @@ class Track:
             return
         if count < last:  # The model was rolled back, or the replica is being rebuilt.
             self._points.clear()
-        # Several steps finished after a pause. Add a point at the end of the pause, so that these steps are not spread
-        # over the pause and do not look slow.
+        # Several steps finished after a pause. Add a point at the end of the pause. Otherwise `rates` would spread
+        # these steps over the pause, and they would look slow.
         elif count > last + 1 and last_s < previous_s:
             self._points.append((previous_s, last))
         self._points.append((now_s, count))
@@ -51,10 +51,10 @@ class Track:
     def rates(self, now_s: float) -> list[float]:
         """Return the steps per second in each interval, oldest first, with NaN where the rate is unknown.
 
-        A slow step is spread over its duration, so the rate is unknown while such a step may be in progress. For
-        example, steps that finish at 0 s and 20 s give a rate of 0.05 between those times. After 20 s, the rate is NaN
-        until the next step finishes. If no step finishes within twice the last step's duration (here, by 60 s), the
-        rate becomes 0.
+        A step that spans several intervals counts proportionally in each of them. The rate is therefore unknown until
+        that step finishes. For example, steps that finish at 0 s and 20 s give a rate of 0.05 between those times.
+        After 20 s, the rate is NaN until the next step finishes. If no step finishes within twice the last step's
+        duration (here, by 60 s), the rate becomes 0.
         """
         points = list(self._points)
         last_s, last = points[-1]

@@ -15,7 +15,7 @@ from paramserver.consensus.core.dataclass import dataclass
 WINDOW_S = 10
 """Rates cover this many seconds before the latest sample. One sample is taken per second."""
 MODELS_MAX = 256
-"""Only this many of the most recently served models keep their counters."""
+"""The most models that have counters. Beyond that, the least recently served model loses its counters."""
 
 
 @dataclass(slots=True)

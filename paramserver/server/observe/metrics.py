@@ -46,8 +46,8 @@ class Metrics:
 
     Args:
         status: Returns this node's status.
-        counters: Returns the counters, which a brief status omits.
-        gauges: Returns the gauges, which a brief status omits.
+        counters: Returns the counters. A scrape requests a brief status, which omits them.
+        gauges: Returns the gauges, which a brief status also omits.
         shards: Returns the model shards that this node hosts.
         leaderships: How often this node has become each group's leader.
         catalogue: Returns the models in this node's replica of the metadata group (group 0).

@@ -32,8 +32,8 @@ def summaries(statuses: Sequence[pb.NodeStatus]) -> list[Summary]:
     tables = totals(state for status in statuses for state in status.groups)
     for one in models:
         one["tables"] = [asdict(table) for table in tables if table.model == one["model"]]
-    # Servers of an earlier release report no mode, and list each part of published weights as a model. Hide those
-    # parts.
+    # Servers of an earlier release report no mode. If weights are published in several parts, these servers also list
+    # each part as a model. Hide those parts.
     models = [one for one in models if one["mode"] or whole_name(one["name"]) == one["name"]]
     return sorted(_with_runs(models, uses), key=lambda one: (not one["active"], not one["rates"], -one["model"]))[
         :MODELS_MAX

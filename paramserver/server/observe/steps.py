@@ -17,7 +17,7 @@ from paramserver.server.shard.spectator import StepObserver
 from paramserver.v1 import paramserver_pb2 as pb
 
 MODELS_MAX = 256
-"""Only this many of the most recently active models keep per-rank statistics."""
+"""The most models that have per-rank statistics. Beyond that, the least recently active model is dropped."""
 RANKS_MAX = 64
 """All ranks from this number upwards share one entry in the straggler statistics."""
 COMMIT_STEPS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
