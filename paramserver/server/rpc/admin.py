@@ -1,6 +1,6 @@
 """The `Admin` service, which reports this node's status and routes administrative calls to their handlers.
 
-The status is built on the event loop from values that the replicas have already published. It lists at most BLOCKS_MAX
+The status is built on the event loop from values that the replicas have already computed. It lists at most BLOCKS_MAX
 blocks (slices of models), so that a status request cannot delay votes and heartbeats.
 """
 

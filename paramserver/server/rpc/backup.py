@@ -4,7 +4,7 @@ A backup copies weights through the ordinary client calls. These two calls cover
 a list of the models at one consistent moment, and the training history of a restored model.
 
 A backup contains no token secrets, because servers store only their digests. Tokens are restored only into a cluster
-that has no other tokens, and only if they include a non-expiring admin token.
+that has no other tokens, and only if the backup includes a non-expiring admin token.
 """
 
 from __future__ import annotations

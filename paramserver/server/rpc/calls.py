@@ -170,8 +170,8 @@ class MethodHandlers:
         """Handle a gRPC error in a handler. Return only if the error was not caused by a disconnection or an abort."""
         if not isinstance(error, grpc.aio.InternalError):
             raise error  # This server aborted the call, or it is stopping.
-        # A write failed, usually because the client cancelled, crashed or reached its deadline. In that case, gRPC
-        # cancels this task during the sleep. If the sleep completes, the client is still connected.
+        # A write failed, usually because the client cancelled, crashed or reached its deadline. If the client is gone,
+        # gRPC cancels this task during the sleep below. If the sleep completes, the client is still connected.
         self._counters.add("calls_broken_off")
         await asyncio.sleep(GONE_MS / 1000)
 
@@ -193,7 +193,8 @@ async def abort(context: Context, refusal: Refusal) -> None:
     try:
         await context.abort(status_code(refusal), refusal.message, ((ERROR_METADATA_KEY, refusal.detail()),))
     except grpc.aio.InternalError:
-        # The client has disconnected. gRPC would log this exception as a failure of the handler.
+        # The client has disconnected. gRPC would log an `InternalError` as a failure of the handler, so report a
+        # cancellation instead.
         raise asyncio.CancelledError from None
 
 

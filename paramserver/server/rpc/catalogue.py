@@ -45,8 +45,8 @@ SPEC_BYTES_LARGE = 32 << 10
 would delay votes and heartbeats on the event loop.
 """
 WITHIN = ("publish", "roll_back")
-"""Most requests have the model's id as a field of their own. In the others, the id is in a nested message, which is
-stored in one of these fields.
+"""Most requests have a top-level `model` field with the model's id. The others have the id in a nested message, under
+one of these field names.
 """
 LISTED_MAX = 100
 """The most models in one `ListModels` response."""
@@ -138,7 +138,7 @@ class CatalogueService:
 
         Without the admin role, a caller may delete only a model that has no values yet:
         - a model that the caller is still loading,
-        - a model whose initialization lease the caller holds, or
+        - a model for which the caller holds the right to send initial values (the initialization lease), or
         - a published model without versions.
         """
         caller = CALLER.get()
@@ -158,8 +158,8 @@ class CatalogueService:
         """Describe the cluster from this node's local knowledge. Any node can serve this call."""
         registered = {**self._members(), **self._groups.nodes}
         # This node has two lists of nodes: one in its own replica of group 0, and one that group 0's leader sent (the
-        # directory). After a restart, the replica's list is older until the replica has replayed its log. Use that list
-        # only if it is at least as new as the directory.
+        # directory). After a restart, the replica's list is older until the replica has replayed its log. Use the
+        # replica's list only if it is at least as new as the directory.
         if self._machine is not None and self._machine.placement.directory >= self._groups.directory:
             registered.update(self._machine.nodes)
         nodes = [
@@ -199,8 +199,8 @@ class CatalogueService:
     def _check_streams(self, spec: ModelSpec) -> None:
         """Reject a new model whose ranks need more push streams than the servers allow.
 
-        An existing model is exempt, so that it can still be opened and read. Its ranks are checked when they are
-        claimed.
+        An existing model is exempt, so that it can still be opened and read. For such a model, the stream limit is
+        checked when a worker claims a rank.
         """
         self._leader.require_leadership()
         if self._machine is not None and self._machine.named(self._machine.known_as(spec.name)) is None:

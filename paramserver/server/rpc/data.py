@@ -4,9 +4,9 @@ Both are transferred in blocks, the fixed-size slices of a model. A push stream 
 any replica can serve a pull. If the client supports it, blocks are sent over a separate TCP connection called a lane
 (`lanes.py`, `pull_lanes.py`). All handlers run on the event loop.
 
-A push stream over gRPC has two loops. The reading loop validates a frame, offers it to the leader, and waits until the
-leader admits it. A rank that is ahead of the others therefore gets back-pressure instead of an error
-(S5 one-block-order). The writing loop sends replies as they become available.
+A push stream over gRPC has two loops. The reading loop validates a frame, passes it to the leader, and waits until the
+leader has room for it. A rank that is ahead of the others therefore gets back-pressure instead of an error (S5
+one-block-order). The writing loop sends replies as they become available.
 
 At most `streams_max` streams are open. The memory for unsent replies is limited (`outbox.py`, `read_budget.py`), and a
 stream whose client stops reading is terminated. A stream ends either with a `Refusal`, or after the reply to the
@@ -249,8 +249,8 @@ class DataService:
         """Raise `Refusal` if the caller's token is restricted to other models.
 
         If this node does not host the group, the check is left to the node that does. If the local replica does not
-        know the model, the token cannot be checked. The method then raises a retryable error, whose reason is given by
-        the argument `unknown`.
+        know the model, the token cannot be checked. The method then raises a retryable error, with `unknown` as its
+        reason.
         """
         hosted = self._groups.hosted.get(group)
         if hosted is not None and group and limited():
@@ -399,8 +399,8 @@ class DataService:
             raise self._busy.not_reading(self._limits.reader_patience_ms) from None
 
     async def _write_pulled(self, wanted: PullRequirement, frame: BlockFrame, replies: PullResponses) -> None:
-        # This creates counters for the group if it has none. A client cannot create counters for arbitrary groups,
-        # because only groups that this node hosts reach this point.
+        # The call below creates traffic counters for the group if it has none. A client cannot create counters for
+        # arbitrary groups, because only groups that this node hosts reach this point.
         #
         # Count the block before writing it. A client may cancel the call as soon as it has received the last block, and
         # code after that write might then never run.

@@ -1,8 +1,9 @@
 """Lets the leader of the metadata group (group 0) commit commands in the data groups.
 
-`Executor` finds a data group's leader and sends it the command, and `InternalService` commits the command on that node.
-Only small, idempotent commands are sent this way (create, open, set view, hold, set rate, pin, delete), never weights.
-Each attempt has a deadline. A reply means that the data group's leader has committed and applied the command.
+`Executor` finds a data group's leader and sends it the command, and the `InternalService` on that leader's node commits
+the command. Only small, idempotent commands are sent this way (create, open, set view, hold, set rate, pin, delete),
+never weights. Each attempt has a deadline. A reply means that the data group's leader has committed and applied the
+command.
 """
 
 from __future__ import annotations
@@ -118,8 +119,7 @@ class Executor:
         raise last
 
     def _known(self, group: GroupId, command: commands.Small) -> ShardReply | None:
-        """If this node's replica of the group has already applied the command, return the reply that the command
-        received. Otherwise return None.
+        """Return the command's reply if this node's replica of the group has already applied it, or else None.
 
         A new leader of group 0 resends two commands per model, although most of them took effect long ago. This
         shortcut avoids committing them again.

@@ -2,7 +2,8 @@
 
 A *confirmation* consists of a log index and a time. It guarantees that the replica's log, up to that index, contains
 every write that was acknowledged before that time. A confirmation always comes from a Raft read index request, never
-from heartbeats. Its time is when the request was made, minus the age that the response reports.
+from heartbeats. The response reports how old its index may be. The confirmation's time is the time of the request minus
+that age.
 
 A linearizable read always requests a new confirmation. A bounded read reuses the last confirmation if it is recent
 enough. For example, suppose that a replica was confirmed at 10.0 s and then loses its quorum. It serves reads with a

@@ -54,8 +54,8 @@ class Groups:
         self.nodes: dict[NodeId, NodeRecord] = {}
         """The nodes in the latest directory."""
         self.moved: dict[NodeId, tuple[bytes, str]] = {}
-        """The nodes whose address has changed, each with (data directory id, new address). An entry is removed once
-        group 0 has recorded the new address.
+        """Maps each node whose address has changed to (id of its data directory on disk, new address). An entry is
+        removed once group 0 has recorded the new address.
         """
         self._members: Mapping[GroupId, GroupMembers] = {}
         self._announced: dict[GroupId, tuple[int, NodeId]] = {}
@@ -90,7 +90,7 @@ class Groups:
         return replace(node, address=address) if address and uuid == node.node_uuid else node
 
     def adopt_reported_address(self, node: NodeId, address: str) -> None:
-        """Apply an address that the node reported itself, which overrides a conflicting entry in `moved`."""
+        """Apply the address that a node reported for itself. It overrides a conflicting entry in `moved`."""
         if self.moved.get(node, (b"", address))[1] != address:
             del self.moved[node]
             self.addresses[node] = address

@@ -164,9 +164,9 @@ class _Shared:
             self._readable()
 
     def _readable(self) -> None:
-        # The server has not taken the last frame yet, so reading must pause. The poller stops watching the socket only
-        # here, when more data has actually arrived. Usually the server takes the frame first, which saves the two
-        # system calls that unregister and register the socket.
+        # The server has not taken the last frame yet, so reading must pause. The poller could stop watching the socket
+        # after every frame, but it waits until more data has actually arrived. The server usually takes the frame
+        # before then, which saves the two system calls that unregister and register the socket.
         if self._full:
             self._stop_reading()
             return

@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 KEY_LIFE_S = 5.0
-"""How long the server waits for a key, after accepting a connection or after a client has accepted an offer."""
+"""How long the server waits for a key. The wait starts when a connection arrives or a client agrees to use a lane."""
 UNKNOWN_MAX = 32
 """The most connections that may be waiting without having sent a key."""
 BACKLOG = 128
@@ -232,8 +232,8 @@ class LaneListener:
 class PushLane:
     """Serves one push stream on a lane.
 
-    Any thread may call `post`, which runs functions on the event loop in order. `stalled` returns the error for a
-    client that has stopped reading.
+    `post` schedules functions to run in order on the event loop. Any thread may call it. `stalled` returns the error
+    for a client that has stopped reading.
     """
 
     def __init__(

@@ -14,9 +14,9 @@ from paramserver.server import defaults
 
 MIB = 1 << 20
 SHARE_MIN = 64
-"""An identity (a token, certificate or host) may normally use only a share of each limit. That share is never less than
-this number. A node whose limit is even lower is assumed to serve a single job, so one identity may use the entire
-limit.
+"""An identity (a token, certificate or host) may normally use only a share of each limit. A share that would be smaller
+than SHARE_MIN is raised to SHARE_MIN. If the limit itself is below SHARE_MIN, the node is assumed to serve a single
+job, and one identity may use the entire limit.
 """
 
 
@@ -37,14 +37,14 @@ class Limits:
     watchers_max: int = 1536
     """The most concurrent streams of leader announcements."""
     identity_percent: int = defaults.IDENTITY_PERCENT
-    """The percentage of each limit above that one identity (a token, certificate or host) may use."""
+    """One identity (a token, certificate or host) may use this percentage of each of the preceding limits."""
     pull_blocks_max: int = 16_384
     """The most blocks that one pull may list. A longer list fails with INVALID_ARGUMENT. An empty list selects all the
     group's blocks.
     """
     pulls_bytes_max: int = defaults.PULLS_BYTES_MAX
-    """The most bytes that are being written to pulls at once. Further blocks must wait. While they wait, any pull whose
-    client stops reading is terminated after `reader_patience_ms`.
+    """The most bytes of pull responses that are being sent at once. Further blocks must wait. While they wait, any pull
+    whose client stops reading is terminated after `reader_patience_ms`.
     """
     replies_bytes_max: int = defaults.REPLIES_BYTES_MAX
     """The most bytes of weights queued for all push streams, counting each version of a block once. Beyond this limit,

@@ -80,8 +80,8 @@ class LocksService:
         if meeting is None:
             return pb.ArriveResponse(passed=True)
         # If an earlier call of this client timed out, that call stays in `arrivals` briefly, and must not be counted.
-        # It can be recognized by its roll-call number (`roll`). A live call repeats the barrier's current number in
-        # each poll, but an abandoned call no longer does.
+        # To detect such calls, the barrier puts a roll-call number (`roll`) in each response. A live call echoes the
+        # current number in its next poll, but an abandoned call does not.
         live = (one for one in meeting.arrivals if one.client != arrival.client or one.roll == meeting.roll)
         others = (one for one in live if one.party != arrival.party and one.step >= request.step)
         present = sorted([arrival.client, *(one.client for one in others)])

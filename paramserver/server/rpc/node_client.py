@@ -1,8 +1,8 @@
 """Lets the leader of the metadata group (group 0) query the nodes and send them orders, such as creating a replica.
 
-This module implements `catalogue.observations.NodeClient`. It calls other nodes over gRPC with a timeout, and its own
-node directly. A node counts as up only if it responds with the data directory id that group 0 has recorded for it.
-`orders.py` is the receiving side.
+This module implements `catalogue.observations.NodeClient`. It calls other nodes over gRPC with a timeout. For its own
+node, it calls the handlers directly. A node counts as up only if it responds with the data directory id that group 0
+has recorded for it. `orders.py` is the receiving side.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 Replies are sent in order. While REPLIES_MAX replies are queued, the server reads no more frames from the stream.
 
 The memory for queued weights is limited per stream and per node. Beyond either limit, a reply is sent without its
-weights, and the worker pulls them separately. A reply that enters an empty queue always keeps its weights.
+weights, and the worker pulls them separately. As an exception, a reply always keeps its weights if no other reply is
+queued.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Serves pulls, which read a version of a model's blocks (its fixed-size slices) from this node's replica.
 
 - Only committed state that this replica has applied is served.
-- A linearizable pull waits until a quorum confirms, after the request arrived, that the replica is current.
-- A bounded pull never receives state that is older than its staleness limit.
+- A linearizable pull waits for a new confirmation from a quorum that the replica is current.
+- A pull with a staleness limit (a *bounded* pull) never receives state that is older than that limit.
 - If the requested version does not exist yet, a leader waits for it. A follower waits only for the next version, and
   rejects pulls of later versions.
 - A wait ends at the client's deadline or the server's deadline, whichever is earlier.
@@ -35,7 +35,7 @@ from paramserver.server.shard.reads import BlockRead, Value, stale_epoch
 from paramserver.wire.frames import BlockFrame, BlockStatus
 
 BOUNDED_MS_MAX = 86_400_000
-"""A larger staleness limit is rejected as a mistake. A pull without a limit accepts any committed state."""
+"""Staleness limits above this are rejected as mistakes. A pull without a limit accepts any committed state."""
 BEHIND_MAX = 1
 """How many updates a follower may be missing and still wait for the requested version.
 

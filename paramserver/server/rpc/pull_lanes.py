@@ -1,9 +1,9 @@
 """Sends pulled weights over data connections (lanes), which bypass gRPC and do not copy the weights.
 
 A lane serves one pull at a time. It stays open for the client's next pull, unless the pull failed. Pulls may use only a
-fraction of the node's lanes, which reserves the rest for training. At that limit, the least recently used idle lane is
-closed to make room. If no lane is idle, or the client cannot reach the lane port, the pull uses gRPC.
-`paramserver.net.lanes` describes the protocol.
+fraction of the node's lanes, so that the rest stay available for training. If a new pull finds that fraction used up,
+the least recently used idle lane is closed to make room. If no lane is idle, or the client cannot reach the lane port,
+the pull uses gRPC. `paramserver.net.lanes` describes the protocol.
 """
 
 from __future__ import annotations
