@@ -56,7 +56,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 class Assembly:
     """The components of one server.
 
-    Other arguments are described in `Hosting`, `CatalogueLeader`, `DataService` and `AdminService`.
+    The arguments that are not listed below are described in `Hosting`, `CatalogueLeader`, `DataService` and
+    `AdminService`.
 
     Args:
         members: Returns a record of each node whose address and data directory UUID are known to this node.

@@ -58,7 +58,7 @@ class NodeConfig:
     node. It stays unchanged when nodes are added or removed later.
     """
     join: str = ""
-    """The host:port of this server, if it joins an existing cluster. The server waits until it is admitted."""
+    """The host:port of this server, if it joins an existing cluster. It then waits until it is admitted."""
     data_dir: str = ""
     """This node's data directory. It is created if missing, and rejected if it belongs to another node or cluster."""
     token: str = ""
@@ -115,8 +115,8 @@ class NodeConfig:
     """The consensus protocol, `raft` or `paxos`. It must be the same on every node and cannot change."""
     durability: str = defaults.DURABILITY
     """When an update is acknowledged. With `fsync`, a majority must have it on disk. With `replicated`, a majority must
-    have written it, but a machine that crashes may lose it. Use the same value on every node: a mixed cluster
-    guarantees only as much as its weakest majority.
+    have written it, but a machine that crashes may lose it. Use the same value on every node. If the values differ, the
+    cluster guarantees only the durability of the weakest majority that can acknowledge an update.
     """
     segment_bytes: int = defaults.SEGMENT_BYTES
     """The size of one segment of the write-ahead log."""
@@ -124,12 +124,12 @@ class NodeConfig:
     """No snapshot is taken until the log has grown by this much since the last snapshot."""
     snapshot_log_bytes_max: int = defaults.SNAPSHOT_LOG_BYTES_MAX
     """A group normally takes a snapshot when its log has grown to eight times the size of its state. It takes the
-    snapshot earlier if the log is at least this large and also at least as large as the state. This limits a group's
-    disk use, and how much log a restart reads.
+    snapshot earlier once the log has reached this size, provided that the log is at least as large as the state. This
+    limits a group's disk use, and how much log a restart reads.
     """
     window_blocks: int = defaults.WINDOW_BLOCKS
-    """The number of blocks (slices of a model) per model and group whose gradients may be summed at once. A rank that
-    pushes further ahead must wait.
+    """A group sums the gradients of at most this many blocks (slices) of one model at once. A rank that pushes
+    gradients for further blocks must wait.
     """
     window_bytes: int = defaults.WINDOW_BYTES
     """The memory for gradients whose sums are still incomplete, across all groups and models of this node."""

@@ -53,9 +53,8 @@ class Disk:
         If a cluster is deleted and created again, the new cluster has the same id as the old cluster. Only the UUIDs of
         their data directories distinguish the two, so the identity includes these UUIDs.
 
-        The exception is a node that has not been activated yet. A node is activated once every member has stored its
-        UUID. Before then, the node does not know which of the two clusters it will join, so the identity omits the
-        UUIDs.
+        A node is *activated* once every member has stored that node's UUID. Until then, the node does not know which of
+        the two clusters it will join, so its identity omits the UUIDs.
         """
         folder = self.identity
         folders = {folder.uuid, *folder.peers.values()} if folder.activated else ()

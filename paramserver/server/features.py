@@ -1,11 +1,12 @@
 """Names the features that a cluster may use only when every node supports them.
 
-During a rolling upgrade, old and new servers run together. A command that an old server cannot apply must not enter a
-log, so the code that would propose it first asks `nodes_without` whether any node lacks the feature.
+During a rolling upgrade, old and new servers run together. A command must not enter a log if an old server cannot apply
+it. Before proposing a command that needs a feature, the caller therefore checks with `nodes_without` that no node lacks
+it.
 
-Nodes report their features when they connect (`announcement`), and the transport stores each peer's report. The
-transport also rejects a node that lacks a feature that is already in use. Each optimizer and codec is a feature too,
-under its own name. The names are sent to peers and stored on disk, so they must never change.
+Nodes report their features when they connect (`announcement`), and the transport stores each peer's report. Once a
+feature is in use, the transport rejects any node that lacks it. Each optimizer and codec is a feature too, under its
+own name. The names are sent to peers and stored on disk, so they must never change.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ UNFINISHED = "unfinished steps"
 LOCKS = "locks"
 """Locks and barriers."""
 STRIPES = "stripes"
-"""Striped models, staged sums, and returning sums to the workers."""
+"""Striped models (blocks assigned to groups round-robin), staged sums, and returning sums to the workers."""
 MANY_RANKS = "more than 64 ranks"
 """Models with more than 64 ranks."""
 SHIFTED_TABLES = "shifted tables"

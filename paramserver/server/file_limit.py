@@ -1,9 +1,9 @@
 """Keeps a server working when it reaches its limit of open files and sockets.
 
-When no file descriptor is left, the server raises an alarm and closes idle connections. It gives up connections because
-a client can reconnect, whereas a failed write to the write-ahead log cannot be retried. A connection is closed only if
-it was idle in two consecutive checks. `paramserver.consensus.descriptors` reserves descriptors for the log and for
-peers.
+When no file descriptor is left, the server raises an alarm and closes idle connections. Closing connections is the
+safer choice: a client can reconnect, but if a write to the write-ahead log fails, it cannot be retried. A connection is
+closed only if it was idle in two consecutive checks. `paramserver.consensus.descriptors` reserves descriptors for the
+log and for peers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ log = logging.getLogger("paramserver")
 LOOK_S = 0.5
 TOLD_S = 10.0
 """How long the alarm stays after the shortage ends. Operators see the alarm through a status request, which needs a
-descriptor too. Such a request may therefore succeed only after the shortage has ended.
+descriptor too. Such a request may not get through until the shortage has ended.
 """
 RESERVED = 32
 """The descriptors that are reserved for the log, snapshots and other nodes."""

@@ -1,11 +1,12 @@
-"""Creates and deletes this node's replicas, and connects to other nodes, as the metadata group (group 0) orders.
+"""Carries out orders from the metadata group (group 0): creates and deletes replicas, and connects to other nodes.
 
 At startup, every node starts the replicas that earlier orders created. A founding node (an original member of the
 cluster) also starts its replicas from the cluster's initial layout, unless they have been deleted. A node that joined
 later never hosts replicas of the initial layout.
 
-In this module, a "directory" is the versioned list of nodes, groups and access tokens that group 0 sends. It is saved
-before it takes effect, unless the disk is full. An older version is ignored.
+Group 0 also sends the *directory*, a versioned list of nodes, groups and access tokens. (It is unrelated to the node's
+data directory on disk.) The node saves each list before applying it, unless the disk is full. A list that is older than
+the current one is ignored.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ class Hosting:
             changed: Called with the directory's version after a directory has taken effect.
             blocking: Runs disk I/O outside the event loop. `save` and `taken_up` run through it.
             taken_up: Called once group 0 has recorded the current address of every node.
-            tokens: Called with all access tokens, and whether group 0 resends them every few seconds.
+            tokens: Called with all access tokens, and a flag that tells whether group 0 resends them every few seconds.
         """
         self._blocking = blocking
         self._taken_up = taken_up

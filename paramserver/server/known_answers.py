@@ -5,7 +5,8 @@ ordinary, huge, subnormal and infinite numbers. Optimizers and codecs declare th
 `_EXPECTED` holds the rest.
 
 The apply thread and the sum thread each call `check_arithmetic` when they start. Nodes also send `known_answers()` to
-their peers, as part of `features.announcement`. Two nodes compare every digest whose name they both know.
+their peers, as part of `features.announcement`. Each digest has a name, and two nodes compare the digests for all names
+that they have in common.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Computes the upper limit on a server's memory from its options, and returns freed memory to the system.
 
 Every buffer that holds payload for clients, peers or the disk has a term in the formula (see docs/operate/limits.md).
-The number of workers matters only through their ranks, streams and connections. Other modules enforce the individual
-limits.
+The formula has no term for the number of workers, only for their ranks, streams and connections. Other modules enforce
+the individual limits.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def bound(
 def log_bytes(config: NodeConfig, *, peers: int) -> int:
     """Return the memory for the applied entries in one group's log.
 
-    Most payloads stay on disk only. The newest payloads stay in memory for followers that lag slightly, and older
+    Most payloads are kept only on disk. The newest payloads stay in memory for followers that lag slightly, and older
     payloads are read back for followers that lag more.
 
     The result excludes the overhead of each entry, which the caller adds. For a large state, that overhead totals up to

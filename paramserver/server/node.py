@@ -1,8 +1,8 @@
 """Runs a real server: provides threads, files and sockets for the components in `assembly.py`.
 
-This module defines the order in which components start and stop. No group runs until every member knows the uuid of
-this node's data directory. One event loop serves all requests. Disk I/O, summing and applying run on their own threads.
-`process.py` handles signals and exit codes.
+This module defines the order in which components start and stop. This node starts no Raft group until every cluster
+member knows the uuid of its data directory. One event loop serves all requests. Disk I/O, summing and applying run on
+their own threads. `process.py` handles signals and exit codes.
 """
 
 from __future__ import annotations
@@ -316,8 +316,8 @@ class Node:
         """Run until `stop` is set.
 
         A member that was unreachable at startup may connect later, and report that it has seen a newer state of this
-        node's data directory. The directory is then outdated, and this node must not participate in the cluster. In
-        that case, the method raises `CannotStart`.
+        node's data directory. The directory is then outdated, and this node must not participate in the cluster, so the
+        method raises `CannotStart`.
         """
         stopped = asyncio.create_task(stop.wait())
         outdated = asyncio.create_task(self._transport.outdated())
@@ -377,8 +377,9 @@ class Node:
         except FolderReplaced as error:
             if met_existing_cluster(self._config, str(error)):
                 raise CannotStart(str(error)) from None
-            # The other nodes know this node by a different data directory. It may join with the new directory, but only
-            # as an empty node. Record that on disk before the node can be admitted.
+            # The other nodes have recorded a different data directory for this node. The node may join with its new
+            # directory, but it must start without replicas. Mark it as a joining node on disk before it can be
+            # admitted.
             log.error("%s", error)
             await asyncio.to_thread(self._disk.identity.join)
             await self._admitted()

@@ -47,9 +47,9 @@ EXIT_CONFIGURATION = 2
 MESSAGE_BYTES_MAX = (4 << 20) + (64 << 10)
 """The largest gRPC message: 4 MiB of content plus a header. Larger messages are rejected before they are buffered."""
 CALLS_MAX = 8192
-"""gRPC's limit on concurrent calls and streams, including calls from other nodes. Clients have the lower limit
-`NodeConfig.calls_max`, at which they are told to retry later. Clients therefore cannot use up gRPC's limit, and nodes
-can always reach each other.
+"""gRPC's limit on concurrent calls and streams, including calls from other nodes. A lower limit,
+`NodeConfig.calls_max`, applies to clients, and further clients are told to retry later. Clients therefore cannot use up
+gRPC's limit, and nodes can always reach each other.
 """
 HELPERS = 6
 IDLE_MS = 600_000
@@ -132,7 +132,8 @@ async def _serve(config: NodeConfig) -> int:
     loop = asyncio.get_running_loop()
     loop.set_default_executor(_helpers())
     loop.add_signal_handler(signal.SIGTERM, stop.set)
-    # A shell script starts background jobs with SIGINT ignored, so that its Ctrl-C does not stop them. Respect that.
+    # A shell script makes its background jobs ignore SIGINT, so that Ctrl-C does not stop them. If this process was
+    # started that way, keep ignoring the signal.
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         loop.add_signal_handler(signal.SIGINT, stop.set)
     transport_options = TransportOptions(

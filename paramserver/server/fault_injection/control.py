@@ -10,8 +10,8 @@ except that a stall begins right after its response. These are the requests:
     {"op": "heal"}
     {"op": "state"}
 
-Only the socket's owner may connect. The socket has its own threads, so it responds even while the event loop is
-stalled. Every request except `state` is logged.
+Only the user who owns the socket file may connect. Separate threads serve the socket, so requests get a response even
+while the event loop is stalled. Every request except `state` is logged.
 """
 
 from __future__ import annotations

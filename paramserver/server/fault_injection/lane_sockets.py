@@ -1,9 +1,10 @@
-"""Injects faults into the server's end of lanes, the TCP connections that carry blocks to and from workers.
+"""Injects faults into the server's end of lanes, the TCP connections that carry blocks (slices of a model) to and from
+workers.
 
 There are three faults, and each applies to one direction:
 
 - `cut` closes the lane in the middle of a block.
-- `dead` silently discards all bytes. As in TCP, nothing arrives after the lost bytes, so healing closes the lane.
+- `dead` silently discards all bytes. TCP never delivers data after a gap, so removing this fault closes the lane.
 - `trickle` transfers the bytes slowly and in small pieces.
 
 A fault applies to the lanes that are open and have already carried a block, but not to lanes that open later. A lane
