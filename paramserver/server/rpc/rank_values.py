@@ -1,7 +1,8 @@
 """The `Gather`, `PutState` and `GetState` calls, which exchange and store small per-rank values.
 
 They are served by the leader of the Raft group that stores the model's first block, and are safe to repeat. A gather
-returns its values only after the complete result has been applied, so all ranks receive the same values.
+collects one value from every rank. It returns only after the leader has applied the log entry that completes it, so all
+ranks receive the same values.
 """
 
 from __future__ import annotations

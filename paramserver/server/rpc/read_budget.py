@@ -3,9 +3,9 @@
 `RetainedBuffers` counts the weights that are queued for push streams. A buffer counts once, however many streams refer
 to it.
 
-`WritingRoom` counts the blocks of weights that are being written to pulls. A single block is always admitted when
-nothing else is being written, so a pull cannot wait forever. Waiting pulls are admitted in order. While a pull waits,
-writes to stalled clients time out early.
+`WritingRoom` counts the blocks of weights that are being sent in response to pulls. A single block is always admitted
+when nothing else is being sent, so a pull cannot wait forever. Waiting pulls are admitted in order. If any pull is
+waiting, the writes in progress get a shorter timeout, so that a stalled client frees its memory sooner.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class NoRoom(Exception):
 
 
 class WritingRoom:
-    """Limits the bytes being written to pulls to `bytes_max`, and lets up to `bytes_max` more wait in a queue."""
+    """Lets pull responses write up to `bytes_max` bytes at a time. Another `bytes_max` bytes may wait in a queue."""
 
     __slots__ = ("_patience_s", "_timeout_s", "_waiting", "_writing", "bytes", "bytes_max", "bytes_most", "waiting")
 

@@ -1,7 +1,7 @@
 """Checks that the nodes' limits allow all push streams of a model to be open at once.
 
 If some streams could not open, no step could complete. Three operations are rejected if they would cause this: creating
-a model, claiming a rank, and draining a node.
+a model, claiming a rank, and draining a node (moving its replicas to other nodes).
 
 Each rank needs one stream per Raft group of its model. For example, 100 ranks of a model with 6 groups on 3 nodes need
 at least 200 streams per node. The check assumes the best case, in which leadership is spread evenly. It also assumes
@@ -58,9 +58,10 @@ class StreamCapacity:
             self._claiming.remove(claim)
 
     def check_shrinking(self, model: ModelRecord, before: int, after: int) -> None:
-        """Raise `Refusal` if the model's ranks would exceed a limit when its groups are on `after` nodes.
+        """Check a change that moves the model's groups from `before` nodes to `after` nodes.
 
-        The groups are now on `before` nodes. A change that does not add streams to the busiest node is always allowed.
+        Raise `Refusal` if the model's ranks would then exceed a limit. A change that does not add streams to the
+        busiest node is always allowed.
         """
         led_before, led = (-(-len(model.groups) // max(1, nodes)) for nodes in (before, after))
         if model.spec.mode is Mode.PUBLISHED or led <= led_before:

@@ -1,9 +1,9 @@
 """The `Lookup` and `LoadRows` calls, which read and initialize the rows of embedding tables.
 
 Any replica serves `Lookup`, and a group's leader serves `LoadRows`. Each Raft group stores one part of a model's
-tables, and an empty placeholder block carries that part's version. A lookup first pulls this block, so it waits for
-versions and confirms consistency exactly as a pull does. It then reads the rows of that version on a worker thread
-(T3 lookups-change-nothing).
+tables, together with an empty placeholder block. The block's version serves as the version of the rows. A lookup first
+pulls this block, so it waits for a version and checks consistency exactly as a pull of weights does. It then reads the
+rows of that version on a worker thread (T3 lookups-change-nothing).
 
 A lookup can also request a page of consecutive rows instead of keys. Checkpoints use this to read a pinned version,
 which the replica keeps until it has been saved (R4 pinned-step).
@@ -151,9 +151,9 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
             check_hashes(table, keys, buckets)
         except ValueError as error:
             return invalid("keys", "ascending hashes of this group's part", str(error))
-    # `head` is the placeholder block that the lookup pulled. It has clocks only in asynchronous training. In that mode,
-    # more pushes may have been applied since the pull, so read the current rows instead of the rows at exactly
-    # `head.version`.
+    # `head` is the placeholder block that the lookup pulled. It has clocks (each rank's number of applied pushes) only
+    # in asynchronous training. In that mode, more pushes may have been applied since the pull, so read the current rows
+    # instead of the rows at exactly `head.version`.
     rows = shard.lookup(hashes, None if head.clocks else head.version)
     if rows is None:
         now = shard.published[-1].version

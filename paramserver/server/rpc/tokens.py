@@ -1,8 +1,9 @@
 """The `Tokens` call of the `Admin` service, which creates, lists and revokes access tokens.
 
 The leader of the metadata group (group 0) serves it. A change returns once every responsive node has received it, and
-the response lists the nodes that have not. At the limit on tokens, an expired token is removed to make room for a new
-one. Token digests are never returned here. Only backups include them (`backup.py`).
+the response lists the nodes that have not. If the cluster already has the maximum number of tokens, creating another
+removes an expired token to make room. The call never returns the digests of the tokens' secrets. Only backups include
+them (`backup.py`).
 """
 
 from __future__ import annotations

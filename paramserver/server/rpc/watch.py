@@ -1,8 +1,8 @@
 """The `Watch` service, which tells workers when this node becomes a Raft group's leader (C7 announced-leaders).
 
-Each worker subscribes with one stream. It immediately receives the groups that this node leads, and then each new
-leadership. A leader is announced only after it has applied the no-op entry of its term. For a slow subscriber, only the
-newest announcement per group is kept.
+Each worker subscribes with one stream. It immediately receives the groups that this node leads, and then an
+announcement whenever this node becomes a leader. A leader is announced only after it has applied the no-op entry of its
+term. For a slow subscriber, only the newest announcement per group is kept.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class WatchStream:
     def __init__(self) -> None:
         self.pending: dict[GroupId, LeadershipNotice] = {}
         self.directory = 0
-        """The directory is the versioned list of nodes and group members. This is its new version that must still be
-        announced, or 0 if there is none.
+        """The directory version to announce next, or 0 if none is pending. The directory is the cluster's list of nodes
+        and group members.
         """
         self.wake = asyncio.Event()
 

@@ -46,7 +46,9 @@ class SocketSecurity:
         return secured
 
     async def accepted_lane(self, connection: socket.socket) -> socket.socket:
-        """Secure a lane. Any client certificate is accepted, because the client then identifies itself with a key."""
+        """Secure a lane. Any client certificate is accepted, because the client identifies itself with a key after the
+        TLS handshake.
+        """
         if self.certificates is None:
             return connection
         return await self._secured(connection, f"the client at {_other(connection)}", None)

@@ -45,8 +45,9 @@ GUESSERS_MAX = 1024
 _CREATE = "an admin can create a token with: paramserver token create"
 
 
-# A matching suffix alone does not make a model internal, because its mode must match too. For example, a token for
-# `llama-3` covers `llama-3.1` only if that model trains in rounds, as a DiLoCo fragment of `llama-3` would.
+# A model counts as internal only if both its suffix and its mode match an entry below. For example, `llama-3.1` could
+# be fragment 1 of the DiLoCo model `llama-3`, or an unrelated model. A token for `llama-3` covers it only if it trains
+# in rounds, as DiLoCo fragments do.
 
 INTERNAL = (
     (re.compile(r"0|[1-9][0-9]*"), Mode.ROUNDS),  # DiLoCo's fragments
@@ -166,8 +167,8 @@ class Tokens:
     def told(self, tokens: Iterable[AccessToken], repeats: bool = True) -> None:
         """Replace all known tokens, and cancel the calls whose token is no longer among them.
 
-        `repeats` is whether the leader resends the tokens every few seconds. Leaders of older releases do not, so
-        `trust_s` does not apply to them.
+        `repeats` is whether the leader resends the tokens every few seconds. A leader of an older release does not
+        resend them, so its tokens stay valid beyond `trust_s`.
         """
         self._repeats = repeats
         self._known = {one.token: one for one in tokens}

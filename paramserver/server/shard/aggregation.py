@@ -2,22 +2,23 @@
 
 A contribution is one rank's gradient for one block and step. The aggregator accepts, delays or rejects each
 contribution. In this module, a "round" is the `BlockSum` that collects the contributions to one block and step. A
-"view" records which worker holds each rank. A rank can ask the leader to delay a step's update until the rank sends a
-"release". This code runs on the event loop. `leader.py` resets it when leadership changes.
+"view" records which worker holds each rank. A rank can ask the leader to delay a step's update. The rank later
+"releases" the step by sending a frame that allows the update. This code runs on the event loop. `leader.py` resets it
+when leadership changes.
 
 Invariants:
 
 - A rank counts at most once in each sum.
-- Each sum is logged once, unless the state machine rejects it during a hold. A hold blocks updates until a change of
-  the learning rate arrives.
+- Each sum is logged once, except during a "hold", which blocks updates until a change of the learning rate arrives. The
+  state machine rejects a sum during a hold, so the leader logs that sum again afterwards.
 - Open sums stay within a window of (step, block) pairs that starts at the lowest pair not yet proposed (S5
   one-block-order). This limits memory. The lowest pair always fits, so the window cannot deadlock.
 
 For example, take 10 blocks and a window of 4. If block 2 of step 7 is the lowest pair not yet proposed, blocks 2 to 5
 are accepted. A frame for block 6 waits on its stream until the sum of block 2 is complete.
 
-This module does not guarantee exactly-once updates. A dropped sum is computed again even if its command is already in
-the log. The state machine applies the first command and ignores the second.
+This module does not guarantee exactly-once updates. If the leader drops a sum, it computes that sum again, even if the
+first command is already in the log. The state machine applies the first command and ignores the second.
 """
 
 from __future__ import annotations
@@ -250,9 +251,10 @@ class GradientAggregator(PushResponder):
             # A gather collects one small value from every rank. It must not wait for a rank that has already moved past
             # it, so record how far this rank has come (see `past`).
             #
-            # Normally, a rank may push a step early and still join that step's gathers. A restarted rank is different:
-            # it pushes the step at which it resumes only to get the sums back. Unless the rank tracks its state, it may
-            # have restarted after that step's gathers. It therefore counts as having passed them.
+            # Normally, a rank may push a step early and still join that step's gathers. A restarted rank is different.
+            # It pushes its first step again only to get that step's sums back, and it may already be past that step's
+            # gathers. It therefore counts as having passed them. The exception is a rank that saves its state on the
+            # servers at every step (`exact`), because it resumes at a known point.
             exact = frame.hold and bool(decode_plan(frame.plan, self.info.create.spec).tracked)
             resumed = step == stream.hello.resumed_step and not exact
             self._passed.note(stream.rank, (step + 1, 0) if resumed else (step, step))
@@ -370,8 +372,8 @@ class GradientAggregator(PushResponder):
 
     def _take(self, stream: RankStream, frame: PushFrame, index: int, wants: bool) -> None:
         round_ = self._rounds[index]
-        # If the block already has a sum with a different plan, that sum has no contributors left. Otherwise, `_judge`
-        # would not have accepted this frame. The sum can therefore be replaced.
+        # The block may already have a sum with a different plan. `_judge` accepts the frame only if that sum has no
+        # contributors left, so the sum can be replaced.
         if round_ is None or round_.plan != frame.plan:
             info = self.info
             clips = decode_plan(frame.plan, info.create.spec).max_grad_norm is not None
@@ -415,7 +417,10 @@ class GradientAggregator(PushResponder):
         self._leader.effects.flush()
 
     def _stage_if_held(self, round_: BlockSum) -> None:
-        """Log a complete sum before the ranks release it, if the model supports that (S19 staged-sums)."""
+        """Log a complete sum early, if the model supports that (S19 staged-sums).
+
+        Replicas store this "staged" sum, and apply it only after the ranks have released the step.
+        """
         if round_.summed is not None and round_.summed.values is not None and self.info.stages(round_.block):
             self._leader.count("sums_staged")
             round_.staged, round_.complete = True, round_.summed.staged()

@@ -3,8 +3,9 @@
 Each block has one clock per rank, which counts that rank's applied pushes. The state machine uses the clocks to ignore
 duplicates (Y1 one-clock-per-rank). This module only avoids needless commands and limits memory.
 
-The leader acknowledges a push once it is applied and the staleness limit allows the rank to compute its next step (Y3
-bounded-staleness). The response carries the block's newest weights.
+The staleness limit is the number of steps by which a rank may be ahead of the slowest rank. The leader acknowledges a
+push once the push is applied and this limit allows the rank to compute its next step (Y3 bounded-staleness). The
+response carries the block's newest weights.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ header has these fields, by byte offset:
     48 u64 contributors (bit r: rank r)   56 u32 count   60 u32 elements   64 f32 learning rate   68 zeros
     127 u8 which 64-bit word of the contributors' mask is stored at offset 48 (`masks.py`)   128 values
 
+The contributors are a bit mask of the ranks whose gradients are in the sum. The header has room for only 64 bits of
+that mask, and byte 127 tells which 64 bits these are.
+
 Kind 3 holds values that are loaded from a checkpoint. It extends kind 2 with a u32 part at offset 68 (0 for the
 weights, n for the optimizer's n-th array), a u32 count of the block's optimizer scalars at 72, and the f64 scalars from
 80. If there are more than six scalars, as with parameter groups, all of them follow the values instead.
@@ -20,7 +23,8 @@ the plan at 76, and the u32 size of the mask of absent tensors at 80. The plan a
 
 Kind 5 updates the rows of tables (`server/shard/tables/commands.py`).
 
-Kinds 6 and 7 are the staged forms of kinds 1 and 4. Replicas store a staged sum until `ApplyStaged` supplies its norm.
+Kinds 6 and 7 are "staged" updates, with the same layouts as kinds 1 and 4. Replicas store a staged sum without applying
+it. A later `ApplyStaged` command supplies the gradient's norm and applies the sum.
 
 Every other command consists of the first two bytes and a protobuf `ShardCommand`.
 
@@ -74,7 +78,8 @@ class GroupedFields:
     """The additional fields in an update of a model with parameter groups.
 
     `plan` is an encoded `StepPlan`, which holds the step's hyperparameters. Bit n of `absent` is set if no rank
-    had a value for the block's n-th tensor. `norm` is the norm of the model's mean gradient, SKIPPED or NO_NORM.
+    had a value for the block's n-th tensor. `norm` is the norm of the model's mean gradient, or one of the special
+    values SKIPPED and NO_NORM.
     """
 
     plan: bytes = b""
@@ -158,8 +163,9 @@ class CheckpointOrigin:
 class CreateShard:
     """Assigns `blocks` blocks of a model to the group, starting at `first_block`.
 
-    The model's tables are divided into `parts` parts, and this group stores number `part`. Without tables, `parts` is
-    0. In a striped model the group stores every `stride`-th block. Otherwise `stride` is 0.
+    The model's tables are divided into `parts` parts, and `part` is the index of this group's part. Without tables,
+    `parts` is 0. If the model is striped across its groups, this group stores every `stride`-th block. If the group's
+    blocks are consecutive, `stride` is 0.
     """
 
     model: int
@@ -206,8 +212,9 @@ class ReviseTables:
 class DeleteShard:
     """Deletes a model's shard.
 
-    Every model with an id below `settled` has already been created in all its groups. The group can therefore reject
-    any later command to create such a model, without remembering each deleted id (`deleted_models.py`).
+    `settled` is a model id. Every model with a lower id has already been created in all its groups. This group can
+    therefore reject any later command to create such a model, without remembering each deleted id
+    (`deleted_models.py`).
     """
 
     model: int

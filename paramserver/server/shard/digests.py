@@ -3,16 +3,16 @@
 A follower attaches a note to its responses to the leader. The note lists (model, block, version, digest) for the
 updates that the follower applied. The leader compares all digests of a version, including its own.
 
-The digest of a majority of the voters is correct. A replica with a different digest is called "odd". If digests differ
-and none has a majority, the version is "in doubt". The leader then sends its digest to the voters that have not
-reported, and asks for theirs. For example, with three voters, the digests A and B are in doubt. A third digest A makes
-the replica with B odd.
+If a majority of the voters report the same digest, that digest counts as correct. A replica with a different digest is
+called "odd". If digests differ and none has a majority, the version is "in doubt". The leader then sends its digest to
+the voters that have not reported, and asks for theirs. For example, suppose that two of three voters report the digests
+A and B. The version is then in doubt. If the third voter reports A, the replica that reported B is odd.
 
 The leader sends an odd replica a verdict, which contains the correct digest. The receiver compares that digest with its
 own. A verdict is therefore harmless if it arrives late, twice, or from a deposed leader.
 
-Memory is limited: the oldest entry is dropped and counted, but never an entry in doubt. A malformed note or verdict
-never raises an exception.
+Only a limited number of digests is kept. At the limit, the oldest entry that is not in doubt is dropped, and a counter
+records the drop. A malformed note or verdict never raises an exception.
 
 The formats are little-endian. A note is the bytes "D" and 1, followed by entries of u64 model, u32 block, u64 version
 and a 16-byte digest. A verdict is the bytes "V" and 1, one such entry, and a u64. That number is 1 plus the last

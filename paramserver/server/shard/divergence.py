@@ -183,7 +183,10 @@ class DivergenceMonitor:
         self._doubt_oneself(f"a majority of the replicas has a different digest for {verdict.names()}; {since}")
 
     def _handle_findings(self, findings: list[Finding]) -> None:
-        """Handle the results of a memory check. The replica may have been distrusted or restored meanwhile."""
+        """Handle the results of a memory check.
+
+        During the check, the replica may have been marked as corrupt or restored from a snapshot.
+        """
         for finding in findings:
             self._host.count("blocks_scrubbed")
             model, block, version = finding.key

@@ -1,7 +1,8 @@
 """Receives a model's initial values at a group's leader, and proposes them to the log (M3 initial-values-once).
 
-This module does not check that the sender holds the initialization lease. The state machine checks the lease's epoch.
-Each stream has at most `initial_blocks_in_flight` blocks that are accepted but not yet stored.
+Only the client that holds the model's initialization lease may write these values. The state machine enforces this by
+checking the lease's epoch, so this module does not. Each stream has at most `initial_blocks_in_flight` blocks that are
+accepted but not yet stored.
 """
 
 from __future__ import annotations

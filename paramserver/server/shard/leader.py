@@ -97,7 +97,7 @@ class ShardLeader:
         self._leading = False
         self._handing_over = False
         self._pause = (0, 0)
-        """(cut number, ticks left) during a pause, otherwise (0, 0). See `pause`."""
+        """During a pause, the `cut` that was passed to `pause` and the number of ticks left. Otherwise (0, 0)."""
         self._term = 0
         self._leader: ReplicaId = 0
         self._aggregators: dict[int, GradientAggregator] = {}
@@ -198,7 +198,7 @@ class ShardLeader:
         return aggregator
 
     def values_changed(self) -> None:
-        """Wake the calls that wait for a gather, if that gather is no longer missing any rank's value."""
+        """Wake the calls whose gather is no longer missing any value. A gather collects one value from every rank."""
         for wake in self.gathers.due(self._lacks_values):
             self.effects.post(wake)
 
@@ -366,8 +366,8 @@ class ShardLeader:
     def pause(self, cut: int) -> None:
         """Stop accepting contributions until `resume`, but for at most PAUSE_TICKS. Raises `Refusal`.
 
-        A backup pauses the groups to pin all models at one moment. That operation is called a cut, and `cut` is its
-        number.
+        A backup pauses the groups so that it can retain (pin) the versions that all models have at one moment. That
+        operation is called a cut, and `cut` is its number.
         """
         if not self._leading or self._handing_over:
             raise self.not_leader()

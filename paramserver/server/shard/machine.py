@@ -77,8 +77,9 @@ class StepOrder(Enum):
 class ShardMachine:
     """All shards of one group.
 
-    The mapping `shards` is replaced atomically when a shard is created or deleted. `spill` is a directory for the old
-    table rows that snapshots and pinned versions still need. If it is None, those rows stay in memory.
+    The mapping `shards` is replaced atomically when a shard is created or deleted. A snapshot or a pinned version (one
+    that is kept for a checkpoint) may still need the old values of table rows. Those rows are written to the directory
+    `spill`. If `spill` is None, those rows stay in memory.
     """
 
     def __init__(self, group: GroupId, spill: Path | None = None) -> None:
@@ -145,9 +146,7 @@ class ShardMachine:
         return self.snapshot_cost.bytes + (0 if entry is None else self._would_cost(entry.payload))
 
     def _would_cost(self, payload: Payload) -> int:
-        """Return an upper limit on the additional memory that the snapshot in progress would retain if this command
-        were applied.
-        """
+        """Return the most memory that applying this command could add to what the snapshot in progress retains."""
         cost = 0
         for target in targets_of(payload):
             shard = self.shards.get(target.model)
@@ -185,7 +184,10 @@ class ShardMachine:
         return Stored(model=command.model, block=command.block, epoch=0)
 
     def _apply_staged(self, command: ApplyStaged, block: int) -> Updated | Duplicate | Rejected | Stored:
-        """Apply a block's staged sum as if the leader had logged it as an ordinary update (S19 staged-sums)."""
+        """Apply a block's staged sum, which an earlier entry stored without applying it (S19 staged-sums).
+
+        The effect is the same as if the leader had logged the sum as an ordinary update.
+        """
         found = self._find(command.model, command.generation)
         index = None if isinstance(found, RejectReason) else found.info.index_of(block)
         staged, version = None, 0
@@ -215,8 +217,8 @@ class ShardMachine:
         if not info.is_open:
             return _rejected(command, RejectReason.NOT_OPEN)
         version, ticks = found.published[index].version, found.published[index].clocks
-        # Only the blocks of asynchronous models have clocks (`ticks`). An update of such a model must have exactly one
-        # contributor, which is `rank`.
+        # Only the blocks of asynchronous models have clocks (`ticks`), which count each rank's applied pushes. An
+        # update of such a model must have exactly one contributor, which is `rank`.
         rank = command.contributors.bit_length() - 1
         if ticks and (command.contributors.bit_count() != 1 or rank >= len(ticks)):
             return _rejected(command, RejectReason.CONTRIBUTORS, version)
@@ -458,7 +460,8 @@ class ShardMachine:
             return self._answer(found, ok=True)  # The rate change that ends this hold has already been applied.
         same = steps.hold if steps.hold is not None and steps.hold.number == command.number else None
         # A hold blocks the updates from its step onward until a rate change arrives. The same hold may be sent again
-        # with a later step, but never moves to an earlier step. Another group may already have passed the earlier step.
+        # with a later step. It must never move to an earlier step, because another group may already have passed that
+        # step.
         #
         # An asynchronous model is exempt from this rule. It blocks no updates, and its rate changes take effect on
         # arrival.

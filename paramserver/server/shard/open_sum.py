@@ -69,8 +69,8 @@ class SumCommand:
 class HeaderlessSum:
     """A complete sum whose command still lacks its header.
 
-    `body_crc` is the CRC32C of the bytes after the header. `norm` is the norm of the block's mean gradient if the step
-    is clipped, or SKIPPED if the step must be skipped.
+    `body_crc` is the CRC32C of the bytes after the header. If the step uses gradient clipping, `norm` is the norm of
+    the block's mean gradient. If the step must be skipped, `norm` is SKIPPED.
     """
 
     command: UpdateBlock
@@ -79,7 +79,7 @@ class HeaderlessSum:
     norm: float
     holds_buffers: bool
     squares: tuple[float, ...] = ()
-    """If not empty, these numbers add up exactly to the squared norm."""
+    """Partial sums of squares whose exact total is the square of `norm`. The tuple may be empty."""
     values: EncodedBlock | None = field(default=None, kw_only=True)
     """The sum's bytes within `buffer`. They are sent to ranks that update their own copy of the model."""
 

@@ -33,7 +33,7 @@ GATHER_RESPONSE_BYTES_MAX = 64 * GATHER_BYTES_MAX
 the limit per value is therefore lower than GATHER_BYTES_MAX.
 """
 RECORDS_KEPT = 2
-"""The number of records kept per key and rank, in addition to any record that a pinned version needs."""
+"""The number of records kept per key and rank, in addition to those of a version that is pinned for a checkpoint."""
 KEYS_MAX = 8
 
 
@@ -46,8 +46,8 @@ class AddGathered:
     """Adds one rank's value to a gather.
 
     `position` is the number of steps that the rank had pushed. `absent` is a bit mask of the ranks that will never join
-    this gather because they restarted after it. It holds ranks 0 to 63, and `absent_above` holds the higher ranks in
-    little-endian order.
+    this gather, because they restarted and resumed at a later point in the training loop. `absent` holds only ranks 0
+    to 63, and `absent_above` holds the higher ranks in little-endian order.
     """
 
     model: int
@@ -169,7 +169,8 @@ class RankValues:
     def with_state(self, command: PutState, pin: Pin | None, clocks: tuple[int, ...] = ()) -> RankValues:
         """Return a copy with one record of tracked state added. Raises `ValuesRejected`.
 
-        For a pinned asynchronous model, `clocks` holds each rank's number of pushes in the pinned first block.
+        `clocks` is given only if an asynchronous model has a pinned version. For each rank, it holds the number of
+        pushes that this version of the model's first block contains.
         """
         _check_size(command, STATE_BYTES_MAX)
         if len({command.key, *self.tracked}) > KEYS_MAX:

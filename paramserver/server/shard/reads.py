@@ -38,11 +38,13 @@ class BlockRead:
     version: int | None = None
     min_version: int | None = None
     part: int = 0
-    """0 for the weights, or n for the optimizer's n-th array. Optimizer arrays need a pinned version or `current`."""
+    """0 for the weights, or n for the optimizer's n-th array. An optimizer array can be read only from a pinned
+    version, or with `current=True`.
+    """
     min_clocks: tuple[int, ...] = ()
     """For an asynchronous model, the number of each rank's pushes that the block must contain."""
     pin: int = 0
-    """For an asynchronous model, the number of the pin to read."""
+    """For an asynchronous model, selects a pinned version by the number that identifies its pin."""
     current: bool = False
     """If true, read `part` and the optimizer's scalars without a pin. This works only while `version` is the block's
     current version.
@@ -59,7 +61,7 @@ class Value:
     exact: bool = False
     """True if the block holds buffers (untrained state), which are always sent as fp32."""
     records: bool = False
-    """True if the version is pinned and the shard also stores the ranks' tracked state."""
+    """True if the version is pinned and the shard also stores the state that the ranks save at each step."""
     clocks: tuple[int, ...] = ()
 
     @property

@@ -35,8 +35,8 @@ class PushResponder:
     def _report_sum(self, round_: BlockSum, streams: Iterable[RankStream]) -> None:
         """Report a complete sum to the streams that need it before the update.
 
-        If the step is clipped, each rank gets the block's norm and combines the norms of all blocks (S16 one-norm).
-        Ranks that update their own copy of the model also get the sum's values.
+        If the step uses gradient clipping, each rank gets the block's norm and combines the norms of all blocks (S16
+        one-norm). Ranks that update their own copy of the model also get the sum's values.
         """
         if (summed := round_.summed) is None:
             return

@@ -43,11 +43,11 @@ class RejectReason(StrEnum):
     PASSED = "PASSED"
     """The shard has already passed the step. The result reports its highest version."""
     NOT_STAGED = "NOT_STAGED"
-    """The block has no staged sum for this view and step."""
+    """The block has no staged sum (a sum that is logged but not yet applied) for this view and step."""
     NUMBER = "NUMBER"
     """Every hold (a barrier before a learning rate change) and every pin (a version kept for a checkpoint) has a
-    number. This reason has two causes. A rate change found no hold with its number, or a hold or pin with a higher
-    number has superseded the one in the command.
+    number. The command's number does not fit. Either the command is a rate change and no hold has that number, or the
+    command is a hold or pin that a higher number has superseded.
     """
     TOO_MANY = "TOO_MANY"
     SPEC = "SPEC"

@@ -1,7 +1,8 @@
 """Periodically verifies blocks in memory, to find flipped bits even in blocks that are never updated.
 
-Each block is compared with the checksums from when it was computed: the CRCs of its two versions, and the digest of its
-complete state. `divergence.py` acts on the findings.
+Checksums are recorded whenever a block is computed: the CRCs of its current and previous weights, and the digest of its
+complete state. Each check recomputes these checksums and compares them with the recorded ones. `divergence.py` acts on
+the findings.
 
 With regular ticks, every block is checked once per period. Each job on the apply thread checks only a few blocks.
 Checks that were missed during a long pause are not made up.

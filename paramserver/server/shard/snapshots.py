@@ -14,16 +14,16 @@ All numbers are little-endian, and each protobuf message follows its u32 length.
             the optimizer's arrays, and the pinned version
     the magic bytes again
 
-Formats 1 and 2 are only read. They lack `ShardsDeleted` and have a bare `CreateShard`. Format 1 also lacks
-`ShardSteps`.
+Formats 1 and 2 can still be read, but are no longer written. They lack `ShardsDeleted`, and store the `CreateShard`
+without wrapping it in a `ShardCommand`. Format 1 also lacks `ShardSteps`.
 
-A newer format is written only if the state needs it, so that older servers can read all other snapshots:
+Older servers cannot read the newer formats, so each of these is written only if the state needs it:
 
 - Format 4 supports parameter groups and the values of ranks. After each shard's blocks it adds a u32 count and that
   many `Gathered` messages, then the same for `RankRecord`. A block's header includes the high bits of its scalar count.
 - Format 6 extends format 4 with tables. A shard's rows precede its blocks (`server/shard/tables/shard.py`).
-- Format 7 extends format 6 with striped shards. Each block of such a shard is followed by a u32 length and the command
-  of its staged sum. The length is 0 if there is no staged sum.
+- Format 7 extends format 6 with striped shards. A block of such a shard can have a staged sum, which is logged but not
+  yet applied. Each block is followed by a u32 length and that sum's command. The length is 0 if there is no staged sum.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Proposes the commands that apply staged sums (S19 staged-sums).
 
-Ranks can ask the leader to hold a step's sums until they release the step. For a striped model, the leader logs each
-held sum as soon as it is complete, so that replication overlaps the backward pass. Replicas store such a "staged" sum
-without applying it. After the release, one small `ApplyStaged` command applies many sums.
+Ranks can ask the leader to hold a step's gradient sums instead of applying them. Each rank later "releases" the step,
+which allows the update. If a model's blocks are striped across its groups, the leader logs each held sum as soon as it
+is complete, so that replication overlaps the backward pass. Replicas store such a "staged" sum without applying it.
+After the release, one small `ApplyStaged` command applies many sums.
 
 Only the leader has this state. The aggregator clears it when it drops its sums.
 """

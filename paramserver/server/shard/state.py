@@ -105,7 +105,8 @@ class ShardInfo:
     def stages(self, block: int) -> bool:
         """Return whether the leader logs the block's gradient sum early, which is called staging (see `staging.py`).
 
-        Ranks can ask the leader not to apply a step until they release it. Staging logs the sum during that wait.
+        Ranks can ask the leader to wait for their permission before it applies a step. Staging logs the sum during that
+        wait.
 
         Only striped models, whose shards hold every n-th block, use staging. Older servers do not support staging, but
         they cannot store striped models either, so they never receive a staged sum.
@@ -248,9 +249,8 @@ class Shard:
         self.published: list[BlockVersion] = [BlockVersion(info.first_version) for _ in range(info.size)]
         self.private: list[ApplyOnlyState] = [ApplyOnlyState() for _ in range(info.size)]
         self.kept: list[PinnedBlock | None] = [None] * info.size
-        """Each block's pinned version, which any thread may read. A block may still be one step short of the pinned
-        version, and that step may never finish. Until the step does finish, this list holds the block's current version
-        instead.
+        """Each block's pinned version, which any thread may read. If a block is still one step short of the pinned
+        version, its entry holds the block's current version instead, because the missing step may never finish.
         """
         self.staged: list[Staged | None] = [None] * info.size
         """For each block, the sum that its next update will apply, if it was logged early (S19 staged-sums)."""
@@ -287,7 +287,9 @@ class Shard:
 
     @property
     def extended(self) -> bool:
-        """Whether this shard uses parameter groups or rank values. Both need a server with parameter group support."""
+        """Whether this shard uses parameter groups or stores `values`. Either one requires a server that supports
+        parameter groups.
+        """
         return bool(self.info.create.spec.param_groups) or self.values != NO_VALUES
 
     def slots_of(self, index: int) -> int:
@@ -337,8 +339,10 @@ class Shard:
         return True
 
     def advance(self, index: int, values: Flat, epoch: int) -> bool:
-        """Store `values` as the block's next version. This is needed when a checkpoint was taken during an unfinished
-        step, which this block had already applied.
+        """Store `values` as the block's next version, while the model is loaded from a checkpoint.
+
+        A checkpoint can be taken in the middle of a step. For a block that had already applied that step, `values`
+        holds the weights after the step.
 
         Return False unless all other parts of the block's initial values have arrived under the same epoch.
         """
@@ -355,7 +359,10 @@ class Shard:
         return True
 
     def initialise(self, index: int, values: Flat, epoch: int, scalars: tuple[float, ...] = ()) -> None:
-        """Set a block's first version to a copy of `values`. Other parts from the same epoch are preserved."""
+        """Set a block's first version to a copy of `values`.
+
+        `epoch` identifies the sender's initialization lease. Slots that already arrived under that lease are preserved.
+        """
         if self.published[index].version > self.info.first_version and self.private[index].initial_epoch == epoch:
             return  # `advance` has already run, and a late duplicate of the initial values must not undo it.
         weights = values.astype(FLOAT)
@@ -543,8 +550,9 @@ class Shard:
         self._borrowed = None
 
     def drop(self) -> None:
-        """Release the buffers of a deleted model. If a snapshot in progress still needs them, they now count toward the
-        snapshot's memory.
+        """Release the buffers of a deleted model.
+
+        If a snapshot in progress still needs them, they now count toward the snapshot's memory.
         """
         for index, (seen, own) in enumerate(zip(self.published, self.private, strict=True)):
             self._release(index, (*_buffers(seen), *own.slots, *_payloads(self.staged[index])))

@@ -41,7 +41,9 @@ class Sink(Protocol):
 
 class StreamState(Enum):
     PARKED = 1
-    """The stream waits to be opened, because the leader is not ready or has not applied the worker's view yet."""
+    """The stream waits to be opened, because the leader is not ready or has not yet applied the view (the assignment of
+    ranks to workers) that the worker expects.
+    """
     OPEN = 2
     ENDED = 3
 
@@ -78,7 +80,7 @@ class Stream:
     def close(self) -> None:
         """Report that the worker closed the stream or that its connection broke.
 
-        Its gradients stay in their sums as long as another rank has an open stream.
+        The gradients that the worker has sent stay in their sums as long as another rank has an open stream.
         """
         self._leader.closed(self)
 

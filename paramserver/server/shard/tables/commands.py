@@ -8,7 +8,8 @@ little-endian and has these fields, by byte offset:
     20 u32 block   24 u64 step   32 u64 view   40 u64 contributors   48 u32 count   52 u32 pieces
     56 u32 CRC32C of all rows   60 u32 bytes of the plan   64 f64 norm   72 zeros   127 u8 word index
 
-`contributors` holds one 64-bit word of the bit mask of contributing ranks, and `word index` says which (`masks.py`).
+The bit mask of contributing ranks can be longer than 64 bits. `contributors` holds one 64-bit word of that mask, and
+`word index` is that word's position in the mask (`masks.py`).
 
 A step that is skipped or has no rows is logged as an ordinary update of a block with no elements.
 """

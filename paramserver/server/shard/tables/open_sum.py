@@ -76,7 +76,10 @@ class RowSum:
 
     @staticmethod
     def window_bytes(_info: ShardInfo, _block: int, /) -> int:
-        """Return a fixed reservation. The actual size varies, and the stream has already enforced its limit."""
+        """Return the memory to reserve for one contribution.
+
+        The amount is fixed, although contributions vary in size. The stream has already enforced their size limit.
+        """
         return PAYLOAD_BYTES_MAX
 
     def take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None:

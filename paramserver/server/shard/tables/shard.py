@@ -1,7 +1,7 @@
 """Holds the replicated state of a shard whose model has embedding tables: dense blocks, and one `RowStore` per table.
 
 The group's share of the tables is called a part. It is represented as the shard's last block, which has no elements.
-Every store is at the same step, which is that block's version (T1 part-is-a-block).
+All stores are always at the same step, and that step equals the version of this empty block (T1 part-is-a-block).
 
 A large update arrives in several log entries, called pieces. The shard keeps them until all have arrived, and then
 applies them atomically (T2 whole-steps).
@@ -70,9 +70,9 @@ class TableShard(Shard):
         self.stores: tuple[RowStore, ...] = ()
         """One store per table, in the order of the spec."""
         self.pinned_views: tuple[PartView, ...] = ()
-        """Read-only views of the stores at the version that is pinned for a checkpoint. While the stores are one step
-        short of that version, the views show the stores' current version. Snapshots do not contain the views. If a
-        replica restores a snapshot that is already past the pinned version, it therefore has no views.
+        """Read-only views of the stores at the version that is pinned for a checkpoint. If the stores are still one
+        step short of that version, the views show the current version instead. Snapshots do not contain the views. A
+        replica therefore has none after it restores a snapshot that is already past the pinned version.
         """
         self._pieces: dict[int, dict[int, UpdateRows]] = {}
         """The pieces of each unfinished update, by `_sender`."""

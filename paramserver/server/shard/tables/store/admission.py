@@ -1,14 +1,14 @@
 """Counts the occurrences of keys that have no row yet, so that a key gets a row only after `admit_after` occurrences.
 
-A key's hash selects a block of 16 slots. Each slot holds a key's 24-bit tag and its count. Two keys share a count only
-if their tags collide. That happens less than once in a million occurrences, whatever the size of a step. A block keeps
-the keys that occurred most recently. Blocks are ordered by hash and never span hash buckets, so the result does not
-depend on how the table is divided among groups.
+A key's hash selects a block of 16 slots. Each slot holds one key's count and its tag, which is a 24-bit value derived
+from the hash. Two keys share a count only if their tags collide. That happens less than once in a million occurrences,
+whatever the size of a step. A block keeps the keys that occurred most recently. Blocks are ordered by hash and never
+span hash buckets, so the result does not depend on how the table is divided among groups.
 
 Older servers use each block as a counting Bloom filter instead. A table uses Bloom filters until it is "revised", which
-happens once all servers are upgraded. A revised table still uses an existing Bloom filter block until that block is
-empty or crowded. The two formats are easy to distinguish: at least half of a Bloom filter's bytes are zero, and a block
-of slots has no zero byte.
+happens once all servers are upgraded. After that, each block remains a Bloom filter until it is empty or too full, and
+then switches to slots. The two formats are easy to distinguish: at least half of a Bloom filter's bytes are zero, and a
+block of slots has no zero byte.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Holds the rows of an embedding table in arrays, and implements the loops that read and update them.
 
-Each row has a hash of its key, step and values. The "fingerprint" of a set of rows is the sum of these hashes modulo
-2**64. It does not depend on where the rows are stored, and the fingerprints of all groups add up to the table's. A step
-adjusts the fingerprint only for the rows that it writes.
+Each row has a checksum, which covers its key, the step of its last update, and its values. The "fingerprint" of a set
+of rows is the sum of their checksums modulo 2**64. It does not depend on where the rows are stored, and the
+fingerprints of all groups add up to the table's. A step adjusts the fingerprint only for the rows that it writes.
 """
 
 from __future__ import annotations

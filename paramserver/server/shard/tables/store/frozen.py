@@ -1,7 +1,7 @@
 """Preserves a table's rows as they were at one moment, while training updates them in place.
 
-The store calls `keep` before it changes a row, and `keep` copies the row before its first change. Rows are copied
-individually. Copying chunks of rows would not help, because one step touches nearly every chunk.
+The store calls `keep` before every change of a row. The first such call copies the row. Rows are copied individually.
+Copying chunks of rows would not help, because one step touches nearly every chunk.
 
 Readers take no lock. A reader first reads rows from the live arrays. If a row has a copy, the reader then uses the copy
 instead. This is safe because a row that changed during the read was copied before the change.

@@ -1,7 +1,7 @@
 """Maps a key's hash to its row number, with a fixed-size hash table that uses linear probing.
 
-A cell holds a row number plus one, or 0 if it is empty, so no key is reserved. Removal leaves no tombstones. Row
-numbers and the order of cells differ between replicas, so they must never affect a result.
+A cell holds a row number plus one, or 0 if it is empty. No key value is therefore needed to mark empty cells. Removal
+leaves no tombstones. Row numbers and the order of cells differ between replicas, so they must never affect a result.
 """
 
 from __future__ import annotations

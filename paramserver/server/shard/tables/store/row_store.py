@@ -4,8 +4,8 @@ A step is applied atomically and never fails because of its values. A lookup cha
 table's spec and the gradients. They do not depend on how the table or a step is divided, on row numbers, or on open
 views.
 
-A store is "revised" once it follows the current rules for FTRL, admission and expiry. Until then it follows the
-original rules, to match older servers and their logs.
+The rules for the FTRL optimizer, for admitting new keys and for expiring rows exist in two versions. A store follows
+the original rules, which match older servers and their logs, until it is "revised" to follow the current rules.
 """
 
 from __future__ import annotations
@@ -84,11 +84,12 @@ class _Order:
 class PartView:
     """A store's rows at one step, which snapshots, checkpoints and other readers use while training continues.
 
-    `RowStore.view` creates a view, and any thread may read it. Reads raise `ViewLost` once the view is closed or could
-    not preserve a row.
+    `RowStore.view` creates a view, and any thread may read it. Reads raise `ViewLost` after the view has been closed,
+    or has failed to copy a row before that row changed.
 
-    Pages list rows in hash order. They are therefore identical on every replica, and a reader can resume on another
-    replica. A view needs up to 24 bytes per row, `frozen.MEMORY_BYTES`, and a copy of the admission filter.
+    A reader gets the rows in batches called pages. Pages list rows in hash order, so they are identical on every
+    replica, and a reader can resume on another replica. A view needs up to 24 bytes per row, `frozen.MEMORY_BYTES`, and
+    a copy of the admission filter.
     """
 
     def __init__(self, store: RowStore, spill: Path | None) -> None:
@@ -238,9 +239,9 @@ class PartView:
             if since not in orders:
                 if len(orders) >= _ORDERS_KEPT:
                     del orders[next(iter(orders))]
-                # `since` is a step, but each row may record the table's update count instead of a step. In that case,
-                # convert `since` by subtracting all steps that had no update. The result may be too low but is never
-                # too high, so no changed row is missed.
+                # `since` is a step number. If the rows record the table's update count instead (`counts_updates`),
+                # convert `since` by subtracting the number of steps that had no update. The result may be too low but
+                # is never too high, so no changed row is missed.
                 behind = self.step - self.counters.updates if self._counts_updates else 0
                 order = orders[since] = _Order(self.spec, frozen, max(0, (since or 0) - behind))
                 recent = [hashes for step, hashes in self.evictions if since is not None and step >= since]
@@ -404,7 +405,8 @@ class RowStore:
             return view
 
     def previous_view(self, step: int) -> PartView | None:
-        """Return a view of `step` if that is the previous step, or else None. The next step invalidates the view.
+        """Return a view of `step` if that is the previous step, or else None. The view becomes invalid when the store
+        applies another step.
 
         The result is also None if the store has applied no step since it was created or restored.
         """
@@ -471,7 +473,11 @@ class RowStore:
         return self._undo
 
     def _end_step(self, undo: Undo, now: int | None) -> None:
-        """Evict expired rows and advance the step. `now` is the rows' clock, or None if this step does not age them."""
+        """Evict expired rows and advance the step.
+
+        `now` is the current time in the unit of the rows' ages, which is steps or updates. It is None if this step does
+        not age the rows.
+        """
         if self.spec.expire_after_steps and now is not None and len(rows := self._expiry.due(now)):
             rows = rows[self.arrays.hashes[rows].argsort()]
             evicted = OldRows(rows, self.arrays.hashes[rows], self.arrays.steps[rows], self.arrays.values[rows])
