@@ -66,7 +66,10 @@ class VersionFollower:
 
     @property
     def problem(self) -> str:
-        """The reason why no version can arrive although the servers are running. It is empty during an outage."""
+        """The reason why no version can arrive although the servers are running.
+
+        It is empty if there is no problem, or if the servers are only unreachable.
+        """
         return self._rejected or self._pull_failed or (self._replicas.problem if self._replicas.rows_lost else "")
 
     @property

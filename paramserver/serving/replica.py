@@ -80,9 +80,7 @@ class LoadedVersions:
 
     @property
     def rows_lost(self) -> bool:
-        """Whether the model was replaced on the servers while the served version still reads embedding rows from the
-        old model.
-        """
+        """Whether the served version still reads embedding rows from a model that the servers have since replaced."""
         serving = self.serving
         return bool(self.problem and serving is not None and serving.caches and serving.caches != self._caches)
 
