@@ -62,7 +62,9 @@ class PushKind(IntEnum):
     """Contributes zeros to the sum without sending them."""
     INITIAL = 4
     RELEASE = 5
-    """Allows the leader to apply the sums that it is holding for this step (S15 held-sums). It has no gradient."""
+    """Allows the leader to apply this step. If the ranks set `PushFrame.hold`, the leader keeps the step's sums
+    unapplied until this frame arrives (S15 held-sums). The frame has no gradient.
+    """
     REWIND = 6
     """Acknowledges RESEND and has no gradient. The next frames restart at the lowest unacknowledged block."""
 
@@ -139,14 +141,14 @@ class PushFrame:
     payload: memoryview | bytes = b""
     hello: Hello | None = None
     plan: bytes = b""
-    """The encoded plan of the step, which holds the optimizer's hyperparameters."""
+    """The optimizer's hyperparameters for this step, in encoded form."""
     absent: int = 0
     """Bit n is set if the rank has no value for the block's n-th tensor."""
     hold: bool = False
     norm: float = NO_NORM
     """In a RELEASE frame, the norm of the entire mean gradient. The rank computed the norm from the sums that it
-    received, and `view` is the number of the view in which those sums were made. If `view` is 0, the norm is valid in
-    any view.
+    received. `view` identifies the assignment of ranks to workers under which those sums were computed. If `view` is 0,
+    the norm is valid in any view.
     """
     view: int = 0
     base_version: int | None = None

@@ -12,8 +12,9 @@ A field's type hint selects its conversion:
     tuple[tuple[A, B], ...]        a repeated message whose fields are A and B, in this order
     Annotated[X, ProtoName("y")]   the field is called "y" in the message
 
-Pass any other field as a keyword argument. A field that the message lacks raises `AttributeError`, so no field is
-dropped silently. The frames of a step (`frames.py`) are converted by hand, because they are on the hot path.
+If a field has any other type, pass its value as a keyword argument. If the message lacks a field of the dataclass, the
+conversion raises `AttributeError`, so no field is dropped silently. The frames of a step (`frames.py`) are converted by
+hand, because they are on the hot path.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ KNOWN_SPECS_MAX = 32
 
 @dataclass(frozen=True, slots=True)
 class RankView:
-    """Records which lease holds each rank, starting at `first_step`.
+    """Records which worker holds each rank from step `first_step` onward. A lease epoch identifies each worker.
 
     `lease_epochs` is indexed by rank, and 0 means that no worker has claimed the rank. In elastic training, the ranks
     with a nonzero epoch are the ones that contribute.

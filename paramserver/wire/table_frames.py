@@ -2,9 +2,9 @@
 
 One message covers all tables of a model, restricted to the rows that one Raft group stores.
 
-Gradient rows start with one little-endian i64 per table. It is the length in bytes of that table's batch, or -1 if the
-table has no gradient. The batches follow, each padded to a multiple of 8 bytes. A rank's contribution and the merged
-update in the log both use this format.
+A message of gradient rows starts with one little-endian i64 per table. This number is the length in bytes of that
+table's rows (its batch), or -1 if the table has no gradient. The batches follow, each padded to a multiple of 8 bytes.
+A rank's contribution and the merged update in the log both use this format.
 
 Lookup keys start with one u64 count per table. The key hashes of all tables follow.
 """
