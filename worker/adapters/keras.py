@@ -159,8 +159,8 @@ class DiLoCo(keras.callbacks.Callback):
             self.model.stop_training = True
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        # Finish pending exchanges now. In on_train_end, they could overwrite the weights that EarlyStopping has
-        # restored.
+        # Finish pending exchanges here. If they finished only in on_train_end, they could overwrite the weights that
+        # EarlyStopping has restored.
         if self._run is not None and (self.model.stop_training or epoch + 1 == self.params.get("epochs")):
             self._run.drain()
 

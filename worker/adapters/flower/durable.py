@@ -44,8 +44,8 @@ RETRY_S = 0.5
 _started: set[tuple[str, str]] = set()
 """The runs that this process has started, as (cluster, name).
 
-A real restart happens in a new process. If this process starts a finished run again, the call is therefore rejected as
-a new experiment that reuses the name.
+A real restart happens in a new process. If the same process starts a finished run again, the call must be a new
+experiment that reuses the name, so it is rejected.
 """
 
 
@@ -243,8 +243,8 @@ class Durable(Strategy):
         assert stored is not None
         arrays = ArrayRecord({key: Array(weights[key]) for key in stored["order"]})
         if weights.version == num_rounds and not resume_is_forced() and about["initial"] != _digest(arrays):
-            # A resumed run may change a setting. If no round is left to run, however, a changed setting indicates a new
-            # experiment that reuses the name.
+            # The user may change a setting when resuming. If all rounds are already complete, however, a changed
+            # setting indicates a new experiment that reuses the name.
             if other := state.other_settings(stored["state"]):
                 reject(self.name, f"it has no round left, and {other[0]} differs")
             if (client.cluster, self.name) in _started:

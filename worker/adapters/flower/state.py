@@ -80,9 +80,10 @@ class _Slot(NamedTuple):
 
     @property
     def rebuilt(self) -> str | None:
-        """The name of the value's type if only the strategy's constructor can create such a value, and otherwise None.
+        """The value's type name if the value cannot be recreated from stored data, and otherwise None.
 
-        Examples are random generators, paths and objects with `state_dict()`.
+        After a restart, the strategy's constructor must create such a value again. Examples are random generators,
+        paths and objects with `state_dict()`.
         """
         value = self.values.get(self.key)
         kinds = np.random.Generator | np.random.RandomState | random.Random | os.PathLike | enum.Enum

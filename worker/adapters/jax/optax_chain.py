@@ -73,7 +73,7 @@ def _links(update: Any) -> Iterator[_Link]:
 def _members(variables: Mapping[str, Any]) -> list[Any]:
     """Return the update functions of a chain's members.
 
-    `variables` are the variables of the chain's own update function.
+    `variables` holds the closure variables or local variables of the chain's own update function.
     """
     return list(variables.get("update_fns") or (one.update for _, one in variables.get("transforms", ())))
 
@@ -138,8 +138,8 @@ class Recipe:
         import jax
 
         mask = self._decay.get("mask", True)
-        # The mask is either a function or a tree of booleans. Such a tree can be a module, which is callable too. Treat
-        # the mask as a function only if its leaves are also callable.
+        # The mask is either a function or a tree of booleans. `callable` cannot distinguish them, because the tree may
+        # be a callable module. Treat the mask as a function only if its leaves are also callable.
         if callable(mask) and all(map(callable, jax.tree.leaves(mask))):
             mask = mask(tree)
         spread = jax.tree.map(lambda decays, part: jax.tree.map(lambda _: bool(decays), part), mask, tree)
@@ -173,8 +173,8 @@ def check_callers(*, alone: bool, averages: bool, resumed: bool) -> None:
     """Raise InvalidArgument if an optax transformation around this optimizer would not have its usual effect.
 
     For example, a clipping transformation placed before the optimizer in a chain would clip each rank's gradient
-    instead of the mean. A member of a chain has no access to the other members, so this function reads them from the
-    chain's stack frame.
+    instead of the mean. A member of a chain has no access to the other members, so this function reads those members
+    from the stack frame of the chain's update function.
 
     Args:
         alone: Whether each update uses only this rank's gradient.

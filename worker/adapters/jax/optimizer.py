@@ -49,7 +49,7 @@ class State(NamedTuple):
     """The optimizer state that your loop holds: a pytree of one number. The moments stay on the servers."""
 
     step: int
-    """The next step to compute. `step` and `update` reject the state of any other step."""
+    """The next step to compute. The optimizer's `step()` and `update()` reject a state that is for any other step."""
 
 
 def optimizer(

@@ -36,8 +36,8 @@ class TreeStructure:
     def of(cls, tree: Any, call: str, like: TreeStructure | None = None) -> TreeStructure:
         """Return the structure of `tree`. Raises InvalidArgument, whose message names the public method `call`.
 
-        `like` is the structure of the model's parameters. If it is given, plain arrays take the names of the matching
-        Flax variables.
+        `like` is the structure of the model's parameters. Flax appends ".value" to the names of its variables. If
+        `like` has such a name, the matching plain array in `tree` gets that name too.
         """
         jax = import_jax()
         leaves, treedef = jax.tree_util.tree_flatten_with_path(tree)

@@ -66,7 +66,7 @@ def check_fit(trainer: pl.Trainer) -> None:
 
 
 def check_clipping(trainer: pl.Trainer, value: float, algorithm: Any) -> None:
-    """Raise InvalidArgument for any clipping other than by norm to `gradient_clip_val`, which the servers do."""
+    """Raise InvalidArgument for clipping that the servers cannot do. They only clip the norm to `gradient_clip_val`."""
     if value > 0 and algorithm == "value":
         raise unsupported("gradient_clip_algorithm='value'", _CLIP)
     if value != (trainer.gradient_clip_val or 0):

@@ -4,9 +4,9 @@ Each call has a key that identifies its position in the script. The servers stor
 restarted rank that repeats the call receives the stored result.
 
 Each result belongs to a step of a model, and the servers keep the result only while a restart could repeat that step.
-Calls inside the training loop need nothing more, so they store their results with the model that is being trained.
-Calls outside the loop are repeated after every restart, so their results must last longer. They use an auxiliary model,
-`NAME.lightning`, which never advances to a new step and therefore keeps all its results.
+That is long enough for calls inside the training loop, so they store their results with the model that is being
+trained. Calls outside the loop are repeated after every restart, so their results must last longer. They use an
+auxiliary model, `NAME.lightning`, which never advances to a new step and therefore keeps all its results.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Collectives:
 
     @contextlib.contextmanager
     def connected(self) -> Iterator[Client]:
-        """Connect and claim this rank of the auxiliary model for the duration of the context.
+        """Connect to the servers, and hold this worker's rank in the auxiliary model until the context exits.
 
         Outside this context, each call opens and closes its own connection.
         """

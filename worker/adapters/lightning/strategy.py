@@ -371,8 +371,9 @@ class ParamServerStrategy(ParallelStrategy):
             InvalidArgument: an argument is not supported.
             DeadlineExceeded: a rank did not make the call.
         """
-        # Lightning sums the lengths of each new loader over the ranks, only to report an empty loader. Skip that call.
-        # A restarted rank creates its loaders at a different time than the other ranks, so the calls would not match.
+        # Lightning sums the lengths of each new loader over the ranks, only to report an empty loader. A restarted rank
+        # creates its loaders at a different time than the other ranks, so these calls would not match. They are
+        # therefore skipped.
         if not torch.is_tensor(tensor) or sys._getframe(1).f_code is has_len_all_ranks.__code__:
             return tensor
         operation = "sum" if reduce_op is None else str(getattr(reduce_op, "name", reduce_op)).lower()

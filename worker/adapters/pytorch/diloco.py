@@ -40,12 +40,12 @@ log = logging.getLogger("paramserver.diloco")
 
 
 class DiLoCo:
-    """Exchanges the parameters and buffers of a module in rounds, while any PyTorch optimizer trains the module.
+    """Exchanges a module's parameters and buffers in rounds, while your own (inner) PyTorch optimizer trains it.
 
     After `sync_every` steps of the inner optimizer, each worker sends the change in its weights (its pseudo-gradient).
-    The servers apply the outer optimizer to the mean of these changes, and each worker continues from the result.
-    Workers may join, fail and leave at any time. A DDP or FSDP2 process group counts as one worker. You can use this
-    class as a context manager.
+    The servers apply a second (outer) optimizer to the mean of these changes, and each worker continues from the
+    result. Workers may join, fail and leave at any time. A DDP or FSDP2 process group counts as one worker. You can use
+    this class as a context manager.
 
     Example:
         ```python

@@ -106,8 +106,8 @@ class TableModule(torch.nn.Module):
         """The initial row of the padding key, which a lookup returns while the table does not store that key.
 
         The padding row must be zero unless it was pretrained. If a lookup returns exactly this initial row, no
-        pretrained row is stored, so the module uses zeros instead. If this is None, the module always uses zeros for
-        the padding key.
+        pretrained row is stored, so the module uses zeros instead. If this attribute is None, the module always uses
+        zeros for the padding key.
         """
         self._notify: Callable[[], None] | None = None
         """The callback that reports a new gradient to the optimizer that trains the table."""
@@ -290,7 +290,8 @@ class TableModule(torch.nn.Module):
 
     @classmethod
     def from_pretrained(cls, embeddings: torch.Tensor, freeze: bool = True, **options: Any) -> Self:
-        """Create a module whose table starts with these rows. If the model already exists, the table keeps its rows.
+        """Create a module whose table starts with these rows. If the model already exists on the servers, its table is
+        unchanged.
 
         Args:
             embeddings: A matrix whose row numbers are the keys.
@@ -318,7 +319,8 @@ class _Rows(torch.autograd.Function):
     def backward(context: Any, *gradients: torch.Tensor) -> tuple[None, None, None]:
         try:
             torch._C._will_engine_execute_node(context.next_functions[0][0])
-        # The call above is only a probe. For a parameter, it raises this error only inside torch.autograd.grad.
+        # The call above serves only to detect torch.autograd.grad. For a parameter, it raises RuntimeError inside that
+        # function and nowhere else.
         except RuntimeError:
             raise InvalidArgument(
                 "torch.autograd.grad cannot return the gradient of an embedding table",

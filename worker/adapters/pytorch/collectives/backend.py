@@ -172,9 +172,9 @@ class ServerGroup(dist.ProcessGroup):
 class _NoStore(dist.Store):
     """A store that rejects every call.
 
-    This backend needs no store, because its ranks communicate through the servers. Other backends do need a store that
-    all ranks share, and there is none. Rejecting the calls makes a group with another backend fail instead of waiting
-    forever for the other ranks.
+    This backend needs no store, because its ranks communicate through the servers. A group with another backend does
+    need a store that all ranks share, but no such store exists here. That group would wait forever for the other ranks,
+    so this store raises an error instead.
     """
 
     set = get = add = wait = check = compare_set = delete_key = append = multi_get = multi_set = _rejects(

@@ -5,11 +5,11 @@ the values of all ranks. A complete gather never changes (S18 gathers-are-final)
 gather are split into pieces.
 
 Each rank sends a description of its call together with its tensors. A rank uses the result only if all ranks called the
-same operation. A restarted rank may find a value that it stored before the restart. It then also checks that this value
-came from the same lines of the script as the current call.
+same operation. If a restarted rank finds a value that it stored before the restart, the rank also checks that this
+value came from the same lines of the script as the current call.
 
-A launch is one execution of `paramserver launch`. Calls outside the training loop are stored in a small model that
-belongs to the launch.
+A launch is one execution of `paramserver launch`. Each launch creates a small model on the servers, which stores the
+gathers of calls outside the training loop.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ _LIBRARIES = {
 def check_size(operation: str, tensors: list[torch.Tensor]) -> None:
     """Raise InvalidArgument if the tensors are too large for one call."""
     if (size := sum(one.numel() * one.element_size() for one in tensors)) > BYTES_MAX:
-        # If the caller is an unsupported library such as DDP, this raises an error that is more useful than the size
-        # error.
+        # `_call_site` raises if the caller is an unsupported library such as DDP. That error is more useful than the
+        # size error.
         _call_site()
         raise InvalidArgument(
             f'{operation} of {size} bytes exceeds the limit of {BYTES_MAX} bytes of the "paramserver" backend',
@@ -136,8 +136,8 @@ class CollectiveExchange:
                 with contextlib.suppress(Ambiguous):
                     self._gather(self._places.next(""), 0, self._entry({"site": ""}, _LOOP, b""), "the first step")
             if event == "end" and steps.step == number and not spec.mode.asynchronous:
-                # A restarted rank may have skipped a call of the last step, and other ranks may still be waiting for it
-                # in that call. This final gather ends their wait.
+                # A restarted rank may have skipped a call of the last step, and other ranks may still be waiting in
+                # that call for the restarted rank. This final gather ends their wait.
                 gather_once(steps, None, number, "dist/end", self.timeout)
             self._places.observe(event, steps, number)
 

@@ -14,8 +14,8 @@ There are three kinds of section, and each stores its calls in a different model
   model that lasts as long as the launch (one execution of `paramserver launch`).
 - The code between the beginning of an epoch and its first batch. A restart in the middle of the epoch repeats these
   calls, even in a later launch. They are stored in the model NAME.epochs.
-- A step, which lasts until the next section begins. The trained model stores these calls for as long as the step can be
-  repeated.
+- A step, which lasts until the next section begins. The model that the script is training stores these calls for as
+  long as the step can be repeated.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Place:
     key: str
     description: str
     steps: ModelSteps | None = None
-    """The trained model if the call is made in a step, and otherwise None."""
+    """For a call that is made in a step, the model that the script is training. Otherwise None."""
     step: int = 0
     model: str | None = None
     """The name of the model that stores a call made outside a step. None selects the model of the launch."""
@@ -63,8 +63,8 @@ class Places:
         self._unmarked = False
         """Whether the script pushed a gradient without first marking the beginning of the step."""
         self._explicit: ModelSteps | None = None
-        """The model whose training loop marks its steps with `steps()` or `begin_step()`. Fetching a batch normally
-        begins a step too, but not for this model.
+        """The model whose training loop marks its steps explicitly, with `steps()` or `begin_step()`. For other models,
+        fetching a batch begins a step.
         """
         self._early = False
         """Whether the script made a call after it fetched its first batch and before it marked its first step."""

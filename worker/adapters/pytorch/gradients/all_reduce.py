@@ -118,8 +118,8 @@ class AllReduce:
         self.local = False
         """Whether the script is inside `no_sync()`."""
         self.detached = False
-        """True from the moment a restarted script resumes until it reaches its next step. Backward passes in between
-        exchange nothing.
+        """True while a restarted script has resumed its run but has not yet reached its next step. Backward passes
+        during that time exchange nothing.
         """
         self.waiting = False
         """Whether an exchange has been submitted and has not finished."""
@@ -266,8 +266,8 @@ class AllReduce:
         with self._lock:
             if self.skipped or self._averaged:
                 return
-            # This rank is repeating the step after a restart, with fewer backward passes than before. The mean of its
-            # last pass has been overwritten on the servers, so use the newest mean instead.
+            # After a restart, this rank is repeating the step with fewer backward passes than before. The servers have
+            # overwritten the mean of the pass that this rank has just made, so use the newest mean instead.
             if self._superseded:
                 self.position = self.connect().step - 1
             self._computing()

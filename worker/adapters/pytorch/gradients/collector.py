@@ -4,8 +4,9 @@
 the backward pass. `send` runs in `step()`, and submits the step with the remaining gradients.
 
 The servers do not apply early gradients until the step is submitted (S15 held-sums). If the final gradients differ from
-the early ones, the collector withdraws the step and pushes the final gradients instead. A step is sent early only if
-the previous step had exactly one backward pass, and nothing changed after that pass.
+the early ones, the collector withdraws (cancels) the early gradients and pushes the final gradients instead. A step is
+sent early only if the previous step had exactly one backward pass, and its gradients and hyperparameters did not change
+after that pass.
 
 The collector detects changes by taking a fingerprint (a checksum) of each gradient. Gradients on an accelerator are
 grouped into buckets, and each bucket is fingerprinted and copied to the host at once (`weights/staging.py`). The
@@ -254,7 +255,10 @@ class GradientCollector:
     def _push(
         self, names: set[str], rows: Mapping[str, Any], buffers: Mapping[str, Any], timeout: float | None, *, skip: bool
     ) -> Future[Tensors]:
-        """Push the complete step in one call. For a replayed step, the push only fetches the stored result."""
+        """Push the complete step in one call.
+
+        If the servers have already applied the step (`replaying`), the push only fetches the stored result.
+        """
         steps = self._steps
         hyperparameters, rates = self._hyperparameters()
         if skip or not (names or rows):
@@ -360,8 +364,9 @@ class GradientCollector:
         on_devices = {}
         for name in names:
             gradient = self._parameters[name].grad
-            # PyTorch's `grad_dtype` lets a gradient have a different type from its parameter. The half-precision codecs
-            # were chosen for the parameters' types and could lose bits of such a gradient, so stop using them.
+            # PyTorch's `grad_dtype` lets a gradient have a different type from its parameter. A half-precision encoding
+            # was chosen to match the parameter's type, so it could lose bits of such a gradient. Stop using these
+            # encodings.
             if gradient is not None and gradient.dtype is not self._parameters[name].dtype:
                 self._out.selection.codecs.clear()
             if gradient is None or _dense(name, gradient).is_cpu:

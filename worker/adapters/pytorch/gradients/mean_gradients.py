@@ -4,8 +4,8 @@ Every step, including the first, sends its gradients during the backward pass. A
 for the servers to return the sums, and writes the mean into `.grad`.
 
 The rank's own gradients stay in the step's send buffer. They are copied back into `.grad` if another backward pass is
-about to add to them, or if the step must be sent again. The result of such a step is therefore bit-identical to the
-result with `overlap=False`.
+about to add to them, or if the step must be sent again. In both cases, the step's result is therefore bit-identical to
+the result with `overlap=False`.
 """
 
 from __future__ import annotations

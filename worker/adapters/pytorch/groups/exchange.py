@@ -8,7 +8,8 @@ The elements of each tensor are divided among the processes in two independent w
   follow the boundaries of the servers' blocks. The owned elements of one tensor are the process's *part* of it.
 
 For example, FSDP2 splits a tensor of 100 elements so that process 0 holds 0-49 and process 1 holds 50-99. If process 0
-owns 0-63, then process 1 sends it the gradients of 50-63, and later receives their new weights.
+owns 0-63, then process 1 sends the gradients of 50-63 to process 0, and later gets the new weights of those elements
+back.
 
 All-to-all calls move the values, in windows of a few megabytes. A tensor that is sharded along a dimension other than
 the first is assembled in full beforehand.
@@ -103,8 +104,8 @@ class ShareExchange:
     def read(self, parts: Mapping[str, npt.NDArray[Any]], *, gradients: bool = False) -> None:
         """Fill this process's parts from the tensors, or from their gradients. All parts must have the same dtype.
 
-        If a replicated tensor differs between processes, the value in the first holder is used. A replicated gradient
-        must be equal in all of its holders.
+        If a replicated tensor differs between processes, the value of the first process that holds it is used. A
+        replicated gradient must be equal in all processes that hold it.
         """
         index, flats = self._group.index, dict[str, torch.Tensor]()
 

@@ -110,8 +110,8 @@ class GroupTracker(Tracker):
 
     def computing(self) -> None:
         # The base class would store the tracked state now, during the backward pass. In a group, storing makes
-        # collective calls, which are not allowed at that time. Prevent it by pretending that the state is already
-        # stored.
+        # collective calls, which are not allowed at that time. Prevent the base class from storing by pretending that
+        # the state is already stored.
         stored, self._stored = self._stored, True
         try:
             super().computing()

@@ -47,7 +47,9 @@ class GroupWeights:
     """The tensors of a module that is replicated or sharded across a process group."""
 
     def __init__(self, tensors: ModuleTensors, group: TorchGroup, groups: Sequence[Mapping[str, Any]]) -> None:
-        """Find the parameters of the optimizer's parameter `groups`. Raises InvalidArgument if the module lacks any."""
+        """`groups` are the optimizer's parameter groups. Raises InvalidArgument if one of their parameters is not in
+        the module.
+        """
         self._tensors, self._group = tensors, group
         names = {id(one): name for name, one in tensors.parameters.items()}
         if missing := [one for group in groups for one in group["params"] if id(one) not in names]:

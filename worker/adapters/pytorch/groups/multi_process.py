@@ -160,8 +160,8 @@ class MultiProcess(Participant):
             self._opened_at = self._shared.step
             current = all(group.collect(lambda: initial == self._weights_digest()))
             group.decide(lambda: self._identify(initial, current))
-            # The script may change the gradients if the run has only one group, because `.grad` then holds the global
-            # mean. It may also change them in asynchronous training, where groups are not averaged.
+            # Changes to the gradients after backward() are allowed in two cases. With only one group, `.grad` already
+            # holds the global mean. In asynchronous training, the gradients of different groups are not averaged.
             watch = overlap and self._shared.ranks > 1 and not self._asynchronous
             self.gradients = FinalGradients(self._weights.parameters, watch=watch)
             undo.callback(self.gradients.close)
@@ -351,8 +351,9 @@ class MultiProcess(Participant):
     def _check_weights(self, *, may_restore: bool) -> list[str]:
         """Handle tensors that the script changed outside `step()`, and return the names of the changed buffers.
 
-        Before the model's first step, changed parameters become its initial weights. If `may_restore` is True and a
-        restarted script has loaded those initial weights again, the module is reset to the servers' weights.
+        If the model has made no step yet, the changed parameters become its initial weights. A restarted script may
+        load those same initial weights again later. If it does and `may_restore` is True, the module is reset to the
+        servers' current weights.
 
         Raises:
             FailedPrecondition: A parameter was changed in any other way, and the step would overwrite the change.
