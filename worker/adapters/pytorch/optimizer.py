@@ -89,18 +89,20 @@ class DistributedOptimizer(torch.optim.Optimizer):
             rank: The rank of this process. In elastic training and ASP, "any" claims a free rank. None reads the
                 environment.
             ranks: The number of ranks. None reads the environment, and means 1 if the variable is not set.
-            overlap: Whether to send gradients during `backward()` when that is safe, and to reject changes to them
-                before `step()`. False allows changes. Unlike under DDP, they apply to this rank's gradient before the
-                mean is taken. With `mode=paramserver.asp()` or `ssp()`, changes are always allowed.
+            overlap: If True, gradients are sent during `backward()` when that is safe, and the script must not change
+                them before `step()`. If False, the script may change them. Unlike under DDP, such a change applies to
+                this rank's gradient before the mean is taken. With `mode=paramserver.asp()` or `ssp()`, changes are
+                always allowed.
             unused: How to treat a parameter without a gradient. "skip" leaves it unchanged, as PyTorch does. "zeros"
                 uses a zero gradient, and "error" raises an error. The default is "skip" for a model with parameter
-                groups, and "error" for a model without them.
+                groups, and "error" for a model without them. A model created for a `torch.optim` optimizer always has
+                parameter groups.
             timeout: The timeout of every call, in seconds. If you pass a client, the default is the client's timeout.
                 Otherwise it is 600 for a model with parameter groups, and 30 for a model without them.
             max_grad_norm: The global norm to which the mean gradient is clipped. `grad_norm` then reports the norm.
             process_group: The processes that together form one rank. They must all make the same calls, and `rank` and
-                `ranks` then count groups. The default is the group of a DDP or FSDP2 module. For any other module, the
-                default is this process alone.
+                `ranks` then count process groups. The default is the group of a DDP or FSDP2 module. For any other
+                module, the default is this process alone.
             store_frozen: Whether a new model stores the parameters that are currently frozen. If True, they are
                 transferred once, and again only when they change. If False, they stay on the workers, where they must
                 be identical and never change. Checkpoints and subscribers then get only the other tensors.
@@ -216,8 +218,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Return whether the script ignores the run's progress: it has not called `track` or read `model`."""
         if self._participant.tracker is not None or "model" in vars(self):
             return False
-        # Return False for a script with a scheduler. If such a script resumes without `track`, a separate check rejects
-        # it.
+        # A scheduler adds "initial_lr" to the groups. Return False for a script with a scheduler, because a separate
+        # check rejects such a script if it resumes without `track`.
         return self._stock is None or "initial_lr" not in self.param_groups[0]
 
     def _after_step(self) -> None:
@@ -257,7 +259,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         After a restart, `model.step` may move back by one. That step is computed again, but it is not applied twice.
 
-        The call also covers the other open optimizers of this thread, which may add objects with their own `track`.
+        The state of this thread's other open optimizers is stored too. To add objects for one of them, call its own
+        `track`.
 
         Args:
             **objects: Random number generators, or objects with `state_dict` and `load_state_dict`, such as a
@@ -303,8 +306,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def flush(self) -> None:
         """Wait until the servers have the weights that the last step produced. Every rank must call this.
 
-        If the optimizer runs on the workers and you omit this call, the weights are uploaded when the next step begins,
-        or in `close`.
+        An optimizer that runs on the workers has to upload its weights. Without this call, it does so when the next
+        step begins, or in `close`.
 
         Raises:
             FailedPrecondition: The ranks have different weights or state. The error names the tensor.

@@ -81,8 +81,8 @@ class OwnOptimizers:
     def defaults(self) -> dict[str, Any]:
         """The first optimizer's defaults, limited to the keys that exist in every parameter group.
 
-        PyTorch copies each default into every group that lacks it. Without the limit, the first optimizer's options
-        would leak into the groups of the other optimizers.
+        PyTorch copies each default into every group that lacks it. If all defaults were returned, the first optimizer's
+        options would leak into the groups of the other optimizers.
         """
         groups = self.param_groups
         return {key: value for key, value in self.members[0].defaults.items() if all(key in one for one in groups)}
@@ -289,7 +289,7 @@ def _attributes(optimizer: torch.optim.Optimizer, initial: Mapping[str, bytes | 
             continue
         if isinstance(value, Mapping):
             ids = {id(one) for group in optimizer.param_groups for one in group["params"]}
-            # The mapping is keyed by tensors or by parameter ids, which would differ after a restart.
+            # Reject a mapping whose keys are tensors or parameter ids, because those keys differ after a restart.
             if any(torch.is_tensor(key) or key in ids for key in value):
                 raise InvalidArgument(
                     f"{type(optimizer).__name__}.{name} holds state that is missing from state_dict()",

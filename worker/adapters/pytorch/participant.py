@@ -160,7 +160,7 @@ class Participant(abc.ABC):
         """
 
     def rewind_to(self, step: int) -> None:
-        """Take this follower back to `step`, which is the step that `track()` stored for it.
+        """Take this follower back to `step`, the step at which the stored state shows it.
 
         Raises:
             FailedPrecondition: The participant cannot go back that far.
@@ -196,8 +196,8 @@ class Participant(abc.ABC):
 
 
 def _check_tracked(run: RunIdentity, objects: dict[str, Any]) -> None:
-    # Check now that the script's hyperparameters match the stored run's. Restoring the tracked state is about to
-    # overwrite them.
+    # Compare the script's hyperparameters with the stored hyperparameters now. Restoring the tracked state will
+    # overwrite the script's values.
     run.require_hyperparameters()
     if loaders := [one for _, one in sorted(objects.items()) if issubclass(type(one), torch.utils.data.DataLoader)]:
         run.expect({DATA: data_digest(*loaders)})

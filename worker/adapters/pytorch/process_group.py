@@ -90,7 +90,7 @@ def wrappers_around(parameters: Iterable[torch.Tensor]) -> list[DistributedDataP
 def group_of(
     tensors: Mapping[str, torch.Tensor], wrappers: Iterable[DistributedDataParallel], given: ProcessGroup | None
 ) -> TorchGroup:
-    """Return the `given` group, or else the group that the DDP wrappers and DTensors use.
+    """Return the `given` group. If it is None, return the group that the DDP wrappers and DTensors use.
 
     Raises:
         InvalidArgument: The group does not contain all processes that share the module, or no such group is known.
@@ -134,7 +134,7 @@ class TorchGroup(WorkerGroup):
         self._place, self._messages = "", 0
 
     def gather(self, tensor: torch.Tensor) -> torch.Tensor | None:
-        """Return the complete tensor on the CPU in the first process, and None in the others.
+        """In the group's first process, return the complete tensor on the CPU. In the other processes, return None.
 
         The result may share memory with `tensor`.
         """

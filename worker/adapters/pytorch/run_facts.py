@@ -50,7 +50,7 @@ def plain_settings(settings: Mapping[str, Any]) -> dict[str, object]:
 
 
 def weights_digest(parameters: Iterable[torch.Tensor]) -> bytes:
-    """Return a digest of a sample of the trained parameters."""
+    """Return a digest of a sample of the parameters that require a gradient."""
     trained = [one for one in parameters if one.requires_grad]
     return digest([_sample(trained[index]) for index in _spread(len(trained), _TENSORS)])
 

@@ -1,7 +1,7 @@
 """Opens the model for a `torch.optim` optimizer, and reads the optimizer's hyperparameters for each step.
 
-Such a model has parameter groups, and every step sends their current hyperparameters to the servers. `ungrouped.py`
-handles a model without parameter groups.
+The model on the servers has the same parameter groups as the optimizer. Every step sends the current hyperparameters of
+each group. `ungrouped.py` handles a model without parameter groups.
 """
 
 from __future__ import annotations

@@ -148,8 +148,8 @@ class SingleProcess(Participant):
         self.gradients.close()
         if self.tracker is not None:
             self.tracker.close()
-            # Ignore a failure to store the last tracked state. Without that state, a restart merely repeats the last
-            # step.
+            # Ignore a failure to store the last state that `track()` captured. Without that state, a restart merely
+            # repeats the last step.
             with contextlib.suppress(ParameterServerError):
                 self.tracker.wait()
         self._closing.close()
@@ -250,8 +250,9 @@ class SingleProcess(Participant):
         except Gone:
             if not self.gradients.replaying:
                 raise
-            # The rows for the repeated step are gone, so use newer rows. This is safe because the step's result is
-            # discarded, and `rewind_to` has already warned that the reported loss will differ.
+            # This step is being repeated after a restart, and the servers no longer have the rows that it used. Use
+            # newer rows. This is safe because the step's result is discarded, and `rewind_to` has already warned that
+            # the reported loss will differ.
             rows = self.model.tables[table].lookup(keys, min_version=self.model.step, timeout=self._timeout)
         return rows
 
@@ -267,15 +268,17 @@ class SingleProcess(Participant):
 
     def rewind(self) -> None:
         self.rewind_to(self.model.step - 1)
-        # `rewind_to` may have decided that the repeated step must not be pushed. Here pushing is safe: this rank has
-        # not submitted a later step, so the servers still have the step's result.
+        # `rewind_to` may have set `_applied`, which keeps the repeated step from being pushed. Clear it, because
+        # pushing is safe here. This rank has not submitted a later step, so the servers still have the repeated step's
+        # result.
         self._applied = 0
 
     def rewind_to(self, step: int) -> None:
         model = self.model
         kept = step == model.step - 1
         try:
-            # In asynchronous training the blocks have no common earlier version, so keep the newest weights.
+            # In asynchronous training, each block of the weights advances separately. There is no earlier version of
+            # the complete model to pull, so keep the newest weights.
             if kept and not self._asynchronous:
                 model.pull(version=step, out=self.transfer.out, timeout=self._timeout)
         except Gone:
@@ -328,8 +331,9 @@ class SingleProcess(Participant):
     def _check_weights(self, *, may_restore: bool) -> list[str]:
         """Handle tensors that the script changed outside `step()`, and return the names of the changed buffers.
 
-        Before the model's first step, changed parameters become its initial weights. If `may_restore` is True and a
-        restarted script has loaded those initial weights again, the module is reset to the servers' weights.
+        Parameters that were changed before the model's first step become its initial weights. A restarted script may
+        load those initial weights again. If it has done so and `may_restore` is True, the module is reset to the
+        servers' weights.
 
         Raises:
             FailedPrecondition: A parameter was changed in any other way, and the step would overwrite the change.

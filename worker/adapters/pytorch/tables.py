@@ -81,8 +81,9 @@ class ModuleTables:
         Args:
             given: The initial rows that the caller passed.
             sends: Whether this rank may send initial values.
-            found: The spec of the existing model, if known. Its learning rates are copied so that the specs match. They
-                do not affect training, because each step sends its own rates.
+            found: The spec of the existing model, if known. The new table specs take their learning rates from it, so
+                that they match the stored specs. These rates do not affect training, because each step sends its own
+                rates.
         """
         if not self.specs:
             return {"initial_rows": given}
@@ -127,8 +128,9 @@ class ModuleTables:
             own, first, now = self.specs[name].optimizer, self._first_rates[name], float(groups[at]["lr"])
             if self._modules[name].optimizer is not None:
                 # This table has its own optimizer, but still follows the group's schedule. Scale its rate by the ratio
-                # of the group's current rate to a reference rate. The reference is `max_lr` if the group has one,
-                # because OneCycleLR overwrites the initial rate, possibly after the constructor has read it.
+                # of the group's current rate to a reference rate. The reference is normally the group's initial rate.
+                # OneCycleLR overwrites that rate, possibly after the constructor has read it, so use `max_lr` instead
+                # if the group has one.
                 nominal = float(groups[at].get("max_lr", first))
                 now = own.learning_rate * (now / nominal if nominal else 1.0)
             elif (changed := self._of_group(name, groups[at])) != own:

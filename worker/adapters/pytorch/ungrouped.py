@@ -2,8 +2,8 @@
 
 `DistributedOptimizer` creates such a model if it gets named parameters and a paramserver optimizer, such as
 `paramserver.sgd`. The steps of this model do not carry hyperparameters. Only the learning rate can change, and each
-change is a separate request to the metadata group (S11 rate-by-step). Parameters that are frozen when the optimizer is
-created must stay frozen.
+change is a separate request to the servers' metadata Raft group (S11 rate-by-step). Parameters that are frozen when the
+optimizer is created must stay frozen.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ class Ungrouped(OptimizerSettings):
         self._told = _rate_at(steps_of(self._model).description, self._model.step)
         defaults = {"lr": self._told, **self._fixed}
         if self._model.step:
-            # The model is being resumed, so `lr` may already have been changed. Give schedulers the initial rate. A
-            # scheduler created with `last_epoch=` requires it, and any other scheduler would start from the current
-            # `lr` without it.
+            # The model is being resumed, so `lr` may already have been changed. Provide `initial_lr` for schedulers. A
+            # scheduler created with `last_epoch=` requires that key. Any other scheduler would start from the current
+            # `lr` if the key were missing.
             defaults["initial_lr"] = self._model.spec.optimizer.learning_rate
         return defaults
 

@@ -65,10 +65,10 @@ class SecondaryOptimizer:
         self.beginning = own.beginning
         self._tracks = False
         self._spent: tuple[int, int] | None = None
-        """The `id` and the version counter of the sample gradient, as of the last `step()` or `zero_grad()`.
+        """The `id` and the version counter of one gradient, as of the last `step()` or `zero_grad()`.
 
-        To detect gradient accumulation, this class watches a single gradient as a sample. It is the gradient of the
-        first parameter that has one (`_gradient`).
+        To detect gradient accumulation, this class watches only the first gradient among the follower's parameters
+        (`_gradient`). That gradient is called the sample gradient.
         """
         self._carried: weakref.ref[torch.Tensor] | None = None
         """The sample gradient, if the follower is accumulating it across steps of the lead. Otherwise None.
@@ -133,8 +133,9 @@ class SecondaryOptimizer:
     # --- the same step callbacks as in `Tracker`
 
     def computing(self) -> None:
-        """Do nothing. A backward pass that is meant for another optimizer may also compute this follower's gradients,
-        so a new gradient does not show that the follower's step has begun.
+        """Do nothing. A new gradient does not show that this follower's step has begun.
+
+        The gradient may come from a backward pass that is meant for another optimizer.
         """
 
     def zeroed(self) -> None:

@@ -84,13 +84,13 @@ class SharingTracker(Tracker):
     def _set_state(self, name: str, state: Any) -> None:
         if name in self._stored_objects:
             self._set_large(name, state, self._stored_objects[name])
-        # A record of step 0 may contain `MARK` although no large part was stored. Skip such an object, because the
-        # script has just created its initial state.
+        # No large parts are stored for step 0, although the record of that step may contain `MARK`. Do not restore an
+        # object with such a `MARK`, because the script has just created the object's initial state.
         elif not _has_mark(state):
             self._plain[name].set(state)
 
     def _set_large(self, name: str, state: Any, large: Any) -> None:
-        """Load the state with a copy of its large part, because the object may keep and modify the tensors it gets."""
+        """Load `state` and `large` into the object. `large` is copied, because the object may modify its tensors."""
         tracked = self._plain[name]
         tracked.set(_merged(state, placed(large, tracked.get(), self.state.devices()[0])))
 

@@ -1,4 +1,4 @@
-"""Captures and restores one optimizer's tracked objects, its hyperparameters and its module's buffers.
+"""Captures and restores one optimizer's hyperparameters, its module's buffers and the objects passed to `track()`.
 
 `Tracker` (`tracking.py`) stores this state with every step, so that a restarted rank can resume.
 """

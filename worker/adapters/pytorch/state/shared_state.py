@@ -36,7 +36,7 @@ log = logging.getLogger("paramserver")
 DIVERGENCE = "divergence"
 """If the ranks' states differ, each rank publishes a description of its state on the servers under this key."""
 EXPLAIN_S = 10.0
-"""The time that a rank waits for another rank's `DIVERGENCE` record."""
+"""The time that a rank waits for another rank to publish its description under `DIVERGENCE`."""
 _POLL_S = 0.05
 _LOOK_S = 1.0
 _SPARE_BYTES = 64 << 10
@@ -107,7 +107,7 @@ class SharedState:
         self._store, self._shares = store, Shares(opened, self._timeout)
 
     def read(self, step: int) -> dict[str, Any]:
-        """Return the state at the beginning of `step`. Raises Gone if the store does not have that step."""
+        """Return the state with which `step` began. Raises Gone if the store does not have that step."""
         if self._store is None or self._shares is None or self._store.version(step) < 1:
             raise Gone(f"model {self._model.name!r} has no shared state of step {step}", "load a checkpoint")
         pulled = self._shares.model.pull(version=self._store.version(step), timeout=self._timeout)
@@ -121,7 +121,7 @@ class SharedState:
         return self._captured is not None
 
     def capture(self, step: int, state: Mapping[str, Any]) -> Snapshot | None:
-        """Copy this rank's share of the state at the beginning of `step`, for a later `upload`.
+        """Copy this rank's share of `state` for a later `upload`. `state` is the state with which `step` begins.
 
         Return the snapshot, or None if this rank has already uploaded the state of that step.
 
@@ -225,7 +225,7 @@ class SharedState:
 
     @contextlib.contextmanager
     def explaining(self) -> Iterator[None]:
-        """Catch the servers' error about different digests, and raise an error that names the differing tensor."""
+        """If the servers report that the ranks' states differ, raise an error that names the differing tensor."""
         try:
             yield
         except FailedPrecondition as error:

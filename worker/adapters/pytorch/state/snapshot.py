@@ -1,7 +1,7 @@
 """Serializes nested state that contains tensors, and describes how two such states differ.
 
-A rank can produce any byte range of the result without serializing the rest, because it uploads only a part of it. The
-format is:
+Each rank uploads only a part of the serialized state. The format therefore lets a rank produce any byte range without
+serializing the rest:
 
 1. The length of the header, as a little-endian u64.
 2. The header, which is the state encoded by `plain_data.py`. Each tensor is replaced with its dtype, shape, strides,

@@ -88,12 +88,16 @@ class Tracked:
         self.get: Callable[[], Any]
         self.set: Callable[[Any], object]
         self.is_source = True
-        """Whether the object is a source of batches. A source advances before the forward pass, not after the step."""
+        """Whether the object is a *source* of batches, such as a data loader or a random number generator.
+
+        The state of a source changes before the forward pass. Other objects, such as a scheduler, change after the
+        step.
+        """
         self.is_counters = isinstance(target, Mapping) and "loader" not in name
         """Whether the object is a mapping, such as a dict of counters.
 
-        The script may update a mapping before or after the step, so it is restored with the sources and again with the
-        other objects.
+        The script may update a mapping before or after the step. A mapping is therefore restored twice: once with the
+        sources, and again with the other objects.
         """
         if isinstance(target, torch.Generator):
             self.get, self.set = target.get_state, target.set_state
@@ -118,7 +122,7 @@ class Tracked:
 
 
 class TrackedLoader(Tracked):
-    """A tracked `StatefulDataLoader`. It reports each fetch, because a step begins just before its first batch."""
+    """A tracked `StatefulDataLoader`. It reports each fetch, because fetching a step's first batch begins that step."""
 
     def __init__(self, name: str, loader: Any, fetch: Callable[[TrackedLoader, Iterator[Any]], Any]) -> None:
         """Patch the loader so that its iterators call `fetch(self, iterator)` instead of `next(iterator)`."""
@@ -131,7 +135,7 @@ class TrackedLoader(Tracked):
         self.carries = False
         """Whether any step has accumulated gradients across the end of a pass."""
         self.counts_from_0 = False
-        """Whether this pass was resumed in the middle without `optimizer.enumerate`.
+        """Whether this pass was resumed partway through, by a script that does not use `optimizer.enumerate`.
 
         The script's own batch index may then have restarted at 0.
         """

@@ -3,9 +3,10 @@
 The stored state is called a *record*. It also covers the loop's other optimizers, which are called *followers*
 (`followers.py`). A *source* is a tracked object that produces batches, such as a data loader.
 
-A step begins when the script *marks* it, through `Model.steps` or `begin_step`. A step also begins just before a
-tracked loader fetches the step's first batch. The record from that moment is durable before the step is submitted. A
-restarted rank therefore finds a record for the model's current step, or for the step before.
+A step can begin in two ways. The script may *mark* the beginning, through `Model.steps` or `begin_step`. Otherwise, the
+step begins just before a tracked loader fetches its first batch. The record is captured at the beginning, and it is
+durable before the step is submitted. A restarted rank therefore finds a record for the model's current step, or for the
+step before.
 
 For example, a rank is killed just after the servers apply step 7, so the model is at step 8 and the newest record is
 for step 7. The restarted rank restores that record, and repeats step 7 with the weights of version 7. The servers do
@@ -114,7 +115,7 @@ class Tracker:
         self._restored: bytes | None = None
         """The digest of the sources just after `track()` restored them.
 
-        If the digest differs when the loop begins, the script has drawn a batch or random numbers in between.
+        If the digest differs when the loop begins, the script has drawn a batch or random numbers since `track()`.
         """
 
     @property
@@ -178,8 +179,8 @@ class Tracker:
             value, own = state["processes"][0], None
         self._moves = moves_between(plain_data.loads(value).get("devices", []), self.state.devices())
         state = self._decode(value)
-        # At step 0 the script has just created the same state, so there is nothing to restore. The exception is a
-        # record with followers, which may already have made steps.
+        # At step 0 the script has just created the same state, so there is nothing to restore. A record with followers
+        # is still restored, because the followers may already have made steps.
         if not step and not (state.get("followers") and state["objects"].keys() == self.state.objects.keys()):
             return None
         self.state.check_names(state, model.name)
@@ -355,7 +356,8 @@ class Tracker:
             return
         for loader in self._loaders:
             loader.check_iterator()
-        # If there are followers, this backward pass may belong to one of them, so `before_step` does the check instead.
+        # If there are followers, this backward pass may belong to one of them. `before_step` then calls
+        # `_check_batches` instead.
         if not self.followers:
             self._check_batches()
         self._computing = True
@@ -399,9 +401,9 @@ class Tracker:
         """Raise FailedPrecondition unless the record was captured at the beginning of this loop iteration."""
         if self._early is None:
             self._early = set(self._followed)
-        # A step normally begins at the first fetch after the previous step. If a follower steps after this optimizer
-        # and fetches its own batch, that fetch is mistaken for the beginning of this optimizer's next step. Detect that
-        # case.
+        # A step normally begins at the first fetch after the previous step. A follower may step after this optimizer
+        # and fetch its own batch. That fetch is then mistaken for the beginning of this optimizer's next step, so the
+        # record is captured too early. `late` is True if this has happened.
         late = any(fetched and one not in self._early for one, fetched in self._followed.items())
         if self._record is None or (late and not self._explicit):
             raise self._no_beginning(self.model)
@@ -481,7 +483,7 @@ class Tracker:
         self._storing, self._stored = self._steps.put_record(KEY, value, self._timeout), True
 
     def store_again(self) -> None:
-        """Mark this step's record as not stored, so that it is stored again.
+        """Forget that this step's record was stored, so that it is stored again.
 
         Call this after the model on the servers was replaced to install new initial weights. The new model has no
         records.

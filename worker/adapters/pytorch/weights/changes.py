@@ -24,7 +24,7 @@ from paramserver.worker.adapters.pytorch.weights.fingerprint import Fingerprint,
 log = logging.getLogger("paramserver")
 
 FULL_CHECK_BYTES = 8 << 20
-"""The average number of bytes of resting tensors that get a full check per step."""
+"""The budget for full checks of resting tensors, in bytes per step on average."""
 SAMPLE_ELEMENTS = 256
 SETTLING_STEPS = 8
 """A changed tensor may become resting again after this many steps without a change."""
@@ -92,7 +92,8 @@ class ChangeDetector:
     def begin_step(self, resting: Collection[str]) -> None:
         """Set the resting tensors for the next step, and choose which of them get a full check.
 
-        Before a tensor becomes resting, the caller must have just passed it to `accept` or `among`.
+        If a tensor in `resting` is not resting yet, the caller must pass it to `accept` or `among` just before this
+        call.
         """
         self._unsettled = {name: left - 1 for name, left in self._unsettled.items() if left > 1}
         glances = self._resting | self._glances([name for name in resting if name not in self._resting])

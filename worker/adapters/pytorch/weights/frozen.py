@@ -1,8 +1,8 @@
 """Verifies the frozen parameters that the servers do not store (`store_frozen=False`).
 
 All ranks must have the same values for these parameters. The model's spec therefore contains a *mark* for each one,
-which is a digest of its name, shape and values. The marks are stored as aliases of the model's first tensor. Each rank
-compares its own marks with the stored marks once, when it opens the model.
+which is a digest of its name, shape and values. The marks are stored as aliases (additional names) of the model's first
+tensor. Each rank compares its own marks with the stored marks once, when it opens the model.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 There are three cases:
 
 - If the model has not made a step yet, the new values become its initial weights.
-- If a restarted script loads those initial weights again, it is recognized by their stored digests. Training then
-  resumes from the servers' weights.
+- A restarted script may load those initial weights again. This module recognizes the weights by their stored digests.
+  Training then resumes from the servers' weights.
 - Any other change is an error, because the next step would overwrite it.
 """
 
@@ -116,6 +116,6 @@ def _load(model: Model, weights: ModuleWeights, timeout: float | None) -> Descri
     except FailedPrecondition:
         if model.spec.param_groups:
             raise
-        # Older servers do not support records. Without the record, a restarted script that loads these weights again
-        # gets an error.
+        # Older servers do not support records. Retry without the record. The drawback is that a restarted script gets
+        # an error if it loads these weights again.
         return steps.replace_model(checkpoint, timeout)

@@ -4,8 +4,8 @@ The module's tensors fall into three classes:
 
 - The optimizer's parameters may change only in `copy_in`. Any other change is detected before the next step is
   submitted.
-- Buffers, and parameters outside the optimizer, are all stored as buffers. The servers take their values from the
-  lowest rank, just as DistributedDataParallel takes them from rank 0.
+- The module's buffers are stored as buffers, and so are the parameters that the optimizer does not have. The servers
+  take their values from the lowest rank, just as DistributedDataParallel takes them from rank 0.
 - With `store_frozen=False`, frozen parameters stay on the workers (`frozen.py`) and must never change.
 """
 
@@ -113,9 +113,10 @@ class ModuleWeights:
         The servers split the ordered tensors into fixed-size blocks, which are sent in the same order. The last layer
         comes first, because its gradient is ready first.
 
-        If the model has parameter groups, parameters with a less common dtype come later, and frozen parameters come
-        after those. Few blocks then mix different kinds of parameter. A frozen parameter that shares a block with a
-        trained parameter is copied in every step. To keep that copy small, the smallest frozen parameters come first.
+        If the model has parameter groups, the parameters are also sorted by kind. Trained parameters with the most
+        common dtype come first, then trained parameters with other dtypes, and then frozen parameters. Few blocks then
+        mix different kinds of parameter. A frozen parameter that shares a block with a trained parameter is copied in
+        every step. To keep that copy small, the smallest frozen parameters come first.
         """
         frozen = set(self.frozen())
         elements: Counter[torch.dtype] = Counter()
