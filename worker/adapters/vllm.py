@@ -42,7 +42,8 @@ class SourceInfo(WeightTransferInitInfo):
     Attributes:
         servers: The servers' addresses, as for `paramserver.connect`.
         name: The name under which the weights are published.
-        strict: Whether to also reject weights that leave a parameter incomplete or are larger than the model expects.
+        strict: If true, two more cases are rejected: weights that fill only part of a parameter, and weights that are
+            larger than the model expects.
     """
 
     servers: str

@@ -8,10 +8,10 @@
 The client's own thread does the work, so any event loop can await its calls. The calling thread checks and copies
 gradients and allocates arrays, as it does in the blocking client.
 
-A cancelled call returns only after its work has stopped, so you can reuse its buffers. Steps are the exception. If you
-cancel `push` or `push_pull` after the step has begun, the step pauses, as it does after a timeout. Call `await
-model.wait()` to continue it. The gradient is then applied exactly once. Do not change the gradient buffer until the
-step is done.
+A cancelled call returns only after its work has stopped, so you can reuse its buffers. Calls that push a step are the
+exception. If you cancel `push` or `push_pull` after the step has begun, the step pauses, as it does after a timeout.
+Call `await model.wait()` to continue it. The gradient is then applied exactly once. Do not change the gradient buffer
+until the step is done.
 """
 
 from __future__ import annotations
@@ -345,8 +345,8 @@ class Model:
     """The asyncio version of [`paramserver.Model`][]. Only one task at a time may use it.
 
     A cancelled call returns only after its work has stopped, so you can reuse its buffers. A cancelled `push` or
-    `push_pull` pauses its step instead. Continue it with `await model.wait()`, and do not change the gradient buffer
-    until then.
+    `push_pull` is the exception, because it only pauses its step. Continue the step with `await model.wait()`, and do
+    not change the gradient buffer until the step is done.
     """
 
     def __init__(self, model: BlockingModel) -> None:

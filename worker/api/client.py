@@ -96,8 +96,9 @@ def connect(
         name: The client's name in status output and errors. The default is the host name and process ID.
         timeout: Seconds, for this call and as the default of later calls. The default is 30, and the maximum one day.
         session_file: A file that stores the session, so that a restarted program regains its rank immediately. Pass a
-            path, or a function that maps the hexadecimal cluster ID to a path. If the cluster was recreated, a path
-            raises an error and a function starts a new session. If None, the session ends with the process.
+            path, or a function that maps the hexadecimal cluster ID to a path. If the cluster was recreated since the
+            file was written, `connect` raises an error for a path, and starts a new session for a function. If None,
+            the session ends with the process.
         pull_policy: Which replica serves a pull: `"least_outstanding"` (the one with the fewest bytes left to send to
             this client), `"round_robin"`, `"nearest"` (servers in `zone` first) or `"leader"`. If a replica is behind,
             slow or down, the client tries another.
@@ -338,17 +339,17 @@ class Client(ClientLocks, ModelAdmin):
     ) -> Model:
         """Open a model and claim a rank. The model is created if it does not exist.
 
-        [`Spec`][paramserver.Spec] documents the arguments that are not listed here, which describe the model.
+        [`Spec`][paramserver.Spec] documents the arguments that describe the model itself. They are not listed here.
 
         Args:
             name: 1 to 200 printable characters. It is not a path.
-            tensors: A `Spec`, or a mapping from names to shapes or to arrays of those shapes. If None, the model must
-                exist or have only `tables`.
+            tensors: A `Spec`, or a mapping from names to shapes or to arrays of those shapes. You may pass None if the
+                model already exists, or if it consists only of `tables`.
             rank: The rank that this handle pushes as, from 0. In elastic training and ASP, `"any"` claims a free rank.
                 If None, the handle can only pull.
             initial: The initial weights by name, or a function that returns them. The function runs on its own thread,
                 within `timeout`. Only the first client's values are used. If None, the call waits until another client
-                has sent them. If that client fails, the name becomes free for another spec.
+                has sent them. If the sending client fails, a model with a different spec may take the name.
             codec: The encoding of this handle's gradients: `"fp32"`, `"bf16"`, `"fp16"`, or the lossy `"int8"` and
                 `"topk"`, which use error feedback. The servers sum in float32.
             weights_codec: The encoding of the weights that this handle receives. The servers keep float32.
@@ -358,11 +359,12 @@ class Client(ClientLocks, ModelAdmin):
                 freeze them from the first step.
             timeout: Seconds. The default is the client's timeout.
             max_grad_norm: The servers clip the mean gradient of all ranks to this global norm, and `Model.grad_norm`
-                reports the norm. All ranks must pass the same value. It needs parameter groups, so a new model gets one
-                group.
+                reports the norm. All ranks must pass the same value. This option needs parameter groups. If you define
+                none, a new model gets a single group.
             initial_rows: Pretrained rows for a new model, by table: a pair of integer keys and their rows of shape
                 `keys.shape + (dim,)`, a function that returns an iterator of such pairs, or the path of a safetensors
-                file. They are used together with `initial`. All other keys start from the table's random values.
+                file. They are used only if this client's `initial` is used. All other keys start from the table's
+                random values.
             local_update: Receive each block's sum as soon as it is complete, and repeat the servers' update on this
                 worker instead of downloading the weights. The results are bit-identical, and the worker keeps a copy of
                 the optimizer state. It needs synchronous training.
@@ -371,7 +373,8 @@ class Client(ClientLocks, ModelAdmin):
             A handle, once the model has its initial weights and the rank is claimed.
 
         Raises:
-            SpecMismatch: The model exists with a different spec. A table's `max_rows` may differ: the higher one holds.
+            SpecMismatch: The model exists with a different spec. A different `max_rows` of a table is not a mismatch,
+                and the higher value applies.
             FailedPrecondition: Another client created the model without `initial_rows`.
             NotFound: `tensors` is None and the model does not exist.
             RankTaken: Another session holds the rank.

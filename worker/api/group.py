@@ -1,7 +1,8 @@
 """Coordinates several processes, such as a DDP group, that act as one worker (E10 one-group-one-worker).
 
-Any decision that depends on the servers or on time is either made by the first process or collected from all processes.
-All processes therefore take the same path through the code and make the same collective calls.
+Some decisions depend on the servers or on time. Either the first process makes such a decision for the group, or the
+processes exchange their results. All processes therefore take the same path through the code and make the same
+collective calls.
 
 NCCL kills a process if a collective call exceeds its timeout. To keep each call short, a busy process sends regular
 keepalive messages while the others wait for it.

@@ -161,7 +161,7 @@ class Link:
             timeout: Seconds, as in `Model.push_pull`.
 
         Returns:
-            A future of `landed`. Call `load()` when it is done.
+            A future of the new weights in host memory (`landed`). Call `load()` when the future is done.
 
         Raises:
             InvalidArgument: A tensor is missing.

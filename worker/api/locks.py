@@ -75,8 +75,9 @@ class _Lock:
 
     @property
     def remaining(self) -> float:
-        """The number of seconds for which the lock stays held even if no further renewal succeeds. It is 0 if the lock
-        is not held.
+        """The seconds left on the lease, or 0 if the lock is not held.
+
+        The lock stays held for this long even if no further renewal succeeds.
         """
         claim = self._claim
         usable = self._calls.own_process and not self._calls.closed
@@ -199,8 +200,8 @@ class Lock(_Lock):
             `timeout`.
 
         Raises:
-            DeadlineExceeded: The timeout of `Client.lock` passed, and the message names the holder. Or the servers did
-                not respond.
+            DeadlineExceeded: The servers did not respond, or the timeout given to `Client.lock` expired. If another
+                client holds the lock, the message names that client.
             FailedPrecondition: This object is in use, the access token forbids the name, a server is too old, or the
                 lease is too short for the round trip to the servers.
             ResourceExhausted: The cluster has 2,048 holders and waiters.
@@ -302,8 +303,8 @@ class ClientLocks:
 
         Args:
             name: 1 to 200 printable characters. Locks, barriers and models have separate namespaces.
-            lease: Seconds after which the lock passes on if this process stops responding, from 0.1 to 3,600. The
-                default is the servers' `--lease-ms`.
+            lease: The lease in seconds, from 0.1 to 3,600. If this process stops responding for that long, it loses the
+                lock. The default is the servers' `--lease-ms`.
             timeout: Seconds to wait for the lock. With 0 it is acquired only if it is free, and with `math.inf` the
                 wait is unlimited. The default is the client's timeout.
 
@@ -316,7 +317,7 @@ class ClientLocks:
         """Wait until `parties` callers have reached this step of the barrier, or a later one.
 
         A process that dies and restarts counts once. If the barrier has already passed this step or a later one, the
-        call returns immediately, so each run needs its own barrier name.
+        call returns immediately. Each training run therefore needs its own barrier name.
 
         Args:
             name: 1 to 200 printable characters.

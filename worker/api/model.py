@@ -179,9 +179,11 @@ class Model:
     ) -> Tensors | None:
         """Read the weights.
 
-        By default, all blocks have the same version. A handle with a rank reads version `step`. Any other handle reads
-        the newest version that all blocks have. That read may return an older version if the cluster has no quorum or
-        if you pass `if_newer_than`.
+        The weights are stored in fixed-size blocks, and a block's version is the number of steps applied to it.
+
+        By default, all returned blocks have the same version. A handle with a rank reads version `step`. Any other
+        handle reads the newest version that all blocks have. That read may return an older version if the cluster has
+        no quorum or if you pass `if_newer_than`.
 
         With `min_version` or `consistency`, each block is read separately. Versions may then differ by one during
         training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
@@ -330,8 +332,8 @@ class Model:
                 done. If None, the sum from `accumulate` is pushed.
             step: If given, it must equal `self.step`.
             partial: Allow missing tensors. With parameter groups, a tensor stays unchanged if no rank pushes a gradient
-                for it, as in PyTorch. Without groups, missing gradients count as zeros, except that a block stays
-                unchanged if no rank pushes a gradient for any of its tensors.
+                for it, as in PyTorch. Without parameter groups, missing gradients count as zeros. However, a block
+                stays unchanged if no rank pushes a gradient for any of its tensors.
             timeout: Seconds until the future raises `DeadlineExceeded`. The default is the client's timeout. After a
                 timeout, `wait()` continues the step.
             out: As in `pull`. Do not read it until the step is done.
@@ -378,9 +380,9 @@ class Model:
     ) -> Handover:
         """Begin the current step, to submit its gradients tensor by tensor during the backward pass.
 
-        Blocks are sent in the model's tensor order, so declare the last layer first. Each tensor is checked when you
-        put it, because a partly sent step cannot be withdrawn. `clip_norm`, `reject_norm` and `NonFinite.SKIP` need the
-        complete gradient, so with them nothing is sent before `finish`.
+        Blocks are sent in the model's tensor order, so list the last layer first when you create the model. Each tensor
+        is checked when you put it, because a partly sent step cannot be withdrawn. `clip_norm`, `reject_norm` and
+        `NonFinite.SKIP` need the complete gradient. If you use any of them, nothing is sent before `finish`.
 
         Args:
             step: As in `push_pull`.
@@ -485,7 +487,7 @@ class Model:
 
         Every rank must make the same call between the same two steps, and every rank receives the same list. A
         restarted rank that repeats the call receives the stored list. A rank may fail before sending its value, and
-        then restart at a point in the script that comes after this call. The list then lacks that rank's value.
+        resume further on in the script without making this call. The list then lacks that rank's value.
         `DistributedOptimizer.track` prevents this.
 
         Args:

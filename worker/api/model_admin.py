@@ -152,11 +152,12 @@ class ModelAdmin:
         Args:
             name: The model's name.
             path: A file name that ends in `.safetensors` or `.npz`. The file is replaced atomically.
-            step: The version to save, which must not be in the past. The default is the current one. If training passes
-                it while the servers agree, a later version is saved.
+            step: The version to save, which must not be in the past. The default is the current one. If training moves
+                past that version before the servers have agreed to keep it, a later version is saved.
             timeout: Seconds until the file must be written. The default is 600.
-            progress: Called on another thread with the bytes received and the total, first with 0 when the servers have
-                pinned the version. Updates are skipped while it runs. If it raises, the save ends.
+            progress: A callback that receives the number of bytes received and the total, on another thread. The first
+                call reports 0 bytes, once the servers have agreed to keep the version. Progress reports are skipped
+                while the callback runs. If it raises, the save ends.
             weights_only: Write only weights and buffers, with tied tensors under all their names, for
                 `load_state_dict(..., strict=True)`. `load` cannot resume from such a file. A table is exported as
                 `tables/NAME/keys` and `tables/NAME/weights`, which `initial_rows` can import.
@@ -266,17 +267,18 @@ class ModelAdmin:
     ) -> Loaded:
         """Load a checkpoint that `save` wrote. Training resumes from its step with bit-identical results.
 
-        An existing model of that name is replaced atomically by a new generation. Until then, the old generation can be
-        trained and pulled, and both use memory on the servers. Afterwards its handles raise `FailedPrecondition`, so
-        open the model again. A failed load changes nothing. Each name allows one load at a time.
+        An existing model of that name is replaced atomically by a new generation. During the load, the old generation
+        can still be trained and pulled, and both generations use memory on the servers. After the load, handles of the
+        old generation raise `FailedPrecondition`, so open the model again. A failed load changes nothing. Each name
+        allows one load at a time.
 
         Args:
             path: A file name that ends in `.safetensors` or `.npz`. The file is verified before anything is sent.
             name: The model to load into. The default is the name in the file.
             timeout: Seconds until the load must be complete. The default is 600.
             progress: As in `save`.
-            max_rows: Higher row limits, by table. If the model exists, each table gets the higher of the two limits,
-                even if the load fails.
+            max_rows: Higher row limits, by table. If the model exists, each of its tables gets the higher of its
+                current limit and the loaded limit. This happens even if the load fails.
 
         Returns:
             The model's name, ID, generation and step, and the file's size.
@@ -353,7 +355,7 @@ class ModelAdmin:
         return self._calls.start(work, timeout, f"loading weights into {name!r}", loader.why)
 
     def grow(self, name: str, max_rows: Mapping[str, int], *, timeout: float | None = None) -> Description:
-        """Raise the row limits of a model's tables. Training continues, and pauses while the servers copy the rows.
+        """Raise the row limits of a model's tables. Training pauses only while the servers copy the rows.
 
         Opening the model with a larger `max_rows` has the same effect.
 

@@ -3,8 +3,8 @@
 A model stays empty if the client that was sending its values fails. An empty model must not block its name, so a client
 with a different spec may replace it. The replacing client first takes the initialization lease (the exclusive right to
 send initial values). It then deletes the empty model and creates its own. The new model has a different ID, so delayed
-values for the old model cannot reach it. A name for published weights can be reused in the same way if its publisher
-left without publishing a version.
+values for the old model cannot reach it. A publisher may also create a name for its weights and leave without
+publishing a version. Such a name can be reused in the same way.
 
 Arguments are checked before a model is created, except for checks that would have to compute the initial values. This
 module never deletes a model that has values or is receiving them.

@@ -26,7 +26,7 @@ from paramserver.worker.types.tensors import Contributed, Tensors
 log = logging.getLogger("paramserver")
 
 WAITS_SHARE = 0.8
-"""The fraction of a contribution's timeout that a late member may spend waiting for the others."""
+"""The fraction of a contribution's timeout that a member may spend waiting for the others after missing a round."""
 
 
 class ModelRounds:

@@ -4,8 +4,9 @@
 gradient. `begin` returns a `Handover`, which takes the gradient tensor by tensor. Both pass the gradient to the engine
 (`push/engine.py`), which sends it from the client's event loop.
 
-A gradient is copied unless it comes from `Model.buffer`. Such a buffer must not change until the step is done. If a
-check needs the complete gradient, a `Handover` sends nothing before `finish` (S10 whole-gradient-decisions).
+A gradient is copied unless it comes from `Model.buffer`. Such a buffer must not change until the step is done. Some
+checks, such as `reject_norm`, need the complete gradient. If such a check is enabled, a `Handover` sends nothing before
+`finish` (S10 whole-gradient-decisions).
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class ModelSteps:
         self.between_steps: Callable[[], None] | None = None
         """Called by `until` before it yields each step, and before it returns."""
         self.when_finished: Callable[[], None] | None = None
-        """A callback for a training loop that has no steps left to run when it begins. The callback may raise an error.
+        """Called if a training loop begins with no steps left to run. The callback may raise an error.
         """
         self.on_worker: WorkerSteps | None = None
         self._handover: Handover | None = None
@@ -500,8 +501,9 @@ class ModelSteps:
         control = StepControl(engine.layout, plan_of(engine.model.spec, plan, hyperparameters), hold=hold)
         if isinstance(out, SelectedWeights):
             control.selection = out.selection
-        # `select` has changed the codec in which steps receive weights, but this caller expects the handle's own codec.
-        # The step therefore receives no blocks, and every block is pulled separately instead.
+        # `select` may have changed the codec in which steps receive weights. A caller without a `SelectedWeights` still
+        # expects the handle's own codec. If the two codecs differ, the step receives no blocks, and every block is
+        # pulled separately instead.
         elif engine.step_codec is not engine.weights_codec:
             control.selection.kept = dict.fromkeys(range(engine.layout.blocks), NO_CHECKSUM)
         return control

@@ -59,13 +59,13 @@ class Table:
 
         A key without a row gets its initial value, and the lookup does not create the row. By default, a handle with a
         rank reads the version for its next step, after waiting for a step in flight. A handle without a rank reads the
-        newest version, or possibly an older one without a quorum. In asynchronous training, rows are read as they are
-        now, and `version` is rejected.
+        newest version. If the cluster has no quorum, it may read an older version. In asynchronous training, rows are
+        read as they are now, and `version` is rejected.
 
         Args:
-            keys: Integers of any shape, with repeats: a list, or a NumPy, CuPy or PyTorch array.
-            version: Read exactly this version, and wait for it if necessary. The servers keep the last two versions. It
-                excludes `min_version` and `consistency`.
+            keys: Integers of any shape, as a list or a NumPy, CuPy or PyTorch array. A key may occur more than once.
+            version: Read exactly this version, and wait for it if necessary. The servers keep the last two versions.
+                You cannot combine it with `min_version` or `consistency`.
             min_version: Read at least this version.
             consistency: `LINEARIZABLE` or `bounded(age_ms)`, as in `Model.pull`.
             timeout: Seconds. The default is the client's timeout.
@@ -138,7 +138,7 @@ class Tables(Mapping[str, Table]):
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> TableRows:
-        """Read rows of several tables at one version, with one request per group.
+        """Read rows of several tables at one version, with one request per Raft group.
 
         `keys` maps table names to their keys, and `timeout` is in seconds. Otherwise it takes the same arguments and
         raises the same errors as [`Table.lookup`][paramserver.Table.lookup].

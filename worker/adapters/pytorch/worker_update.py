@@ -4,9 +4,9 @@ The servers do not run the optimizer in this mode. They store each step's mean g
 They also store the weights and the optimizer state from the beginning of the step (`state/shared_state.py`). The
 weights and the state are equal on all ranks, so each rank uploads only a part of them, called its *share*.
 
-The ranks upload their shares while they compute the step. They commit the step's mean gradient only after the upload is
-complete (S21 shared-state). A restarted rank therefore finds a complete state and every later mean gradient, and
-repeats at most one step.
+The ranks upload their shares while they compute the step. They let the servers store the step's mean gradient only
+after the upload is complete (S21 shared-state). A restarted rank therefore finds a complete state and every later mean
+gradient, and repeats at most one step.
 
 For example, a rank is killed after step 7 has updated its weights, but before it has uploaded the state for step 8. The
 restarted rank loads the state for step 7, reads the stored mean of step 7, and repeats the same update.
@@ -124,7 +124,7 @@ class WorkerUpdate(SingleProcess):
         self._captured = self._position = 0
         """`_captured` is the last step whose state `capture` has copied.
 
-        `_position` is the number of gradient exchanges before that step.
+        `_position` is the number of times that the ranks averaged their gradients before that step.
         """
         self._marked = -1
         """The last step whose beginning the script has marked with `begin_step`."""
@@ -183,7 +183,7 @@ class WorkerUpdate(SingleProcess):
         )
 
     def stored_objects(self, step: int) -> Mapping[str, Any]:
-        """Return the large tracked objects of `step`, which is either the resumed step or the step before it."""
+        """Return the large `track()` objects as stored for `step`, which is the resumed step or the step before it."""
         assert self._stored is not None
         if step < self._captured:
             with contextlib.suppress(Gone):
@@ -305,7 +305,7 @@ class WorkerUpdate(SingleProcess):
         return {name: bytes.fromhex(digest_of(one)) for name, one in self._weights.parameters.items()}
 
     def after_repeated_step(self, *, weights: bool) -> None:
-        """Undo the changes that the script made after a step that was repeated because of a restart.
+        """If a restart has made the script repeat a step, undo the changes that the script made after that `step()`.
 
         The previous process made the same changes before it stored its state, so they would otherwise be applied twice.
         """
@@ -317,7 +317,7 @@ class WorkerUpdate(SingleProcess):
                 self.transfer.copy_all()
 
     def capture(self, objects: Mapping[str, Any], *, early: bool = False) -> None:
-        """Copy this rank's share of the state at the beginning of the current step, for a later `upload`.
+        """Copy this rank's share of the state with which the current step begins, for a later `upload`.
 
         `early` is True if the script has not begun that step yet.
         """
@@ -359,9 +359,9 @@ class WorkerUpdate(SingleProcess):
             self._shares.start(self._values, blocks, digest, buffers)
             self._upload, self._digests = None, digests
             self.gradients.changed_buffers.clear()
-        # Uploading the optimizer state may require creating a new model on the servers to hold it. In that case, wait
-        # for the upload of the weights first. If the ranks have diverged, that upload fails before the new model is
-        # created.
+        # Uploading the optimizer state may require creating a new model on the servers to hold it. Before creating that
+        # model, wait for the upload of the weights. If the ranks have diverged, the upload of the weights fails, and no
+        # model is created.
         self.shared.upload(before_moving=self._wait_for_weights)
 
     def _wait_for_weights(self) -> None:

@@ -40,8 +40,9 @@ class AllRanks:
             return [value]
         self._calls += 1
         found = self._optimizer.model.gather(value, step=self._step, key=f"accelerator {self._calls}")
-        # Another rank's value is missing if that rank restarted and resumed at a point after this call. In that case
-        # this rank is repeating a step whose result is discarded, so it can safely substitute its own value.
+        # Another rank's value is missing if that rank restarted and resumed further on in the script, so that it never
+        # makes this call. This happens only while this rank is repeating a step whose result is discarded. This rank
+        # can therefore safely substitute its own value.
         by_rank = dict(zip(found.ranks, found, strict=True))
         return [by_rank.get(rank, value) for rank in range(self.num_processes)]
 

@@ -66,7 +66,8 @@ class TrainingArguments(transformers.TrainingArguments):
     def main_process_first(self, local: bool = True, desc: str = "work") -> contextlib.AbstractContextManager[None]:
         """Do nothing if there is one rank, and raise FailedPrecondition if there are several.
 
-        Ordering the ranks would need a barrier, and a rank that restarts alone would wait at that barrier forever.
+        Making the main process run first is not supported, because it needs a barrier. A rank that restarts alone would
+        wait at that barrier forever.
         """
         if self.world_size > 1:
             raise FailedPrecondition(

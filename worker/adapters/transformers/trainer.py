@@ -288,7 +288,7 @@ class Trainer(transformers.Trainer):
             )
 
     def _prepare_for_training(self, *positional: Any, **keywords: Any) -> Any:
-        # Clear the flag, so that Transformers does not replace the scheduler that the optimizer tracks.
+        # Clear the flag, so that Transformers does not replace the scheduler that was passed to `optimizer.track`.
         created, self._created_lr_scheduler = self._created_lr_scheduler, False
         try:
             return super()._prepare_for_training(*positional, **keywords)
@@ -335,7 +335,8 @@ class Trainer(transformers.Trainer):
             state.num_input_tokens_seen = before + sum(counts)
         if labels is not None and self.args.average_tokens_across_devices and self.args.n_gpu > 1:
             # With several GPUs in one process (DataParallel), Transformers multiplies the loss by the number of GPUs,
-            # but not by the number of ranks. Dividing the number of labels supplies the missing factor.
+            # but not by the number of ranks. The loss is divided by `labels`, so dividing `labels` by the number of
+            # ranks supplies the missing factor.
             labels = labels / self.args.world_size
         return batches, labels
 
@@ -389,15 +390,15 @@ class Trainer(transformers.Trainer):
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         """Do nothing, because the servers store the optimizer and the scheduler.
 
-        A local optimizer file would look complete, but would lack state such as Adam's moments.
+        No optimizer file is written, because it would look complete while lacking state such as Adam's moments.
         """
 
     def _save_rng_state(self, output_dir: str) -> None:
         """Do nothing, because the servers store the random state."""
 
     def _finalize_training(self, *positional: Any, **keywords: Any) -> Any:
-        # `_init_training_state` makes this check only if the run has reached `max_steps`. A run that stopped early is
-        # finished before that step, so make the check here too.
+        # `_init_training_state` calls `check_finished` only if the run has reached `max_steps`. A run with early
+        # stopping can finish before `max_steps`, so call it here too.
         self._connected._participant.check_run(RunIdentity.check_finished)
         self._connected.flush()  # Finish the last step before Transformers loads the best model.
         if steps := self.state.global_step:

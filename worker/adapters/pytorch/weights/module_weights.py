@@ -235,7 +235,8 @@ class ModuleWeights:
     def _needs_gradient(self, name: str) -> bool:
         """Return whether the tensor is a trainable parameter that no open `DistributedOptimizer` trains.
 
-        If such a parameter changes, a local optimizer may have trained it with only this rank's gradients.
+        If such a parameter changes, a local optimizer may have trained it with only this rank's gradients. `changed`
+        therefore lists it among the parameters that only a step may change.
         """
         tensor = self.tensor(name)
         return isinstance(tensor, torch.nn.Parameter) and tensor.requires_grad and not self._trained_elsewhere(tensor)

@@ -28,8 +28,8 @@ CODECS = {torch.bfloat16: Codec.BF16, torch.float16: Codec.FP16}
 MIXED_BYTES_MIN = 8 << 20
 """The minimum saving, in bytes, at which a model with mixed dtypes receives its weights in half precision.
 
-A step receives its weights in a single codec. Blocks with other dtypes must be pulled separately, which costs an extra
-round trip.
+A step receives its weights in a single codec. If that codec is a half-precision type, blocks with other dtypes must be
+pulled separately. The saving has to outweigh that extra round trip.
 """
 
 
@@ -60,7 +60,8 @@ class WeightTransfer:
         """The tensors that the last copy into the module skipped."""
         steps.select(self._step_codec)
         self.out = SelectedWeights(layout, model.pull(timeout=timeout).flat)
-        """The buffer into which steps and pulls write the weights. It is read only once the step or pull has finished.
+        """The buffer into which steps and pulls write the weights. It is never read before the step or pull has
+        finished.
         """
         self._views = {name: torch.from_numpy(array) for name, array in self.out.items()}
         self.copy_all()
