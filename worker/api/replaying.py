@@ -47,14 +47,15 @@ def replay(
 ) -> Tensors:
     """Recompute the bit-identical weights of a model that was trained in rounds, without servers.
 
-    The replay uses the optimizer's own learning rate.
+    Every round is replayed with the learning rate of the optimizer in `spec`.
 
     Args:
         spec: The model's spec, such as `Spec.of(client.describe(name).spec)`.
         initial: The initial weights, by name.
         rounds: All rounds from round 0, from `Client.rounds` or `paramserver model rounds --json`.
-        contribution: Takes a round's starting weights, whose `version` is the round's number, and a member. It returns
-            what that member contributed, together with its buffers if the model has any.
+        contribution: A function of a round's starting weights and a member's number. The `version` of the weights is
+            the round's number. The function returns what that member contributed to that round, together with its
+            buffers if the model has any.
         codec: The members' codec: `"fp32"`, `"bf16"` or `"fp16"`. The error feedback of `"int8"` and `"topk"` cannot be
             replayed.
 

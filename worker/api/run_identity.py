@@ -1,8 +1,8 @@
 """Distinguishes a restart from a new run that reuses a model's name, such as the next trial of a sweep.
 
 After its first new step, each rank stores some facts about itself on the servers. The facts are its command line, and
-the settings and data that its framework adapter reports. A process that opens a trained model compares its own facts
-with the stored facts. Comparing the initial weights is not enough, because many scripts do not seed them.
+the settings and data that its framework adapter reports. A process that opens a model after step 0 compares its own
+facts with the stored facts. Comparing the initial weights is not enough, because many scripts do not seed them.
 `docs/guide/resuming.md` lists the rules.
 """
 
@@ -144,8 +144,10 @@ class RunIdentity:
 
     @property
     def _active(self) -> bool:
-        """Whether the checks apply. They apply if this process has opened a trained model and has not trained it
-        further, unless `PARAMSERVER_RESUME` is set.
+        """Whether the checks apply.
+
+        They apply if the model had already made steps when this process opened it, and this process has not trained it
+        further. Setting `PARAMSERVER_RESUME` turns them off.
         """
         return 0 < self._opened_at >= self._position() and not self._recorded and not resume_is_forced()
 
@@ -196,8 +198,8 @@ class RunIdentity:
         if found := self._differences(*self._facts):
             reject(self._model.name, f"it has no step left to train, and {found}")
         # This thread may have opened the run before. If the data, the settings and the initial weights are all equal,
-        # it is repeating the same run. If the adapter reported no data, it may be training another cross-validation
-        # fold instead.
+        # the script is repeating the same run, which is allowed. If the adapter reported no data, the script may be
+        # training another cross-validation fold, so this does not count as a repetition.
         repeats = self._earlier is not None and self._earlier.initial == self._initial and DATA in self._facts
         if not repeats and self.reopened:
             reject(self._model.name, REOPENED)

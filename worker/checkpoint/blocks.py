@@ -1,14 +1,17 @@
 """Reads the blocks of a model at a pinned version into the arrays of a checkpoint (R4 pinned-step).
 
-A pin makes the servers keep one version while training continues. A job that ends in the middle of a step leaves some
-blocks at the pinned version and the others one version earlier (S6 two-versions). The servers keep the earlier weights
-of the updated blocks, but not their earlier optimizer state. The checkpoint therefore stores the weights of the last
-complete step together with the updates that were already applied.
+A pin makes the servers keep one version while training continues.
+
+A training job may end in the middle of a step. The blocks that the step has updated are then at the pinned version, and
+the others are one version earlier (S6 two-versions). The servers keep the earlier weights of the updated blocks, but
+not their earlier optimizer state. The checkpoint therefore stores the weights of the last complete step together with
+the updates that were already applied.
 
 For example, block 0 is at version 8 and block 1 at version 7. The checkpoint has step 7 and holds version 7 of both
 blocks' weights. It also holds version 8 of block 0, with that version's optimizer state.
 
-Tables keep their entire previous step, so they are always read at the last complete step.
+For embedding tables, the servers keep both the weights and the optimizer state of the previous step. Tables are
+therefore always read at the last complete step.
 """
 
 from __future__ import annotations

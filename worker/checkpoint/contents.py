@@ -2,15 +2,15 @@
 
 A checkpoint consists of named arrays and one JSON text. The text describes the model and lists each array's digest.
 Weights are stored under their tensor's name, which never contains a slash. Optimizer state is stored as
-`optimizer/SLOT/TENSOR`, where a slot is one array of state, such as momentum. `optimizer/scalars` has one float64 row
-per block.
+`optimizer/SLOT/TENSOR`, where a slot is one array of state, such as momentum. `optimizer/scalars` holds the optimizer's
+scalar state, with one float64 row per block of parameters.
 
 A file uses a newer format version only if it needs that version's feature:
 
 - Version 2 adds parameter groups and the ranks' tracked state. Buffers have no optimizer arrays, and short rows of
   scalars are padded with zeros. `state/N` holds the bytes of the N-th record of tracked state.
-- Version 3 adds a partly applied step. `unfinished/N` holds the next weights of consecutive blocks, starting at block
-  N.
+- Version 3 adds a partly applied step. `unfinished/N` holds the weights after that step, for a run of consecutive
+  blocks that starts at block N.
 - Version 4 adds DiLoCo fragments (`runs.py`).
 - Version 5 adds asynchronous models. Each row of scalars ends with the block's clocks, which count each rank's pushes.
 - Version 6 adds embedding tables, whose arrays are not read into memory (`tables.py`).
@@ -330,7 +330,8 @@ def _spec_to_json(spec: ModelSpec) -> dict[str, Any]:
 def _table_to_json(spec: ModelSpec, table: TableSpec) -> Any:
     """Return the table's spec as JSON.
 
-    The table's `shift` matters only for the clocks of an asynchronous model, so other models store 0.
+    The table's `shift` field matters only for the clocks of an asynchronous model. For any other model it is stored as
+    0.
     """
     return json.loads((table if spec.mode.asynchronous else replace(table, shift=0)).to_json())
 

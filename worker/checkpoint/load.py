@@ -1,8 +1,8 @@
 """Loads a checkpoint into a cluster, either under a new name or as a replacement for an existing model.
 
-The loader sends all values to a new, unnamed model while it holds a lease. When that model is complete, a single
-command gives it the name and deletes the previous model. Until then, the name refers to the previous model. If the load
-fails or its process dies, the servers delete the new model when the lease expires.
+The loader sends all values to a new, unnamed model while it holds a lease. When that model is complete, the loader
+*opens* it with a single command, which gives it the name and deletes the previous model. Until then, the name refers to
+the previous model. If the load fails or its process dies, the servers delete the new model when the lease expires.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Loader:
     async def start_over(self, model: Description, values: SentByCaller, record: Record) -> Description:
         """Replace the model with a new generation at step 0.
 
-        This works like `run`, but `values` sends the weights and the optimizer state instead of a checkpoint.
+        This works like `run`, but there is no checkpoint. The weights and the optimizer state are sent by `values`.
         """
         grant = await self._catalogue.load(model.spec, 0, tuple(sorted(dict(model.rates).items())))
 
@@ -193,8 +193,9 @@ class Loader:
                 ) from None
 
     async def _renew(self, grant: LoadGrant) -> Description:
-        """Renew the lease until the model is open, and return the model. Raises FailedPrecondition if the lease
-        expired, because the servers have then deleted everything that was sent.
+        """Renew the lease until the model is open, and return the model.
+
+        Raises FailedPrecondition if the lease expired. The servers have then deleted everything that was sent.
         """
         while True:
             await asyncio.sleep(max(grant.lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000)

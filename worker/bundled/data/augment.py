@@ -3,7 +3,8 @@
 The change to a sample depends only on the seed, the epoch and the sample's index. It does not depend on the rank or the
 batch. Each transformation uses its own random numbers, so enabling one does not affect the others.
 
-Pixels are float32 values from 0 to 1, before and after. Areas that move in from outside the image are 0.
+Pixels are float32 values from 0 to 1, both in the input and in the output. Areas that a shift or a rotation leaves
+uncovered are filled with 0.
 """
 
 from __future__ import annotations

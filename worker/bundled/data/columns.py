@@ -45,8 +45,9 @@ def read_columns(
             `1250.0`, but must be whole.
         names: The header's name for a column, or several alternatives. The default is the column's key. Case, spaces
             and punctuation are ignored.
-        positions: The position of each column, from 1, if the file has no header. A function gets the cells of a
-            typical row, and returns the positions or None. Without positions, the file must have a header.
+        positions: The position of each column, from 1, if the file has no header. You may instead pass a function that
+            takes the cells of a typical row and returns the positions or None. Without positions, the file must have a
+            header.
 
     Returns:
         One tuple per row, in the order of `columns`.

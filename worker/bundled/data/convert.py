@@ -1,7 +1,8 @@
 """Converts the output of the CSV, .npz and image readers into a `Dataset` of 8-bit grayscale images.
 
-The files may not specify the pixel range, the class numbers or the held-out images. These are derived from the contents
-alone, so all ranks agree on them. Each choice is noted in the data set's name, which the worker prints.
+The files do not always specify the pixel range, the class numbers or the held-out images. This module then derives them
+from the contents alone, so all ranks agree on them. Each choice is noted in the data set's name, which the worker
+prints.
 """
 
 from __future__ import annotations

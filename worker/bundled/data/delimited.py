@@ -58,8 +58,8 @@ def trimmed(cells: list[str]) -> list[str]:
 
 def sample(path: Path, separator: str) -> list[Row]:
     """Return the first rows. Stop early at a quoting error, which a wrong separator can cause."""
-    # Raise now if the file is unreadable. The code below suppresses errors, but no other separator would fix this
-    # error.
+    # Raise now if the file is unreadable. The code below suppresses errors so that the caller can try another
+    # separator, which does not help with an unreadable file.
     next(_lines(path), None)
     found: list[Row] = []
     with contextlib.suppress(InvalidArgument):

@@ -89,7 +89,8 @@ def load(folder: Path, *, classes: int, bad_rows: OnBadRows = "refuse") -> Datas
 def _opened(path: Path) -> Iterator[tuple[BinaryIO, bool]]:
     """Yield the decompressed file and whether it was compressed. Read errors are raised as InvalidArgument.
 
-    The first bytes decide the format, because a browser may decompress a download or rename it.
+    The first bytes show whether the file is compressed. Its name is unreliable, because a browser may decompress a
+    download or rename it.
     """
     try:
         with path.open("rb") as plain:

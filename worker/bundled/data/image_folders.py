@@ -149,7 +149,10 @@ def _rows(folder: Path, files: list[tuple[str, Path]], size: tuple[int, int], nu
 
 
 def _gray(image: Image) -> Image:
-    """Convert to 8-bit grayscale. Pillow's own conversion would clip 16-bit images and ignore transparency."""
+    """Convert to 8-bit grayscale.
+
+    Pillow's conversion clips 16-bit images and ignores transparency, so this function handles both cases itself.
+    """
     from PIL import Image
 
     if image.mode.startswith(("I", "F")):

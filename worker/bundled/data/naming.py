@@ -75,7 +75,9 @@ class FileSet:
 
 
 def find(place: Path) -> FileSet:
-    """Find the IDX files at `place`, a directory that may be followed by a prefix (`gzip/emnist-digits`).
+    """Find the IDX files at `place`.
+
+    `place` is a directory, or a directory plus the prefix of the file names, such as `gzip/emnist-digits`.
 
     Raises InvalidArgument, which lists what was found and what is missing.
     """

@@ -160,7 +160,8 @@ def _square(path: Path, pixels: int, hint: str) -> tuple[int, int]:
 def _label_is_first(path: Path, separator: str, start: int, count: int, classes: int) -> bool:
     """Return whether the first column, rather than the last, holds the labels in a file without a header.
 
-    A label column contains class names or class numbers and varies between rows. A corner pixel is nearly constant.
+    A label column contains class names or class numbers and varies between rows. The column at the other end holds a
+    corner pixel of the image, which is nearly constant.
     """
     ends = [(cells[0], cells[-1]) for _, cells in _records(path, separator, start) if len(cells) == count]
     plausible = []

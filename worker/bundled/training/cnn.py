@@ -44,8 +44,8 @@ _INIT_DOMAIN = 0x636E_6E69_6E69_74  # "cnninit"
 class _Convolved:
     """The intermediate values of one convolution stage, saved for the backward pass.
 
-    `shape` is the input's shape, and `rows` holds its windows. `values` is the result before pooling, `largest` after
-    pooling, and `outputs` after bias and ReLU.
+    `shape` is the input's shape, and `rows` holds each 3 x 3 window of the input as one row. `values` is the result of
+    the convolution, `largest` is the result of pooling, and `outputs` is the result after bias and ReLU.
     """
 
     shape: tuple[int, int, int, int]

@@ -196,8 +196,8 @@ class _Run:
                 _Patience(self, step).future(model, future)
                 done_s = time.monotonic()
                 link.load()
-                # Use `model.step` instead of `step + 1`, because the other workers may have run the last steps without
-                # this worker.
+                # Use `model.step` instead of `step + 1`, because in elastic training the other workers may have
+                # finished the run without this worker.
                 last = model.step >= config.steps
                 found = self._evaluate(link) if last or (step + 1) % self._evaluate_every == 0 else None
                 self._emit(
@@ -312,7 +312,8 @@ class _Patience:
     def _absent_ranks(self, model: Model) -> str:
         """Describe the missing ranks, which are the usual cause of a stalled step.
 
-        This uses the previous response of the metadata group, and sends a new request without waiting for it.
+        The description uses the servers' response to the previous request. This method also sends a new request, but
+        does not wait for its response.
         """
         if self._asked is None or self._asked.done():
             if self._asked is not None:
