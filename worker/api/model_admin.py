@@ -155,9 +155,9 @@ class ModelAdmin:
             step: The version to save, which must not be in the past. The default is the current one. If training moves
                 past that version before the servers have agreed to keep it, a later version is saved.
             timeout: Seconds until the file must be written. The default is 600.
-            progress: A callback that receives the number of bytes received and the total, on another thread. The first
-                call reports 0 bytes, once the servers have agreed to keep the version. Progress reports are skipped
-                while the callback runs. If it raises, the save ends.
+            progress: A callback that runs on another thread. Its arguments are the bytes received so far and the total.
+                The first call reports 0 bytes, once the servers have agreed to keep the version. Progress reports are
+                skipped while the callback runs. If it raises, the save ends.
             weights_only: Write only weights and buffers, with tied tensors under all their names, for
                 `load_state_dict(..., strict=True)`. `load` cannot resume from such a file. A table is exported as
                 `tables/NAME/keys` and `tables/NAME/weights`, which `initial_rows` can import.

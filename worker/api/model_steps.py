@@ -113,8 +113,7 @@ class ModelSteps:
         self.between_steps: Callable[[], None] | None = None
         """Called by `until` before it yields each step, and before it returns."""
         self.when_finished: Callable[[], None] | None = None
-        """Called if a training loop begins with no steps left to run. The callback may raise an error.
-        """
+        """Called if a training loop begins with no steps left to run. The callback may raise an error."""
         self.on_worker: WorkerSteps | None = None
         self._handover: Handover | None = None
         """The step that was begun and is not finished yet."""

@@ -1,9 +1,9 @@
 """Distinguishes a restart from a new run that reuses a model's name, such as the next trial of a sweep.
 
 After its first new step, each rank stores some facts about itself on the servers. The facts are its command line, and
-the settings and data that its framework adapter reports. A process that opens a model after step 0 compares its own
-facts with the stored facts. Comparing the initial weights is not enough, because many scripts do not seed them.
-`docs/guide/resuming.md` lists the rules.
+the settings and data that its framework adapter reports. If a process opens a model that has already made steps, it
+compares its own facts with the stored facts. Comparing the initial weights is not enough, because many scripts do not
+seed them. `docs/guide/resuming.md` lists the rules.
 """
 
 from __future__ import annotations

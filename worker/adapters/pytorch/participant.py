@@ -160,7 +160,7 @@ class Participant(abc.ABC):
         """
 
     def rewind_to(self, step: int) -> None:
-        """Take this follower back to `step`, the step at which the stored state shows it.
+        """Take this follower back to `step`, which is the follower's step number in the state that `track()` stored.
 
         Raises:
             FailedPrecondition: The participant cannot go back that far.
