@@ -130,9 +130,9 @@ class Saver:
             try:
                 pin = await self._catalogue.pin(model, step)
             except FailedPrecondition:
-                # The servers refuse to pin `step` once some blocks have moved past it. If the other blocks are still at
-                # `step`, it is the last complete step and can still be read. In that case, let the servers choose the
-                # version to pin.
+                # The servers refuse to pin `step` once some blocks have moved past it. But if the other blocks are
+                # still at `step`, then `step` is the last complete step and can still be read. To read it, pin again
+                # and let the servers choose the version.
                 if step is None or not await self._is_unfinished(model, step):
                     raise
                 pin = await self._catalogue.pin(model, None)
@@ -197,7 +197,7 @@ class Saver:
     async def _check_not_grown(self, model: Description, blocks: Blocks) -> None:
         """Raise if a table's max_rows grew during the save.
 
-        The table's rows and admission counts would then not fit the checkpoint's spec.
+        The checkpoint's spec has the old max_rows, so the saved rows and admission counts would not fit that spec.
         """
         counted = (one for one in blocks.tables if COUNTS in one.columns)
         grown = any(len(one.columns[COUNTS]) != one.spec.filter_blocks for one in counted)
@@ -311,8 +311,7 @@ class Saver:
 
 
 def needed_rates(rates: tuple[tuple[int, float], ...], step: int) -> tuple[tuple[int, float], ...]:
-    """Return the learning rate changes that a checkpoint at `step` needs: the last change up to `step`, and all later
-    ones.
+    """Return the learning rate changes that a checkpoint needs: the last one up to `step`, and all later ones.
 
     `rates` holds (step, rate) pairs in the order in which the changes were made. The result is sorted by step.
     """

@@ -130,8 +130,8 @@ async def _at_common_step(
 ) -> tuple[Checkpoint, tuple[int, bytes] | None]:
     """Return the checkpoint and the shared state from which a restart would resume.
 
-    This handles two cases. The store may be new, or training may have stopped after it updated only one of the model
-    and the store.
+    This is needed in two cases. In the first, the store is new. In the second, training stopped between the update of
+    the model and the update of the store, so the two are at different steps.
     """
     on_workers = isinstance(model.spec.optimizer, Replace)
 
@@ -147,8 +147,8 @@ async def _at_common_step(
     state = None if store is None else (step, (await saver.read_unpinned(store, version)).tobytes())
     if step == checkpoint.step - 1:
         # The shared state is one step behind the model, so a restart resumes at that earlier step. If the optimizer
-        # runs on the workers, the weights must come from that step too. If it runs on the servers, the newer weights
-        # stay: the ranks repeat the last step and find that it is already applied.
+        # runs on the workers, the weights must come from that step too. If the optimizer runs on the servers, the
+        # checkpoint keeps the newer weights: the ranks repeat the last step and find that it is already applied.
         changed = replace(checkpoint, records=await saver.records(model, step))
         if on_workers:
             changed = replace(changed, step=step, weights=await saver.read_unpinned(model, step))

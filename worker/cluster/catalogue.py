@@ -114,7 +114,7 @@ class Description:
 
 @dataclass(frozen=True, slots=True)
 class InitClaim:
-    """The result of claiming the right to initialize a model.
+    """The result of claiming the lease that allows a client to initialize a model.
 
     If `granted` is set, this client must send the initial values under `epoch`. Otherwise, either the model is already
     initialized (`open`), or the client `holder` has the lease for another `lease_ends_ms` milliseconds.
@@ -177,8 +177,8 @@ class RoundStatus:
     """The response of group 0 to a worker that is ready for a round.
 
     Attributes:
-        view: The latest list of members. It belongs to an earlier round while the requested round is still waiting for
-            members, and to a later round if the requested round is over.
+        view: The latest list of members. If the requested round is still waiting for members, this is the list of an
+            earlier round. If the requested round is over, it is the list of a later round.
         missing: The ranks that are not ready yet.
         closes_in_ms: The time until the round starts without the missing ranks, or 0 if too few ranks are ready.
         begin_with: The version at which a late worker rejoins the others, or 0 for any newer version.
@@ -247,7 +247,8 @@ class Catalogue:
     async def check_exists(self, model: Description) -> None:
         """Raise the error from `why_gone` if the model no longer exists.
 
-        Call this when a server does not know the model, because that server may just be lagging.
+        Call this when a server reports that it does not know the model. That server may just be lagging, so its report
+        does not prove that the model is gone.
         """
         await self.describe_again(model)
 
@@ -313,7 +314,8 @@ class Catalogue:
     async def discard_parts(self, part: Description, lease_epoch: int) -> None:
         """Discard unfinished versions of published weights that are split into parts.
 
-        Every part loses the versions that are newer than the version that readers see.
+        Readers see a version only once all parts have published it. This call removes all newer versions from every
+        part.
 
         Raises FailedPrecondition if the leader runs an older release. Such a leader ignores `discard`, and rejects the
         request as a rollback to an impossible version.

@@ -131,8 +131,8 @@ class Discovery:
     async def _ask_all(self) -> pb.ClusterDescription | None:
         """Query all servers concurrently, and return one description, or None if no server responded.
 
-        If a response lists another server as a member of its cluster, this method does not wait for that server. It
-        waits for all remaining servers, because they may belong to a different cluster.
+        The method returns early if one response lists all servers that have not responded yet as members of its
+        cluster. Otherwise it keeps waiting, because an unlisted server may belong to a different cluster.
         """
         asking = {asyncio.create_task(self._ask(address)): address for address in self._servers}
         answers: dict[str, pb.ClusterDescription] = {}
@@ -266,7 +266,7 @@ class WatchStreams:
     async def _pause(self, backoff: Backoff, later_ms: int) -> None:
         """Wait before reconnecting to a node.
 
-        The wait ends early if the stream to a different node breaks. The node that we are waiting for may have
+        The wait ends early if the stream to a different node breaks. The node that this task reconnects to may have
         restarted by then, and may become the next leader. A wait that the server requested (`later_ms`) is never
         shortened.
         """

@@ -1,8 +1,8 @@
 """The client's side of locks and barriers. It runs on the client's event loop.
 
-A holder measures its lease from when it *sent* the last successful renewal, and the leader measures it from when it
-received that renewal. The holder therefore gives up the lock before the servers can grant it again (L2
-holder-knows-first).
+A lock's holder measures its lease from the moment at which it *sent* the last successful renewal. The leader measures
+the lease from the moment at which that renewal *arrived*. The holder therefore gives up the lock before the servers can
+grant it again (L2 holder-knows-first).
 
 For example, a renewal of a 10 s lease is sent at 0 s and arrives at 0.2 s. The holder relies on the lock until 9.5 s
 (see TRUSTED), and the leader does not grant it to another client before 10.2 s.
@@ -163,7 +163,7 @@ class Claim:
         return DeadlineExceeded(f"lock {self._name!r} is not free", why=self.queued_behind)
 
     def _too_slow(self) -> None:
-        """Record a renewal that was too slow to take the lock or to keep the place in the queue."""
+        """Count a renewal that took so long that the claim could not take the lock, or lost its place in the queue."""
         lease = f"the lease of {self.lease_s:g} s" if self.lease_s else "the lease"
         self.queued_behind = f"a renewal takes more than half of {lease}"
         self._slow_renewals += 1

@@ -24,8 +24,8 @@ LOOK_AGAIN_MS = 3000
 FOREIGN_S = 2 * LOOK_AGAIN_MS / 1000
 """How long a server counts as foreign after it has reported WRONG_CLUSTER.
 
-During this time, the client opens only the announcement stream to that server. It retries the stream before the time is
-up, and so learns whether the server is still foreign.
+During this time, the client opens only the announcement stream to that server. On that stream, a server announces group
+leaders. The client retries the stream before the time is up, and so learns whether the server is still foreign.
 """
 
 

@@ -1,8 +1,8 @@
 """Claims a worker's rank, renews its lease, and reclaims the rank if the lease expires and the rank is still free.
 
-Each claim of a rank gets a higher number, its lease epoch. The servers record which lease holds each rank. That record
-is called the view, and it is numbered too. When a worker opens a push stream, its first message (the hello) carries the
-epoch of its latest claim and the newest view number that it knows.
+Each claim of a rank gets a lease epoch, which is a number that increases with every claim. The servers record which
+lease holds each rank. That record is called the view, and it is numbered too. When a worker opens a push stream, its
+first message (the hello) carries the epoch of its latest claim and the newest view number that it knows.
 
 A worker never takes a rank that another worker holds. If the metadata group (group 0) has no leader, renewals are
 simply retried, because the data groups keep working without it.
@@ -45,8 +45,8 @@ async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[
 
     A rank that has never been held is preferred, because a stalled worker may return to its own rank.
 
-    Concurrent calls of one client must choose different ranks. They share a session, and the servers do not reject a
-    claim for a rank that the same session already holds.
+    Concurrent calls of one client must choose different ranks. The servers would not catch a duplicate, because the
+    calls share a session, and a session may claim a rank that it already holds.
     """
     for attempt in range(1, CLAIMS_MAX + 1):
         async with catalogue.choosing_rank:
@@ -123,9 +123,8 @@ class RankLease:
     async def reclaim(self, lease_epoch: int) -> None:
         """Claim the rank again after a server has reported that the lease with `lease_epoch` expired.
 
-        Raises RankTaken if the rank has been claimed again in the meantime and is still held. This applies even if the
-        holder has the same session. Otherwise, two processes that share a session file would take the rank from each
-        other forever.
+        Raises RankTaken if a newer lease now holds the rank, even if that lease belongs to the same session. Without
+        this rule, two processes that share a session file would take the rank from each other forever.
         """
         async with self._claiming:
             if self.lease_epoch != lease_epoch:

@@ -62,8 +62,8 @@ class RankValueCalls:
     async def get(self, step: int, key: str = "", rank: int = 0) -> tuple[Record | None, list[Record]]:
         """Return (record, index) as of `step`.
 
-        With a `key`, the record is the newest one for that key and rank. Without a key, the index lists the newest
-        record of every key and rank, with the values omitted.
+        If `key` is given, `record` is the newest record for that key and rank. If `key` is empty, `index` lists the
+        newest record of every key and rank, with the values omitted.
         """
         request = pb.GetStateRequest(**self._address, **self._target, key=key, rank=rank, step=step)
         # The index grows with the number of ranks, so request it only when it is needed.

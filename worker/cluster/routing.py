@@ -1,8 +1,8 @@
 """Caches the leader of each group for one client, and logs the warnings that leaders send.
 
 A route is the address and term of a group's leader. The client learns routes from leader announcements, from redirects
-in errors, and from the cluster's description. A route's term never decreases, and a route with a higher term replaces
-it immediately.
+in errors, and from the cluster's description. A route's term never decreases, and a route with a higher term
+immediately replaces the cached route.
 
 A route that fails is marked `suspect` until it works again or is replaced. It is never dropped, because the failure may
 have affected only the connection.

@@ -1,9 +1,10 @@
 """Stores a client's identity in a session file, so that the servers recognize a worker after it restarts.
 
-The file is JSON with mode 0600. It holds the client id, the session's secret and the number of starts.
+The file is JSON with mode 0600. It holds the client id, the session's secret and the number of starts, which counts how
+often a process has opened the session.
 
-A separate lock file ensures that only one process uses the session at a time. Two processes would keep taking the rank
-from each other.
+A separate lock file ensures that only one process uses the session at a time. Without the lock, two processes would
+keep taking the rank from each other.
 
 The number of starts forms the high 32 bits of the client's sequence numbers. For example, the first command after the
 third start has the number (3 << 32) + 1. The file is replaced atomically and synced before the session is used, so
@@ -56,8 +57,8 @@ STARTS_MAX = 1 << 31
 class Session:
     """A client's credentials.
 
-    `client` and `secret` are random. `starts` counts the processes that have used them. `model` and `rank` show a
-    person who reads the file what the session was last used for.
+    `client` and `secret` are random. `starts` counts the processes that have used them. `model` and `rank` record the
+    session's last use, for people who read the file.
     """
 
     cluster: str

@@ -105,8 +105,9 @@ class Calls:
     def result(self, future: Future[T]) -> T:
         """Wait for a call and return its result.
 
-        Ctrl-C cancels the call, and KeyboardInterrupt is raised once the call has stopped. Inside a callback, this
-        raises even if the call is already done, so that a program's correctness does not depend on timing.
+        Ctrl-C cancels the call, and KeyboardInterrupt is raised once the call has stopped. A callback must not wait, so
+        inside a callback this method raises FailedPrecondition. It raises even if the call is already done, so that a
+        program's correctness does not depend on timing.
         """
         try:
             future._refuse_in_callbacks()

@@ -105,8 +105,9 @@ class _Loop(asyncio.SelectorEventLoop):
     """An event loop that ignores callbacks scheduled after it was closed.
 
     gRPC has one event queue per process, and any event loop may forward an event from that queue to another loop. A
-    client's last events can therefore arrive after its loop was closed. A standard loop would raise an exception on the
-    forwarding loop and interrupt the delivery of another client's events.
+    client's last events can therefore arrive after its loop was closed. A standard loop raises an exception for such an
+    event. The exception would occur on the forwarding loop, and would interrupt the delivery of another client's
+    events. This class drops the event instead.
     """
 
     def __init__(self) -> None:
@@ -150,8 +151,8 @@ class LoopThread:
     def submit(self, coroutine: Coroutine[Any, Any, T], awaits: Coroutine[Any, Any, Any] | None = None) -> LoopTask[T]:
         """Start `coroutine` on the loop.
 
-        If `coroutine` wraps another coroutine, pass the inner one as `awaits`. It is then closed even if `coroutine`
-        never starts.
+        If `coroutine` wraps another coroutine, pass the inner one as `awaits`. The inner coroutine is then closed even
+        if `coroutine` never starts.
         """
         job = LoopTask(self, coroutine, awaits or coroutine)
         if not self.call_soon(job.begin):

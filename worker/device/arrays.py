@@ -3,8 +3,8 @@
 A NumPy array is used directly. CuPy and PyTorch copy their own arrays from the GPU. Any other array that supports
 DLPack (JAX, TensorFlow) is read in place from host memory, or through CuPy from a CUDA device.
 
-NumPy has no bfloat16 type. Such arrays are converted to float32 when they are read, and weights are rounded to bfloat16
-when they are written. Internally, a uint16 array holds the raw bfloat16 bits.
+NumPy has no bfloat16 type, so a bfloat16 array is converted to float32 when it is read. Weights that are written into
+such an array are rounded to bfloat16. Internally, a uint16 array holds the raw bfloat16 bits.
 
 This module imports no framework except CuPy, and imports CuPy only for GPU arrays. An unusable array raises
 InvalidArgument with the tensor's name.
@@ -339,7 +339,8 @@ class Destination:
 def _streams(arrays: Iterable[Any]) -> dict[int, Any]:
     """Return the calling thread's current stream for each GPU that holds one of the arrays.
 
-    Writes are queued on these streams, so that work that is already queued there still reads the old values.
+    The new weights are written on these streams. Kernels that the caller queued earlier therefore still read the old
+    values.
     """
     numbers = {int(array.device.id) for array in arrays if is_cupy(array)}
     if not numbers:

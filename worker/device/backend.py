@@ -32,8 +32,8 @@ class TensorGroup(Protocol):
         The arrays must be contiguous, have a type in `kernels.KINDS`, and stay alive until `wait`.
 
         The kernel also finds the first element that overflows. An element overflows if its magnitude is at least
-        `limit`, which is given as a float32 bit pattern. The kernel stores that element's index in `flat` in
-        `first[0]`, unless `first[0]` already holds a lower index.
+        `limit`, which is given as a float32 bit pattern. The kernel sets `first[0]` to that element's index within
+        `flat`, unless `first[0]` already holds a lower index.
         """
 
     def scatter(self, flat: Array, arrays: Sequence[Array]) -> None:

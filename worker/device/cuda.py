@@ -181,7 +181,8 @@ def _drain(device: Any, *streams: Stream) -> None:
 class CudaGroup:
     """Implements `TensorGroup`. The kernels find the tensors through a table of addresses and types.
 
-    The host copy of that table is overwritten only after its previous upload has finished.
+    That table is built in host memory and then uploaded. The host copy is overwritten only after the previous upload
+    has finished.
     """
 
     def __init__(self, cuda: Cuda, places: Sequence[slice]) -> None:

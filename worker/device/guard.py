@@ -3,10 +3,10 @@
 CuPy raises many exception types, from its memory pool, the CUDA runtime and driver, libraries such as cuBLAS, and the
 compiler. `guarded` distinguishes three cases:
 
-- Memory ran out. It raises DeviceOutOfMemory, and the device still works.
-- The installation is broken. It raises DeviceFailed with a hint on how to repair it.
-- Anything else raises DeviceFailed too. CUDA keeps a kernel's error until the process exits, so no later result is
-  valid.
+- If memory ran out, it raises DeviceOutOfMemory. The device still works.
+- If the installation is broken, it raises DeviceFailed with a repair hint.
+- For any other device error, it also raises DeviceFailed. CUDA keeps a kernel's error until the process exits, so no
+  later result is valid.
 
 This module does not import CuPy. It recognizes CuPy's exceptions by their module names.
 """

@@ -53,7 +53,7 @@ class Incoming:
             self._loading = False
 
     def expect(self) -> None:
-        """Mark `landing` as incomplete until all weights have arrived. Call this before receiving into it."""
+        """Mark `landing` as incomplete until all weights have arrived. Call this before weights are written to it."""
         self.idle()
         self.landing.version, self.landing.versions = NO_VERSION, ()
 

@@ -1,7 +1,7 @@
 """Copies a gradient from a device to host memory in buckets, while the backward pass is still running.
 
 A bucket is a group of tensors that are adjacent in the model's flat array. When `put` has received all tensors of a
-bucket, the bucket is gathered, encoded and copied. `take` waits for all copies.
+bucket, they are gathered into a flat array on the device, encoded, and copied to the host. `take` waits for all copies.
 
 `take` either returns the complete gradient or raises, so nothing of a step is sent if the device fails. A bucket's
 memory is overwritten only after its last copy has finished. The caller's arrays are kept alive until they have been
@@ -25,7 +25,7 @@ from paramserver.worker.device.kernels import LIMITS, NOTHING
 from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
 BUCKET_BYTES = 4 << 20
-"""The bucket size, measured in float32. It is large enough for full copy bandwidth, and small enough that little
+"""The bucket size in bytes of float32 data. It is large enough for full copy bandwidth, and small enough that little
 remains to be copied after the last tensor is computed.
 """
 
@@ -92,7 +92,7 @@ class Outgoing:
         self._arrays: dict[int, Array] = {}
         """The arrays passed to `put` in this step, keyed by the tensor's index in the model."""
         self._stream: Stream = None
-        """The stream that computed the arrays that have not been gathered yet."""
+        """The caller's stream at the latest `put`. It computes the arrays that still have to be gathered."""
         self.factor = 1.0
         """The float32 multiplier for gradients. With loss scaling, it is 1 / scale."""
 

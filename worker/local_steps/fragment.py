@@ -1,8 +1,8 @@
 """Exchanges one fragment of a DiLoCo run with the servers.
 
-A fragment is a set of tensors that are exchanged together. The servers store it as one model. In each round, the worker
-contributes its pseudo-gradient (the starting weights minus the current weights), and receives new weights. The replica
-is the worker's local copy of the network. `shared_fragment.py` extends this module for a process group.
+A fragment is a set of tensors that are exchanged together. The servers store each fragment as one model. In each round,
+the worker contributes its pseudo-gradient (the starting weights minus the current weights), and receives new weights.
+The replica is the worker's local copy of the network. `shared_fragment.py` extends this module for a process group.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ class Fragment:
         received, self._received = self._received, {}
         for stored, name in self.parameters.items():
             values = received[stored]
-            # Round the new weights to the replica's dtype. The next pseudo-gradient is computed from them, and would
-            # otherwise contain the rounding error.
+            # Round the new weights to the replica's dtype. The next pseudo-gradient is computed from these weights. If
+            # they were left unrounded, it would contain the rounding error.
             self._replica.round_to_dtype(name, values)
             if keep:
                 values = values - self._kept(stored, values, self._replica.read(name), keep)
@@ -127,7 +127,7 @@ class Fragment:
             self._future = components(self.model).rounds.sit_out(EXCHANGE_S_MAX)
 
     def count_processes(self, open_again: Callable[[str], Model]) -> bool:
-        """Make each process of a group a member of the round if necessary, and return whether members were added.
+        """Add a group's other processes as members if the run counts processes. Return whether any were added.
 
         Only `SharedFragment` does this. A single process has no other processes to add.
         """

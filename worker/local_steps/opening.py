@@ -1,8 +1,8 @@
 """Splits a DiLoCo run's tensors into fragments, and opens one model on the servers for each fragment.
 
-An existing run keeps its tensors and their names, even if an older release created it. A new run stores the trained
-parameters and the buffers. For frozen parameters it stores only a digest, so that a worker with different frozen values
-is rejected.
+An existing run keeps its tensors and their names, even if an older release created it. A new run stores the buffers and
+the parameters that require a gradient. For frozen parameters it stores only a digest, so that a worker with different
+frozen values is rejected.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def explaining_frozen(run: str, mark: str, frozen: Sequence[str]) -> Iterator[No
 def open_model(
     client: Client, name: str, tensors: Sequence[TensorSpec], outer: OptimizerSpec, initial: Any, **options: Any
 ) -> Model:
-    """Open or create one fragment. On servers of an older release it is created without buffers and aliases."""
+    """Open or create one fragment. If the servers run an older release, create it without buffers and aliases."""
     if any(tensor.buffer or tensor.aliases for tensor in tensors):
         try:
             return client.model(name, tensors, optimizer=outer, param_groups=(outer,), initial=initial, **options)
