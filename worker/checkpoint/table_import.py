@@ -33,8 +33,8 @@ class ImportedRows:
     keys: Keys
     weights: FileArray
     from_file: ClassVar[bool] = True
-    """Marks these rows as cheap to read again. After a restart, the client may therefore reread the first rows to check
-    whether the existing model lacks them.
+    """Marks these rows as cheap to read again. A restarted client may find that the model already exists. It may then
+    reread the first rows of the file to check whether that model lacks them.
     """
 
     def __call__(self) -> Iterator[tuple[Keys, Flat]]:

@@ -194,8 +194,8 @@ class WatchStreams:
         self._name = name
         self._tasks: dict[NodeAddress, asyncio.Task[None]] = {}
         self._others: dict[asyncio.Task[None], None] = {}
-        """The unfinished tasks that `close` must await, as an ordered set. They are requests for the cluster's
-        description and streams that have been cancelled.
+        """The unfinished tasks that `close` must await, as an ordered set. Each is either a cancelled stream or a
+        request for the cluster's description.
         """
         self._broken: dict[int, str] = {}
         self._asking = asyncio.Lock()

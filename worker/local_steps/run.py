@@ -79,8 +79,9 @@ class DiLoCoRun:
             after_reset: Discards the state of the inner optimizer.
             network: The user's module or model.
             hyperparameters: The hyperparameters of the local steps, which identify the run.
-            may_count_processes: Whether the script may have been written for release 0.1.0, where `min_workers` counted
-                the processes of a DDP group. If so, a run from that release raises `CountsProcesses`.
+            may_count_processes: Whether the script may have been written for release 0.1.0. In that release,
+                `min_workers` counted the processes of a DDP group. If this is true and the run was created by that
+                release, the constructor raises `CountsProcesses`.
         """
         self._settings, self._replica, self._group = settings, replica, group
         self._before_exchange, self._after_reset = before_exchange, after_reset
@@ -259,7 +260,7 @@ class DiLoCoRun:
 
     @property
     def acts_next(self) -> bool:
-        """Whether the next `stepped` may read or write the replica."""
+        """Whether the next call to `stepped` may read or write the replica."""
         return any(one.sent_steps or self.global_step + 1 >= self._due(one) for one in self._fragments)
 
     def stepped(self) -> None:
@@ -292,7 +293,7 @@ class DiLoCoRun:
                     self._be_patient(fragment)
 
     def _be_patient(self, fragment: Fragment, *, realign: bool = True) -> None:
-        """Wait for the exchange for the usual duration of a round. If it takes longer, mark it as overdue."""
+        """Wait for the exchange. If it takes longer than the grace period plus `PATIENCE_S`, mark it as overdue."""
         seconds = min(self._settings.grace + PATIENCE_S, EXCHANGE_S_MAX)
         if (why := self._finish(fragment, seconds, realign=realign)) is None:
             return
@@ -333,7 +334,7 @@ class DiLoCoRun:
                 self._identity.stepped()
             if fragment.overdue and realign:
                 # The other workers start counting their local steps at the end of this round. This worker kept stepping
-                # while the exchange was overdue, so move it back to the same position.
+                # while the exchange was overdue, so reset its global step to match theirs.
                 self.global_step = due
         else:
             self._late(fragment, sent_steps)

@@ -1,8 +1,8 @@
 """Exchanges a DiLoCo fragment for a process group, where each process handles only its share of the weights.
 
 A fragment is a set of tensors that are exchanged together. Every process has a `SharedFragment` and must call its
-methods in the same order. The arrays are flat parts of the tensors, so the elementwise arithmetic of `Fragment` works
-unchanged.
+methods in the same order. A process's share consists of flat slices of the tensors. The arithmetic in `Fragment` is
+elementwise, so it works on these slices unchanged.
 """
 
 from __future__ import annotations

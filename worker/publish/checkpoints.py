@@ -59,7 +59,7 @@ def rounded_integers(tensors: Mapping[str, Any], dtype: str | None) -> list[str]
     """Return the names of integer-valued float32 tensors that `dtype` may not represent exactly.
 
     Such a tensor holds only integers, and at least one of them is too large for `dtype`. These tensors occur because
-    checkpoints and exports of a trained model store its integer buffers as float32.
+    a model that is trained on the servers has its integer buffers stored as float32, also in checkpoints and exports.
     """
     limit = _EXACT_INTEGERS.get(dtype or "")
     if limit is None or not isinstance(tensors, NamedTensors):

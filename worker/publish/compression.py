@@ -1,8 +1,9 @@
 """Encodes and decodes export files, whose weights may be rounded, quantized or pruned (docs/formats.md).
 
-A compressed tensor is stored under names with suffixes, so that other programs cannot mistake its integers for weights.
-The reported error is measured on the values that `decompress` returns. A file whose digest does not match is rejected.
-This module does no I/O.
+A compressed tensor is stored as several arrays with suffixed names, such as `NAME:values` and `NAME:scale`. Other
+programs therefore cannot mistake its integers for weights. `compress` reports each tensor's largest error, which it
+measures on the values that `decompress` returns. A file whose digest does not match is rejected. This module does no
+I/O.
 """
 
 from __future__ import annotations
@@ -227,8 +228,7 @@ def _quantized(name: str, values: Array) -> tuple[Array, Array]:
     PyTorch has output channels on the first axis, and JAX and Keras on the last. Both axes are tried, and the one with
     the lower cost is used. The cost of an axis is its mean squared scale, which is proportional to the squared error.
 
-    The scales also take space in the file. Their size is measured in bits per tensor element, and each such bit
-    multiplies the cost by 4.
+    The scales also take space in the file. If they add b bits per tensor element, the cost is multiplied by 4**b.
     """
     sizes, axes = np.abs(values), tuple(range(values.ndim))
     choices = [sizes.max(axis=others, keepdims=True).astype(np.float64) for others in (axes[1:], axes[:-1])]

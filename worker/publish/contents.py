@@ -87,8 +87,8 @@ def packed(
 ) -> Packed:
     """Validate and serialize tensors.
 
-    `before` is the previous version. If it has the same layout, its memory is overwritten with the new version. If
-    validation raises InvalidArgument or NonFinite, `before` is unchanged.
+    `before` is the previous version. If its tensors have the same names, shapes and types, the new version overwrites
+    its memory. If validation raises InvalidArgument or NonFinite, `before` is unchanged.
     """
     return written(checked(tensors, dtype, non_finite), before)
 

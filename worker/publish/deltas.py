@@ -1,14 +1,14 @@
-"""Computes and applies deltas: the bit-exact differences between two versions of one layout (P5 exact-deltas).
+"""Computes and applies deltas: the bit-exact differences between two versions of the same tensors (P5 exact-deltas).
 
 Versions are compared in 2-byte words, the size of a bfloat16 or float16. A small optimizer step changes few words, and
-most of those by 1. A delta has four sections:
+most of those words change by only 1. A delta has four sections:
 
 1. A header of three little-endian 8-byte counts: changed words, long differences, and bytes in section 4.
 2. The long differences, 2 bytes each. These are the differences that do not fit into section 3.
 3. One signed byte per changed word, with its difference modulo 2**16. The value -128 means "use the next long
    difference".
-4. For each changed word, the number of unchanged words since the previous change. The number is a sum of bytes, and the
-   first byte below 255 ends it.
+4. For each changed word, the number of unchanged words since the previous change. Each number is stored as bytes that
+add up to it. All of these bytes are 255, except the last.
 
 For example, word 2 grows by 1 and word 303 grows by 500. The header is (2, 1, 3), section 2 is [500],
 section 3 is [1, -128], and section 4 is [2, 255, 45].
@@ -33,8 +33,8 @@ _HEAD = struct.Struct("<QQQ")
 _LONG = -128
 _MORE = 255
 _PIECE = 1 << 19
-"""The number of words that are compared and copied at a time. Two threads may build a delta together, and with smaller
-pieces they would mostly wait for the GIL.
+"""The number of words that are compared and copied at a time. The pieces are this large because two threads may build a
+delta together. With smaller pieces, the threads would mostly wait for the GIL.
 """
 WORTH = 0.6
 """A delta is sent only if it is smaller than this fraction of the full version."""

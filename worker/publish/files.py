@@ -67,8 +67,8 @@ def safetensors_file(contents: NamedTensors, *, unwrap: bool) -> list[bytes | me
 def with_dtype(config: bytes, contents: NamedTensors) -> bytes:
     """Return `config` with its dtype set to the float type that most of the weights have.
 
-    A file that is not a Transformers configuration is returned unchanged. So is the configuration of a quantized model,
-    whose dtype is the compute type.
+    A file that is not a Transformers configuration is returned unchanged. The configuration of a quantized model is
+    also unchanged, because its dtype is the type for computing, not for storage.
     """
     elements: Counter[str] = Counter()
     for name, (kind, _, _) in contents.tensors.items():
@@ -122,7 +122,7 @@ class ExportDirectory:
         """Write a version, point `latest` to it, and return its directory. Raises CheckpointError."""
         place = self._folder / f"{weights.epoch}-{weights.version}"
         # A directory with this epoch and version may already hold different weights. They come from another cluster, or
-        # from a published name that has since been deleted. In that case, use a different directory name.
+        # from a published name that has since been deleted. The new version then needs a different directory name.
         if place.exists() and not self._holds(place, weights):
             place = self._folder / f"{place.name}-{weights.digest[:8]}"
         try:
@@ -171,7 +171,8 @@ class ExportDirectory:
         """Delete the oldest versions. Age is judged by write time, because version numbers restart in a new cluster."""
         ages = {one: age for one in self._folder.iterdir() if one != newest and (age := _age(one)) is not None}
         for one in sorted(ages, key=ages.__getitem__)[: -(self._keep - 1) or None]:
-            # Rename first. A half-deleted version could not be distinguished from another program's directory.
+            # Rename the directory before deleting it. Otherwise, an interrupted deletion could leave a directory that
+            # looks like another program's.
             with contextlib.suppress(OSError):
                 one.replace(self._folder / f"{UNFINISHED}.{one.name}")
         for one in self._folder.glob(f"{UNFINISHED}.*"):  # This includes the leftovers of a killed process.

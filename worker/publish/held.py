@@ -1,8 +1,8 @@
 """Caches a reader's current version, and builds the next version from it by applying deltas (P5 exact-deltas).
 
 The cache keeps two buffers: the current version and a spare, which holds the previous version. Once the caller has
-dropped all references to the spare, it is reused for the next version. A small change therefore needs no full copy.
-Memory that a caller still references is never overwritten.
+dropped all references to the spare, the cache builds the next version in that buffer. A small change therefore needs no
+full copy. Memory that a caller still references is never overwritten.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ Each process publishes its part under a separate internal name, with its own lea
 all parts have the version. It then publishes the list of their digests under the main name, which makes the version
 visible to readers. The code calls this list the "whole".
 
-When part 0 starts, it discards all parts that are not visible yet, because they may be left over from an earlier run of
-the trainer. Publishers that are still running notice this and send their parts again.
+When the publisher of part 0 starts, it discards all parts that are not visible yet, because they may be left over from
+an earlier run of the trainer. Publishers that are still running notice this and send their parts again.
 
 A visible version refers only to parts that exist. No publisher starts the next version until the current one is
 visible.
@@ -117,8 +117,8 @@ class PartPublishing:
                 raise
             except _Discarded:
                 pass
-            # If a lease expired and was taken again during the attempt, the upload in progress was deleted. Retry only
-            # in that case.
+            # Retry only if a lease expired and was reclaimed during the attempt. The expiry deleted the upload that was
+            # in progress.
             except (FailedPrecondition, NotFound):
                 if self._lease_epochs() == leases:
                     raise
@@ -131,8 +131,8 @@ class PartPublishing:
     async def _outwait_leftover(self, version: int, rollbacks: int) -> None:
         """Wait until no leftover version of this part prevents publishing `version`.
 
-        An earlier process may have uploaded this part with the same or a higher version number, which never became
-        visible. The publisher of part 0 will either discard that version or make it visible.
+        An earlier process may have uploaded a version of this part that never became visible. The number of that
+        version may be `version` or higher. The publisher of part 0 will either discard that version or make it visible.
         """
         look_s = LOOK_S
         while (own := await self._own.go_on(rollbacks)) and own[-1].version >= version:
@@ -156,8 +156,8 @@ class PartPublishing:
                 raise _Discarded
             self.state = ""
             return replace(mine, epoch=whole.epoch, digest=whole.digest.hex())
-        # A process must become the publisher of part 0 to discard parts, and so must take the lease on the main name.
-        # The list of digests therefore stays valid while we hold that lease.
+        # Only the publisher of part 0 can discard parts, and that publisher holds the lease on the main name. While we
+        # hold that lease, no other process can discard parts, so the list of digests stays valid.
         lease_epoch = self._whole.lease_epoch
         found = [await self._there(part_name(self.name, part), mine, rollbacks) for part in range(self._parts)]
         if _replaced(mine, found[:1]):
@@ -170,7 +170,7 @@ class PartPublishing:
         return replace(published, size=mine.size, new_layout=mine.new_layout or published.new_layout)
 
     async def _there(self, name: str, mine: Published, rollbacks: int) -> PublishedVersion:
-        """Wait until `name` has the same version number as `mine`, and return that version.
+        """Wait until a version with the number of `mine` is published under `name`, and return that version.
 
         Raises FailedPrecondition if the servers' rollback count no longer equals `rollbacks`, and _Discarded if our own
         part was discarded. In both cases the version might never appear.

@@ -74,17 +74,18 @@ class Publisher:
                 tensors never change.
             non_finite: `NonFinite.REJECT` rejects weights that contain NaN or infinity. `NonFinite.ALLOW` accepts them.
             keep: How many versions the servers keep, 1 to 64. Each can take its full size on every replica.
-            keep_deltas: How many deltas (differences between consecutive versions) the servers keep, 0 to 64. A reader
-                that is at most this far behind downloads only the deltas, if they are small enough.
+            keep_deltas: How many deltas (differences between consecutive versions) the servers keep, 0 to 64. If a
+                reader is at most this many versions behind and the deltas are small enough, it downloads only the
+                deltas.
             keep_bytes: A limit on versions and deltas together, or None. The newest version is always kept.
             part: `(index, count)`, if `count` processes each publish some of the tensors. Indexes start at 0.
             timeout: Seconds to wait for the lease request. None uses the client's timeout.
             process_group: A group of `torch.distributed` whose processes all create this publisher and make the same
-                calls. The first one takes the lease, and gathers an FSDP2 state dict one tensor at a time.
+                calls. The group's first process takes the lease, and gathers an FSDP2 state dict one tensor at a time.
 
         Raises:
             RankTaken: Another publisher holds the lease. The error names it and reports when its lease expires.
-            SpecMismatch: A trained model has this name.
+            SpecMismatch: A model that is trained on the servers has this name.
             FailedPrecondition: A server runs a release that is too old.
             InvalidArgument: An argument is invalid.
         """
@@ -181,7 +182,8 @@ class Publisher:
     def rollback(self, to: int, *, timeout: float | None = None) -> Published:
         """Make an earlier version the newest one, and delete all later versions. Readers see a higher epoch.
 
-        With parts, the first call rolls back all of them. Every process must call this before it can publish again.
+        If several processes publish parts, the first call rolls back all parts. Each of the other processes must also
+        call this method before it can publish again.
 
         Args:
             to: A version that the servers still keep.

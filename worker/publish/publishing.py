@@ -1,10 +1,10 @@
 """Sends a version to the servers and makes it visible atomically (P1 whole-versions, P3 one-publisher).
 
-The publisher first uploads the bytes into staging models that readers cannot see (`staging.py`). One command then makes
-them the newest version. It uploads the full version, a delta from the previous version, or both.
+The publisher uploads the full version, a delta from the previous version, or both. The bytes first go into staging
+models, which readers cannot see (`staging.py`). One command then makes them the newest version.
 
-The publisher's lease is the lease on rank 0 of the published model. A failed call has either changed nothing for
-readers, or its error states that it may have. This code runs on the client's event loop.
+The publisher's lease is the lease on rank 0 of the published model. A failed call changes nothing for readers, unless
+its error states that a change is possible. This code runs on the client's event loop.
 """
 
 from __future__ import annotations
@@ -155,8 +155,8 @@ class Publishing:
         """Publish a version.
 
         `packing(previous)` returns the bytes, and may reuse the memory of the previous version. `parts` is the number
-        of parts, or 0 for an undivided version. If `only_under` is not 0, the version is published only under that
-        lease epoch.
+        of parts, or 0 for an undivided version. If `only_under` is not 0, it is a lease epoch. The call then fails if
+        the lease with that epoch has ended.
         """
         async with self._turn:
             self._check_lease()
@@ -188,7 +188,7 @@ class Publishing:
                 "publish a higher version, or call rollback(to=) first",
             )
         self._published = lease_epoch, await self._send(contents, version, parts, published, lease_epoch)
-        # The command did not need to report the version's epoch, because we can compute it as the metadata group does.
+        # Compute the new version's epoch from `head`, in the same way as the metadata group does.
         # `head` is certain to be the previous version: the command checked our lease, so no other client published in
         # between.
         new_layout = head is not None and head.layout != contents.layout
@@ -199,8 +199,8 @@ class Publishing:
         """Return the versions that the servers keep.
 
         `rollbacks` is the number of rollbacks that the caller knows about. If the servers report another number, a
-        different publisher has rolled back. This method then raises FailedPrecondition, because our next version would
-        build on deleted versions.
+        different publisher has rolled back. This method then raises FailedPrecondition, because this publisher's next
+        version would build on deleted versions.
         """
         now = await self._to.catalogue.describe_again(self._model)
         if now.rollbacks != rollbacks:
@@ -315,7 +315,8 @@ class Publishing:
     def _half_way(self, published: tuple[PublishedVersion, ...]) -> bool:
         """Return whether it is time to upload a full version in the background.
 
-        That is the case when the deltas since the last full version have reached half of their limit on count or size.
+        The deltas since the last full version are limited in number and in total size. The upload is due when they
+        reach half of either limit.
         """
         base = rests_on(published, len(published) - 1) or 0
         deltas = [one.delta_size for one in published[base + 1 :]]

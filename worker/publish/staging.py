@@ -1,9 +1,10 @@
 """Manages staging models, which receive the bytes of a version before readers can see it.
 
-A staging model is created and filled in the same way as the model of a checkpoint load. Creating it takes several
-consensus rounds, so the staging model for the next version is created while the trainer computes.
+A staging model is created and filled in the same way as a model that is loaded from a checkpoint. Creating it takes
+several consensus rounds, so the staging model for the next version is created while the trainer computes.
 
-A staging model exists only while this process renews its lease. Unless it becomes a version, it is deleted.
+A staging model exists only while this process renews its lease. A staging model that does not become a version is
+deleted.
 """
 
 from __future__ import annotations
@@ -97,8 +98,8 @@ class Staging:
 class PreparedBuffer:
     """A staging model that is created in the background.
 
-    If `filled` is None, the model stays empty until the next version is sent. Otherwise, `filled` is uploaded into it.
-    `filled` is the full copy of a version that was published as a delta.
+    `filled` is the full copy of a version that was published as a delta, and is uploaded into the model. If `filled` is
+    None, the model stays empty until the next version is sent.
     """
 
     def __init__(

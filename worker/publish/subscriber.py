@@ -4,8 +4,11 @@
     weights = subscriber.pull(min_version=step - 4)
     for weights in subscriber.follow(): ...
 
-Every result is a single version whose digest was verified (P1 whole-versions). Versions are ordered by (epoch,
-version). A subscriber never returns an older version than before, unless the caller requests it (P2 never-backwards).
+Every result is a single version whose digest was verified (P1 whole-versions). Versions are ordered by (epoch, version
+number). The epoch increases with each rollback and each change of tensor names, shapes or types. A subscriber never
+returns an older version than before, unless the caller requests it (P2 never-backwards). Below, a "trained model" is a
+model that is trained on the servers. Its version is its step, and its epoch is its generation, which increases when a
+checkpoint is loaded.
 
 `Subscriber` runs on the caller's thread, and `VersionReader` on the client's event loop.
 """
@@ -106,8 +109,8 @@ class VersionReader:
         self._turn = asyncio.Lock()
         """Allows only one read at a time, because the cache `_held` can return only the version that was read last."""
         self._taking = threading.Lock()
-        """Protects `_held` when reading a trained model. Its steps are put into the cache on the callers' threads, not
-        on the event loop.
+        """Protects `_held` while a trained model is read. The callers' threads, and not the event loop, put that
+        model's weights into the cache.
         """
         self.deltas = 0
         """The number of versions that arrived as deltas."""
@@ -219,10 +222,10 @@ class VersionReader:
         return found
 
     def _way(self, published: tuple[PublishedVersion, ...], place: int) -> tuple[int, bool] | None:
-        """Choose the starting version from which deltas lead to `published[place]`.
+        """Choose a base version, from which `published[place]` can be rebuilt by applying deltas.
 
-        Return its index, and whether it is already cached. If it is not cached, it must be downloaded in full. Return
-        None if the target cannot be reconstructed.
+        Return the index of the base, and whether the base is already cached. An uncached base must be downloaded in
+        full. Return None if there is no usable base.
         """
         base = rests_on(published, place)
         deltas = 0
@@ -286,7 +289,8 @@ class VersionReader:
     async def _aside(self, function: Callable[[], T]) -> T:
         """Run a method of the cache `_held` in a thread.
 
-        If this call is cancelled, the thread keeps using the cache, so `_held` is replaced with a new cache.
+        Cancelling this call does not stop the thread, which keeps using the cache. After a cancellation, `_held` is
+        therefore replaced with a new cache.
         """
         try:
             return await self._to.aside(function)
@@ -307,8 +311,8 @@ class VersionReader:
         try:
             await all_of(read(at) for at in range(len(digests)))
         except Gone:
-            # The parts have been rolled back, but the main name still lists them. It will be rolled back shortly, so
-            # pause before the caller tries again.
+            # The parts have been rolled back, but the main name still lists them. The main name will be rolled back
+            # shortly, so pause before the caller tries again.
             await asyncio.sleep(LOOK_S)
             raise
         contents = NamedTensors.joined([found[at]._contents for at in range(len(digests))])
@@ -398,11 +402,11 @@ class Subscriber:
             name: The name of published weights or of a trained model. It does not have to exist yet.
             cache_rows: For a model with embedding tables, the number of rows to cache per table. `weights.tables` reads
                 other rows from the servers.
-            refresh_interval: The seconds for which a cached row is used, which is its maximum staleness. With
-                `copy_tables`, the minimum time between two versions.
-            copy_tables: Keep all rows in memory instead, so that each version has the rows and the dense weights of
-                one step, unless training is asynchronous. Only changed and evicted rows are transferred. It needs a
-                worker's token.
+            refresh_interval: How many seconds a cached row is used before it is read again. This limits the row's
+                staleness. With `copy_tables`, it is the minimum time between two versions.
+            copy_tables: Keep all rows in memory instead of caching some. Unless training is asynchronous, the rows and
+                the dense weights of each version then come from the same step. Only changed and evicted rows are
+                transferred. This option needs a worker's access token.
 
         Raises:
             InvalidArgument: An argument is invalid.
@@ -422,8 +426,8 @@ class Subscriber:
 
         Args:
             version: Return exactly this version. A model with embedding tables raises `InvalidArgument`.
-            min_version: Wait until the newest version is at least this one. It may be negative, as `step - 4` is at
-                the start of training.
+            min_version: Wait until the newest version is at least this one. Negative values are allowed, so you can
+                pass `step - 4` from the first step on.
             timeout: Seconds to wait. None uses the client's timeout.
 
         Returns:

@@ -1,8 +1,8 @@
 """Gives a `Subscriber` access to the embedding tables of a model that is trained on the servers.
 
-There are two modes. A cache fetches rows on demand with linearizable lookups. A copy holds all rows. To update a copy,
-the subscriber pins a step so that the servers keep it (R4 pinned-step). It then downloads only the rows that changed or
-were evicted since the previous update.
+The subscriber keeps either a cache or a copy of each table. A cache fetches rows on demand with linearizable lookups. A
+copy holds all rows. To update a copy, the subscriber pins a step so that the servers keep it (R4 pinned-step). It then
+downloads only the rows that changed or were evicted since the previous update.
 """
 
 from __future__ import annotations
@@ -62,8 +62,9 @@ class TableFollowing:
     def start(self, model: Model, dense: Tensors | None, timeout: float) -> Future[Step]:
         """Start reading the tables. The future returns the dense weights and the tables.
 
-        In cache mode, the dense weights are `dense`. That argument is None if the model was replaced after its dense
-        weights were read. In copy mode, the dense weights are read again, at the same step as the tables.
+        `dense` holds the dense weights that the caller has already read, or is None if the model has been replaced
+        since. With caches, the future returns `dense` unchanged. With copies, the dense weights are read again, at the
+        same step as the tables.
         """
         if model is not self._model:
             self._model, self._step = model, None

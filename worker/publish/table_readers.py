@@ -83,7 +83,7 @@ class TableReaders(dict[str, TableReader]):
 
 
 class CachedTable(TableReader):
-    """A direct-mapped cache: a key's hash selects its only slot. All versions of a model share it."""
+    """A direct-mapped cache: a key's hash selects its only slot. All versions of a model share the cache."""
 
     def __init__(
         self,
@@ -172,8 +172,8 @@ class TableCopy(TableReader):
 def _merged(spec: TableSpec, layers: Sequence[_Layer], *, oldest: bool) -> _Layer:
     """Merge layers into one. If a key is in several layers, the latest layer wins.
 
-    Pass `oldest` if no layer is older than the result. Evicted keys then have no older rows to hide, so they are
-    dropped.
+    An evicted key has an entry only to hide its rows in older layers. Pass `oldest` if no layer is older than the
+    result. Such entries are then dropped.
     """
     hashes = np.concatenate([np.empty(0, HASH), *(layer.hashes for layer in layers)])
     stored = np.concatenate([np.empty(0, bool), *(layer.stored for layer in layers)])

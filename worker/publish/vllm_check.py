@@ -48,8 +48,8 @@ def check(model: Any, weights: Iterable[tuple[str, torch.Tensor]], *, strict: bo
 def _on_meta(layer: Any, copies: dict[int, Any]) -> Any:
     """Copy the module tree to the meta device.
 
-    vLLM may repack tensors after loading them. Each tensor of the copy gets its original form, as it does when vLLM
-    reloads weights.
+    vLLM may repack tensors after loading them. Each tensor of the copy gets the form that it had before repacking. vLLM
+    restores the same form when it reloads weights.
     """
     if layer is None or id(layer) in copies:
         return copies.get(id(layer))

@@ -33,8 +33,8 @@ class NewestPuller:
     ) -> dict[int, PulledBlock] | None:
         """Fill `target` with one version, at least `least`. Return None if there is none above `newer_than`."""
         if self._unfinished and newer_than is not None:
-            # The last step stalled. Check the versions first, so that a polling reader does not download that step's
-            # updated blocks on every poll.
+            # The last step stalled. Check the versions first. Otherwise, every poll would again download the blocks
+            # that this step has already updated.
             if min((await self._puller.versions(blocks)).values()) <= newer_than:
                 return None
         # A call with `newer_than` is a poll. It accepts whatever version a replica has, because confirming that the

@@ -71,9 +71,9 @@ BACKOFF = BackoffOptions(first_ms=5, most_ms=100)
 class PullTarget:
     """The version that a pull requests.
 
-    The pull reads either exactly `version`, or a version that satisfies `min_version` and `consistency`. In the second
-    case, `newer_than` skips the weights of blocks that are not above that version. A pinned version is a version that
-    the servers retain until a checkpoint has been saved.
+    If `version` is set, the pull reads exactly that version. Otherwise, it reads a version that satisfies `min_version`
+    and `consistency`. Such a pull may also set `newer_than`, and then gets no weights for blocks whose version is
+    `newer_than` or lower. A pinned version is a version that the servers retain until a checkpoint has been saved.
     """
 
     version: int | None = None
@@ -95,7 +95,7 @@ class PullTarget:
     pin: int = 0
     """In an asynchronous model, the ID of the pin to read."""
     current: bool = False
-    """Read `part` and the optimizer's scalars without a pin. The caller must verify them with a digest."""
+    """Whether to read `part` and the optimizer's scalars without a pin. The caller must verify them with a digest."""
 
     def fits(self, version: int) -> bool:
         return version == self.version if self.version is not None else version >= self.min_version
@@ -104,8 +104,8 @@ class PullTarget:
 class PulledBlock(NamedTuple):
     """The metadata of one received block.
 
-    After a pull with `consistency`, `age_ms` is the block's maximum age when the replica read it. `fresh` is False if
-    the replica sent no weights because the block is not above `PullTarget.newer_than`.
+    If the pull set `consistency`, `age_ms` is an upper limit on how stale the block was when the replica read it.
+    `fresh` is False if the replica sent no weights because the block is not above `PullTarget.newer_than`.
     """
 
     version: int
@@ -192,7 +192,7 @@ class Puller:
         return await self.pull(PullTarget(consistency=consistency, newer_than=STEP_MAX - 1), np.empty(0, FLOAT), blocks)
 
     async def part_states(self, want: PullTarget) -> dict[int, PulledBlock]:
-        """Return the version and clocks of each shard's table rows, which the servers report as an empty block."""
+        """Return the version and clocks of each shard's table rows. The servers send them in an empty block."""
         order, model = _Order(want, np.empty(0, FLOAT), {}), self._model()
         shards = model.shards[: model.parts]
         await all_of(self._piece(shard, {self._layout.blocks + part}, order) for part, shard in enumerate(shards))
@@ -221,9 +221,9 @@ class Puller:
         first_round = True
         while missing:
             waiting = self._candidates(shard.group, asked)
-            # Every replica has been tried, and some could not confirm that their state is current. This pull may fall
-            # back to a possibly old state. But if other replicas were only slow or busy, they get a second round of
-            # attempts first.
+            # Every replica has been tried, and some could not confirm that their state is current. This pull is allowed
+            # to fall back to an unconfirmed state, which may be old. But if other replicas were only slow or busy, it
+            # first tries them a second time.
             if not waiting and unconfirmed and (asked <= unconfirmed or not first_round):
                 await self._piece(shard, missing, replace(order, want=replace(order.want, consistency=ANY)))
                 return

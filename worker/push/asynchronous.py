@@ -1,7 +1,7 @@
 """The engine for asynchronous training (ASP and SSP).
 
-A rank's clock is the number of pushes that the rank has made. Each block records how many pushes of each rank it
-contains. The handle's `step` is the clock of its rank, and is independent of the blocks' versions.
+A rank's clock is the number of pushes that the rank has made. Each block records how many pushes of each rank have been
+applied to it. The handle's `step` is the clock of its rank, and is independent of the blocks' versions.
 
 Steps are sent and retried as in synchronous training, with two differences. First, a crash can leave a push applied to
 only some blocks. The restarted rank therefore resumes at the lowest clock that any block has recorded for it (Y2
@@ -171,8 +171,8 @@ class AsyncEngine(Engine):
         self._reject_version(version)
         least = max(min_version or 0, self._seen)
         if if_newer_than is not None:
-            # Ask the replicas whether there is a newer version. Skip the question if this handle has already seen a
-            # newer version, because a lagging replica could wrongly report that there is none.
+            # Ask the replicas whether a newer version exists, unless this handle has already seen one. A lagging
+            # replica could wrongly deny a version that the handle has seen.
             known = self._seen > if_newer_than
             if not known and min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
                 return None
