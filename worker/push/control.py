@@ -1,10 +1,11 @@
-"""Holds the data that accompanies a step's gradient, and decides when the leaders may apply the step.
+"""Stores the data that accompanies a step's gradient, and decides when the leaders may apply the step.
 
-A leader can hold a block's gradient sum, without applying it, until the ranks release the step. This allows a rank to
-withdraw a gradient that it sent early. It also allows clipping by the global norm.
+A leader adds up the ranks' gradients for each block. It can then hold this sum, which means that it keeps the sum
+without applying it. The ranks later release the step: they send a message that lets the leader apply its held sums.
+Holding allows a rank to withdraw a gradient that it sent early. It also allows clipping by the global norm.
 
 The streams to all Raft groups share one `StepControl`. For clipping, it collects the norm of each block's sum and
-combines them. For example, if two blocks have norms 3 and 4, the step is released with norm 5.
+combines these norms. For example, if two blocks have norms 3 and 4, the step is released with norm 5.
 
 Every rank computes the same norm, for two reasons (S16 one-norm). First, a rank combines only sums from a single view,
 which is one assignment of ranks to workers. Second, if the step has already been applied to any block, the rank adopts
@@ -40,9 +41,9 @@ class Selection:
     codecs: dict[int, Codec] = field(default_factory=dict)
     """The gradient codec of each block that does not use the handle's codec."""
     kept: dict[int, int] = field(default_factory=dict)
-    """The blocks for which this rank keeps its own float32 copy instead of requesting the weights. Each maps to the
-    CRC32C of that copy. If the acknowledgement reports a different checksum, the copy is out of date and the block is
-    pulled.
+    """For some blocks, this rank keeps its own float32 copy instead of requesting the weights. This dictionary maps
+    each such block to the CRC32C of the copy. If the acknowledgement reports a different checksum, the copy is out of
+    date and the block is pulled.
     """
     reported: dict[int, int] = field(default_factory=dict)
     """The checksum that the servers reported for each block that they acknowledged without weights. Older servers
@@ -61,7 +62,8 @@ class StepControl:
         self._submitted = self._applied = False
         self._absent: Collection[int] = ()
         self.buffers: Flat | None = None
-        """The flat values of the model's buffers (its untrained tensors). The values of absent buffers are not valid.
+        """The flat values of the model's buffers (its untrained tensors). A buffer's values are invalid if `submit`
+        listed it in `absent`.
         """
         self.rows: Sequence[Payloads] | None = None
         """The payloads of this rank's table rows, by shard. It is None until the step is submitted."""

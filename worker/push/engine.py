@@ -77,8 +77,8 @@ class StepInFlight:
         pending: The groups that have not acknowledged all their blocks.
         ready: The blocks that may be sent, if the gradient is submitted tensor by tensor.
         waiters: The number of calls that are waiting for the step.
-        version: The version of every block after the step. It exceeds `step + 1` if others trained on without this
-            rank.
+        version: The version of every block after the step. It exceeds `step + 1` if the other ranks continued training
+            without this rank.
     """
 
     step: int
@@ -255,8 +255,8 @@ class Engine:
             gradient: Float32 values, or values in this handle's codec. They must not change until the step is done.
             tensors: The destination of the updated weights. If None, the servers send no weights.
             empty: The blocks for which this rank has no gradient.
-            ready: The blocks whose gradient is final, or None for all blocks. The caller adds the others with
-                `hand_over`, and may add them to `empty` until then.
+            ready: The blocks whose gradient is final, or None for all blocks. The caller marks each other block as
+                final with `hand_over`. Until then, it may still add that block to `empty`.
             control: The data that accompanies the gradient. The caller must call its `submit`, now or later.
         """
         self.check()
@@ -346,14 +346,14 @@ class Engine:
     def can_hold(self) -> bool:
         """Whether the next step may be sent early, before its gradient is final.
 
-        Such a step carries a hold, which keeps the leaders from applying it yet. All leaders must therefore be known to
-        support holds.
+        Such a step carries a hold, which is a flag that tells the leaders not to apply the step yet. A step is
+        therefore sent early only if all leaders are known to support holds.
 
         The first step after a restart must not be sent early. When the first block of that step arrives, the servers
         conclude that the rank has finished all `gather()` calls that precede the step (S18 gathers-are-final).
 
-        With local updates, every step is sent early, because the other ranks wait for the step's sums at the end of
-        their backward pass.
+        Local updates override both rules. With them, every step is sent early, because the other ranks wait for the
+        step's sums at the end of their backward pass.
         """
         if self._copy is not None:
             return True
@@ -374,7 +374,7 @@ class Engine:
                 if flight.local is None:
                     self._check_held(flight)
             # The other ranks may have finished the step without this rank, and a task may be fetching their weights. It
-            # is safe to cancel that task, because the next `begin` detects the situation again.
+            # is safe to cancel that task, because the next `begin` finds out again that the step is finished.
             for task in self._finishing:
                 task.cancel()
             self.check()
@@ -419,8 +419,8 @@ class Engine:
     async def returned_sums(self) -> dict[int, ReturnedSum]:
         """Wait for the gradient sums of the step in flight, and return them by block.
 
-        All trained blocks must have been passed to `hand_over`. The result omits any block that was updated before this
-        rank sent it.
+        All blocks of trainable tensors must have been passed to `hand_over`. The result omits any block that the
+        servers updated before this rank's gradient for it was sent.
         """
         flight = self._flight
         if flight is None or flight.local is None:
@@ -553,8 +553,8 @@ class Engine:
     async def _rejoin(self, version: int) -> int:
         """Rejoin elastic training, and return the version to continue from.
 
-        Call this when the other ranks have trained on without this rank, and the servers have discarded `version`. The
-        servers keep the returned version until this rank has pushed a step.
+        Call this when the other ranks have continued training without this rank, and the servers have discarded
+        `version`. The servers keep the returned version until this rank has pushed a step.
         """
         lease = self._held()
         if lease.step <= version:
@@ -594,8 +594,8 @@ class Engine:
         With `version`, every block has exactly that version. With `min_version` or `consistency`, every block is at
         least that new. Blocks may then differ by one version, or by more if training is faster than the pull.
 
-        By default all blocks have the same version. That version is this rank's step or, for a handle without a rank,
-        the newest version that all blocks have.
+        By default all blocks have the same version. If the handle has a rank, that version equals the rank's step.
+        Otherwise, it is the newest version that all blocks have.
 
         If no block is newer than `if_newer_than`, write nothing and return None.
         """
@@ -645,8 +645,8 @@ class Engine:
     async def at_own_step(self, read: Callable[[int], Awaitable[T]]) -> T:
         """Wait for any submitted step, and then call `read` with the version that this rank's next step starts from.
 
-        In elastic training, the other ranks may have trained on, and the servers may have discarded that version.
-        `read` is then called with a newer version, and this rank's next push is discarded.
+        In elastic training, the other ranks may have continued training, and the servers may have discarded that
+        version. `read` is then called with a newer version, and this rank's next push is discarded.
         """
         flight = self._flight
         if flight is not None and self.in_flight and flight.control.rows is not None:
@@ -662,7 +662,7 @@ class Engine:
                 version = await self._rejoin(version)
 
     async def _pull_own(self, tensors: Arrived, blocks: Collection[int] | None) -> Arrived:
-        """Pull the weights for this rank's next step, even if the other ranks have trained on without it."""
+        """Pull the weights for this rank's next step, even if the other ranks have continued training without it."""
         self.step = self._seen = max(self.step, self._held().step)
         while True:
             try:

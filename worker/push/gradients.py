@@ -98,7 +98,9 @@ class GradientPreparer:
         self._zeros: dict[str, npt.NDArray[np.float32]] = {}
         """Zeros for each frozen tensor, in its shape."""
         self._buffers = {tensor.name: at for at, tensor in enumerate(layout.spec.tensors) if tensor.buffer}
-        """The position of each buffer. Buffers have no gradient, so they are handled like frozen tensors."""
+        """The position of each model buffer, such as batch normalization statistics. These tensors have no gradient, so
+        they are handled like frozen tensors.
+        """
         if frozen or self._buffers:
             self._freeze([*frozen, *self._buffers] if self._buffers else frozen)
         self._rows_norm = 0.0
@@ -254,7 +256,7 @@ class GradientPreparer:
     def buffers(self, values: Mapping[str, Any] | None) -> tuple[set[int], Flat | None]:
         """Copy new values of the model's buffers, or raise InvalidArgument.
 
-        Return the positions of the given buffers, and a flat array that covers all buffers.
+        Return the positions of the tensors in `values`, and a flat array with room for all of the model's buffers.
         """
         if not values:
             return set(), None
@@ -336,7 +338,8 @@ class GradientPreparer:
     def codec(self) -> Codec:
         """The codec in which a device encodes gradients.
 
-        It is float32 if the host must compute the norm, or if devices do not support the handle's codec.
+        This is normally the handle's codec. It is float32 if the host must compute the norm, or if devices do not
+        support the handle's codec.
         """
         unbounded = self._norms.clip is None and self._norms.reject is None
         return self._codec if unbounded and isinstance(self._codec, Codec) else Codec.FP32

@@ -4,7 +4,7 @@ This module does no I/O. `stream.py` sends the frames and passes the responses b
 
 - A block is encoded once, and every retry sends the same bytes (S12 encode-once).
 - Blocks are sent in ascending order, each as soon as it is ready (S5 one-block-order).
-- A new stream resends exactly the unacknowledged blocks.
+- A new stream resends all unacknowledged blocks, and no others.
 - A response counts only if it is for this step and this group, and its checksum is correct.
 
 For example, a group has blocks 0, 3 and 6, and its leader fails after acknowledging block 0. The stream to the new
@@ -105,7 +105,9 @@ class GroupStep:
         """The position in `_blocks` of the next block to send."""
         self._control = control or StepControl(layout)
         self._released: tuple[int, float] | None = None
-        """The last release that the current stream sent. A release lets the leader apply the sums that it holds."""
+        """The (view, norm) of the last RELEASE frame that the current stream sent. A leader may hold gradient sums
+        without applying them, and this frame lets it apply them.
+        """
 
     # --- sending
 
@@ -172,8 +174,8 @@ class GroupStep:
             else:
                 payload = encode(codec, self._gradient[place])
             encoded = (codec, payload, crc32c(payload))
-            # Cache the encoded bytes for a resend, except for initial values. Those may come from a file that is larger
-            # than memory, so a resend reads them again.
+            # Cache the encoded bytes for a resend. Initial values are not cached, because they may come from a file
+            # that is larger than memory. A resend reads them again.
             if self.kind is not PushKind.INITIAL:
                 self._encoded[block] = encoded
         codec, payload, crc = encoded

@@ -70,8 +70,8 @@ class SentByCaller:
     def __call__(self) -> Mapping[str, Any]:
         """Always raise TypeError.
 
-        This method exists only to make the object callable. The client checks initial values in advance unless they are
-        callable, and this object has no values to check.
+        This method exists only to make the object callable. The client skips its early check of initial values if they
+        are callable. That check must be skipped, because this object has no values.
         """
         raise TypeError("these initial values cannot be read")
 
@@ -275,8 +275,8 @@ class Sender:
         return self._pushers[group]
 
     async def _group(self, network: Network, routes: Routes, values: Flat, layout: Layout, shard: Any) -> None:
-        # A nonzero `_part` is an array of optimizer state. Buffers have no optimizer state, so only the trained blocks
-        # are sent in that case.
+        # A nonzero `_part` is an array of optimizer state. The model's buffers have no optimizer state, so such an
+        # array is sent only for the blocks of trainable tensors.
         blocks = self._blocks or range(layout.trained_blocks if self._part else layout.blocks)
         here = below(shard.numbers, blocks.stop)[len(below(shard.numbers, blocks.start)) :]
         if not here:

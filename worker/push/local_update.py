@@ -1,8 +1,8 @@
 """Keeps a copy of the weights and optimizer state on the worker, and updates it from the gradient sums.
 
-With global clipping, the servers cannot compute new weights until the last gradient arrives. The sum of each block is
-available earlier, so the leaders return the sums during the backward pass. Their acknowledgements then carry a digest
-(a hash of the block's new state) instead of weights.
+With clipping by the global norm, the servers cannot compute new weights until the last gradient arrives. Each block's
+gradient sum over all ranks is available earlier, so the leaders return the sums during the backward pass. Their
+acknowledgements then carry a digest (a hash of the block's new state) instead of weights.
 
 The worker runs the same update as the servers, and uses the result only if the digests match (S20 checked-copies).
 Otherwise it pulls the block and its optimizer state. The same fallback applies if the worker has restarted, if a sum
@@ -42,8 +42,8 @@ log = logging.getLogger("paramserver")
 Array: TypeAlias = npt.NDArray[np.float32]
 
 PULLED_STEPS_MAX = 5
-"""A step needs a pull if the local update fails. Warn after this many consecutive steps needed one, because a restart
-or a failover would not explain so many.
+"""If the local update of a step fails, the worker pulls the result instead. It logs a warning after this many
+consecutive steps have failed, because a restart or a failover would not explain so many.
 """
 
 
@@ -138,13 +138,13 @@ class LocalStep:
         self._sums: dict[int, ReturnedSum] = {}
         self._awaited = set(range(copy.layout.trained_blocks))
         self._unverified: dict[int, bytes] = {}
-        """The digest that the servers reported for each acknowledged block whose local state does not match it yet.
-        These blocks must be pulled.
+        """The acknowledged blocks whose local state does not match the servers' yet, each with the digest that the
+        servers reported. These blocks must be pulled.
         """
         self._pulled = False
         self.returned = asyncio.Event()
-        """Set when no more sums are expected. For every trained block, either the sum has arrived or the servers have
-        applied the step without returning it.
+        """Set when no more sums are expected. For every block of trainable tensors, either the sum has arrived or the
+        servers have applied the step without returning it.
         """
 
     def summed(self, frame: BlockFrame) -> None:

@@ -66,7 +66,7 @@ class MemberEngine(Engine):
     """The engine of one member. Call `join()`, then `contribute()` for each round, then `close()`."""
 
     _changed: asyncio.Event
-    """Set when the roster that this member is pushing under may have been replaced."""
+    """Set when the roster may have changed since this member began its push."""
     _standing: RoundStatus | None = None
     _pushed: tuple[int, int] = -1, 0
     """The round and rank of the last push. If a `contribute` call ends early, the next call uses them to find out
@@ -114,7 +114,8 @@ class MemberEngine(Engine):
     async def pull_newest(self, tensors: Tensors, least: int = 0, consistency: Consistency = ANY) -> int:
         """Pull the newest version of all blocks, which is at least `least`, and return that version.
 
-        If some blocks stay one round behind, pull the older version instead. The blocks that are ahead still keep it.
+        If some blocks stay one round behind, pull the older version instead. The servers still keep that version for
+        the blocks that are ahead.
         """
         patience_s = UNEVEN_S + self.model.spec.grace_ms / 1000
         while True:
@@ -147,7 +148,7 @@ class MemberEngine(Engine):
         patience_s: float = math.inf,
         buffers: Buffers = NO_BUFFERS,
     ) -> RoundOutcome:
-        """Contribute to the round of this member's weights, and return once it has the weights of a later round.
+        """Contribute to round `self.step`, and return once this member has the weights of a later round.
 
         A late member waits up to `patience_s` to start a round together with the others, and then continues with the
         newest weights. With weight 0, the member takes part but does not count in the mean (E8 excluded-members).
@@ -167,8 +168,9 @@ class MemberEngine(Engine):
                     return RoundOutcome(self.step, self._counted(step, members), members)
                 view = standing.view
                 if before < 0:
-                    # Start the search for this round's rosters several views back. The round may have had earlier
-                    # rosters, and this call may come several rounds after it.
+                    # Each roster is recorded as a numbered view, and `_members_of_round` searches the views after
+                    # `before`. Start several views back, because this round may have had earlier rosters, and several
+                    # more rounds may have passed since.
                     before = max(0, view.number - 3 * (1 + max(0, view.first_step - step)))
                 if view.weights and view.first_step == step and self._on(view):
                     if after is not None:
@@ -338,8 +340,8 @@ class MemberEngine(Engine):
 class _Displaced(Exception):
     """This member stalled until its lease expired, and another member now holds its rank.
 
-    The stalled member's local steps are discarded. The list of rounds identifies contributors by rank, so a
-    contribution would be credited to the wrong member (E7 listed-rounds).
+    The stalled member's local steps are discarded. They cannot be contributed, because the list of rounds identifies
+    contributors by rank and would credit them to the wrong member (E7 listed-rounds).
     """
 
 

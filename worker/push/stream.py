@@ -32,7 +32,7 @@ BROKEN_S_MAX = 1.0
 
 
 class Owner(Protocol):
-    """The object that a `GroupPusher` sends for and reports to. Its methods are called on the event loop."""
+    """The object that uses a `GroupPusher` and receives its results. Its methods are called on the event loop."""
 
     def hello(self, group: int) -> Hello:
         """Return the first frame for a new stream."""

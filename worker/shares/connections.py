@@ -1,7 +1,8 @@
 """Connects the processes of a group to the servers, and assigns each process its share of a model's blocks.
 
-The first process always has a client. Any other process connects only when it is assigned a share. If a process cannot
-reach the servers, its share is divided among the other processes.
+A share is the set of blocks that one process pushes and pulls. The first process always has a client. Any other process
+connects only when it is assigned a share. If a process cannot reach the servers, its share is divided among the other
+processes.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Connections:
     """Holds this process's client, and remembers which processes of the group can reach the servers."""
 
     def __init__(self, group: WorkerGroup, servers: object) -> None:
-        """Send the server addresses from the first process to the others.
+        """Broadcast the servers' addresses from the first process to the others.
 
         In the first process, `servers` is the group's client. The other processes use `servers` only if it is a
         `Client` that the script passed, and otherwise create their own client.

@@ -1,8 +1,8 @@
 """Defines the engines that push and pull one process's share of a model, when several processes form one rank.
 
 An engine is the client object that sends a rank's steps to the servers. Each engine here works like an ordinary engine,
-for a model that has only this process's shards. However, it cannot claim the rank or renew the rank's lease, because
-the group's first process holds that lease. `SharedRank` passes the lease to the engine, and checks whether a server has
+but sees only the blocks in this process's share. It also cannot claim the rank or renew the rank's lease, because the
+group's first process holds that lease. `SharedRank` passes the lease to the engine, and checks whether a server has
 rejected it.
 
 All code in this module runs on the client's event loop.
@@ -118,7 +118,7 @@ class SharedControl(StepControl):
 
     Clipping needs the norm of the summed gradient over all blocks (S16 one-norm), but each process receives only the
     norms of its own blocks from the servers. The processes therefore exchange these norms through `report` and `merge`.
-    A process handles a merged norm as if it had received that norm from a server.
+    `merge` treats a norm from another process as if a server had sent it.
     """
 
     def __init__(self, layout: Layout, plan: StepPlan, blocks: int, wake: Callable[[], None]) -> None:

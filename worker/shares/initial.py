@@ -2,8 +2,8 @@
 
 The first process creates the model and holds the initialization lease, which permits uploading the initial values (M3
 initial-values-once). That process learns whether values are needed only partway through the call that opens the model.
-The opening call therefore runs on a separate thread. Meanwhile, the calling threads of all processes wait together, and
-upload their shares if the opening call requests them.
+The opening call therefore runs on a separate thread. Meanwhile, every process waits in a collective call on its
+original thread. If the opening call requests the values, each process uploads its share.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ The first process has the `Model`, which holds and renews the rank's lease. Each
 blocks runs its own engine, which pushes and pulls those blocks in the background.
 
 While the processes wait for their engines, they exchange reports in collective calls. A report contains the process's
-result or error, the state of the lease, and the block norms of a clipped step. All processes therefore return or raise
-together.
+result or error, the state of the lease and, if the step is clipped, the gradient norm of each block. All processes
+therefore return or raise together.
 """
 
 from __future__ import annotations

@@ -3,8 +3,9 @@
 A member reports that it is ready for a round. The servers then choose the roster, which lists the members that take
 part in the round (E2 roster-first).
 
-Each process has a share of the model's blocks. It independently reports the member as ready, waits for the roster, and
-pushes its blocks. An exchange can therefore continue during local steps without any collective call.
+Each process has a share of the model's blocks. Every process independently reports the member as ready, waits for the
+roster, and pushes its blocks. This exchange with the servers therefore needs no collective call, and can continue
+during local steps.
 
 A process stops reporting once it has finished its share. So if one process dies, the member's reports stop as soon as
 the surviving processes have finished. The servers then remove the member from the roster, as they would remove any
@@ -64,7 +65,7 @@ class SharedRounds(SharedRank):
         """Return a catalogue client that uses the session of the first process.
 
         Only the session that holds a rank may report that rank as ready. Sharing the session is safe, because these
-        engines send no commands through it.
+        engines send no commands, which are the calls that use the session's sequence numbers.
         """
         client = self._connections.client
         if self.group.leads:
@@ -109,8 +110,9 @@ class SharedRounds(SharedRank):
     def _align(self, versions: list[int], timeout: float | None) -> bool:
         """Bring all shares to the same version, given the version that each share has now.
 
-        The target is the newest of the versions. If some blocks do not reach it in time, the target is the oldest, as
-        in `MemberEngine.pull_newest`. Return False if the servers no longer have the target version.
+        All shares move to the newest of `versions`. If some blocks do not reach that version in time, all shares move
+        to the oldest instead, as in `MemberEngine.pull_newest`. Return False if the servers no longer have the chosen
+        version.
         """
         version, what = max(versions), f"pull of {self._name!r}"
 

@@ -3,8 +3,8 @@
 A shard is the set of a model's blocks that one data group (a Raft group on the servers) stores. A rank has only one
 stream per data group, so a shard is never split between processes.
 
-A process stores its blocks in one flat array, in ascending order. Its elements of any tensor are therefore contiguous
-in that array, and are called its *part* of the tensor.
+A process stores its blocks in one flat array, in ascending order. The elements that the process has of one tensor are
+therefore contiguous in that array. They are called the process's *part* of the tensor.
 
 For example, take two shards with the blocks {0, 2} and {1, 3}, and a tensor that spans blocks 0 to 2. Process 0 gets
 the first shard, and its part of the tensor is blocks 0 and 2. The part of process 1 is block 1.

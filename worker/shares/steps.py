@@ -51,7 +51,7 @@ class SharedSteps(SharedRank):
         """This process's share of the weights. Pulls and steps write into it."""
         self._received = ShareTarget(self.share.addressed(self.weights))
         self._checksums: dict[int, int] = {}
-        """The checksums of the blocks in `weights` that the last step left unchanged."""
+        """For each block that the last step left unchanged, the checksum of its values in `weights`."""
         self._pulled_apart: set[int] = set()
         self._filled: set[str] = set()
         """The tensors that may have nonzero values in `gradient`."""

@@ -29,7 +29,7 @@ from paramserver.worker.transport.refusals import LeaseGone, to_error
 
 InitialRows: TypeAlias = Mapping[str, tuple[Any, Any] | Callable[[], Iterable[Any]] | str | os.PathLike[str]]
 """Maps each table name to a (keys, rows) pair, a file path, or a function that returns an iterator of pairs or pages.
-The function is called again if the lease is lost.
+If the lease is lost, the upload starts over and calls the function again.
 """
 
 log = logging.getLogger("paramserver")

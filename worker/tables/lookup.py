@@ -1,8 +1,8 @@
 """Reads table rows from any replica, all at the same version (T3 lookups-change-nothing).
 
-A part is the range of key hashes that one Raft group stores. The keys are split into one request per part, or into more
-if they exceed a request's limits. `Puller` chooses the replica for each request, and retries on another replica after a
-failure.
+A part is the range of key hashes that one Raft group stores. A lookup sends one request per part, or several if the
+part's keys exceed the limits of one request. `Puller` chooses the replica for each request, and retries on another
+replica after a failure.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ class RowReader(Puller):
             return LookupResult(rows, min(one.version for one in requests), max(one.age_ms for one in requests))
         least = max(self._seen, want.min_version)
         while True:
-            # Read the newest rows of every part. Then reread the parts that were ahead, at the lowest version that any
-            # part returned. Parts differ by at most one step, so they usually still have that version.
+            # Read the newest rows of every part. If the parts return different versions, take the lowest version and
+            # reread the other parts at that version. Parts differ by at most one step, so they usually still have it.
             with contextlib.suppress(Gone):
                 await self._ask(requests, replace(want, min_version=least))
                 lowest, age_ms = min(one.version for one in requests), max(one.age_ms for one in requests)

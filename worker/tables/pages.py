@@ -32,8 +32,8 @@ GONE_RETRIES, GONE_RETRY_S = 20, 0.5
 from a later snapshot.
 """
 SILENCE_S = 5.0
-"""How long to wait for a response. It is longer than for a pull, because a replica sorts the rows before the first
-page.
+"""How long to wait for a response. It is longer than for a pull, because a replica sorts the rows before it sends the
+first page.
 """
 
 

@@ -37,7 +37,7 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ("grpc.keepalive_permit_without_calls", 1),
-    # A restarted server needs longer than this to become leader, so the client has reconnected by then.
+    # A restarted server needs more than 100 ms to become leader, so the client reconnects before that happens.
     ("grpc.max_reconnect_backoff_ms", 100),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.max_frame_size", (16 << 20) - 1),
@@ -215,9 +215,9 @@ class GrpcPushStream:
 class _TrueStatus:
     """Wraps the internal object of a grpc.aio call to preserve the server's status.
 
-    If the client writes to a stream that the server has just ended, grpc.aio sets the status to INTERNAL. That would
-    hide the server's status and its retry delay. This wrapper ignores the INTERNAL status, because the server's status
-    is about to arrive.
+    If the client writes to a stream that the server has just ended, grpc.aio sets the status to INTERNAL. The server's
+    own status is about to arrive, and INTERNAL would hide that status and its retry delay. This wrapper therefore
+    ignores INTERNAL.
     """
 
     __slots__ = ("_call",)

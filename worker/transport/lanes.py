@@ -1,10 +1,10 @@
 """Sends a push stream over a data connection (lane), which bypasses gRPC, if the server offers one.
 
-The stream starts as a gRPC call and chooses between the lane and gRPC once, before its first data frame. The call stays
-open alongside the lane and reports how the stream ended. At most AHEAD frames wait for the lane's sending thread. If a
-server's lane port is unreachable, the client uses gRPC for that server for a while.
+The stream starts as a gRPC call. Before it sends its first data frame, it chooses either the lane or gRPC for all data
+frames. If it chooses the lane, the call stays open and reports how the stream ended. At most AHEAD frames wait for the
+lane's sending thread. If a server's lane port is unreachable, the client uses gRPC for that server for a while.
 
-This code runs on the client's event loop, except where a heading names the lane's threads. `paramserver.net.lanes`
+This code runs on the client's event loop, except for the methods under "On the lane's threads". `paramserver.net.lanes`
 describes the protocol.
 """
 
@@ -38,7 +38,9 @@ from paramserver.worker.transport.network import StreamEnded
 log = logging.getLogger("paramserver")
 
 CONNECT_S = 1.0
-"""The timeout for opening a lane. If a firewall drops the packets, a stream loses this much time once per AVOID_S."""
+"""The timeout for opening a lane. If a firewall drops the packets, each attempt wastes this much time. The client makes
+another attempt only after AVOID_S.
+"""
 AVOID_S = 300.0
 AVOID_FIRST_S = 5.0
 """How long lanes to a server are avoided after the first failure, which may be only a lost packet or a crash. After

@@ -3,9 +3,9 @@
 Each pull is still a gRPC call. An end frame on the lane marks the last block, and the call reports success or failure.
 If the lane's port is unreachable, the pull is requested again over gRPC alone.
 
-A lane stays open for IDLE_S after a pull, because a reader usually pulls again soon and a new TCP connection starts
-slowly. A lane is reused only if its previous pull was received completely. `paramserver.net.lanes` describes the
-protocol.
+A lane stays open for IDLE_S after a pull, because a reader usually pulls again soon and a new TCP connection takes time
+to reach full speed. A lane is reused only if its previous pull was received completely. `paramserver.net.lanes`
+describes the protocol.
 """
 
 from __future__ import annotations
@@ -94,8 +94,8 @@ class PullLanes:
         """
         lane = self._take(address)
         call = ask(lanes.VERSION, lane.key if lane is not None else b"")
-        # The lane counts as used from now on. The server may send blocks on it as soon as it receives the key, even if
-        # the client never reads the offer.
+        # From now on, the lane may hold unread blocks, so it must not be reused unless the pull completes. The server
+        # may send blocks as soon as it receives the key, even if the client never reads the server's offer of the lane.
         used, waited_for = True, False
         offer = None
         try:
@@ -132,7 +132,8 @@ class PullLanes:
             raise await _why(call, broken) from None
         finally:
             if lane is not None and waited_for:
-                # The caller stopped before the end frame. Read that frame in the background to keep the lane.
+                # The caller stopped before the end frame. Read that frame in the background, so that the lane can be
+                # reused.
                 self._rest(address, lane, call)
             else:
                 call.cancel()

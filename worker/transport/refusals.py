@@ -28,8 +28,8 @@ _BY_CODE: dict[str, type[errors.ParameterServerError]] = {
 _TRANSIENT_CODES = frozenset({"UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED", "INTERNAL", "UNKNOWN", "ABORTED"})
 """The status codes that gRPC, a proxy or a crashing server can return for a broken connection."""
 _LATER = frozenset({Reason.DEADLINE, Reason.SUPERSEDED})
-"""Reasons that are not retryable in general. This client retries them until its timeout, because all its requests are
-safe to repeat.
+"""In general, a request that failed for one of these reasons must not be retried. This client retries it anyway until
+the timeout, because all of its requests are safe to repeat.
 """
 _NEWER_MODES = {str(mode.value): mode.name.lower() for mode in Mode if mode.asynchronous}
 _OVER = frozenset({"FAILED_PRECONDITION", "ABORTED"})

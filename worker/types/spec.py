@@ -65,8 +65,8 @@ def bsp(*, elastic: bool = False, min_workers: int = 1) -> Bsp:
 
     Args:
         elastic: Let workers join and leave. A step then waits only for claimed ranks, and averages over those that
-            contributed. A closed rank is left out immediately, and a crashed one when its lease expires. If False,
-            every step waits for all ranks, so worker failures do not change the result.
+            contributed. A worker that closes the model is left out immediately. A worker that crashes is left out when
+            its lease expires. If False, every step waits for all ranks, so worker failures do not change the result.
         min_workers: In elastic training, pause while fewer ranks are claimed.
 
     Raises:
@@ -200,19 +200,21 @@ class Spec:
             tensors: A mapping from names to shapes, or to arrays of those shapes. Dimensions must be at least 1, and
                 `()` is a scalar. Tensors are stored and sent as float32, in this order.
             optimizer: The optimizer that the servers run, such as `paramserver.sgd(0.1)`.
-            ranks: The number of workers, from 1 to 1,024. The default is 1. In elastic training, rounds and ASP it is
-                the maximum number, and the default is 64.
+            ranks: The number of workers, from 1 to 1,024. The default is 1. With `bsp(elastic=True)`, `rounds()` or
+                `asp()`, it is the maximum number of workers, and the default is 64.
             mode: `bsp()` (the default), `bsp(elastic=True)`, `asp()`, `ssp()` or `rounds()`.
             reduction: Whether the ranks' gradients are averaged or summed. ASP and SSP apply each gradient alone.
             non_finite: The policy for gradients that contain NaN or infinity.
             block_bytes: The block size, a multiple of 4,096 up to 2 MiB. By default, a model that already exists keeps
                 its block size, and a new model uses 256 KiB to 2 MiB, depending on its size.
             log_codec: The encoding of the summed gradient in the Raft log: `"fp32"`, `"bf16"` or `"fp16"`.
-            param_groups: As in PyTorch, such as `[{"params": ["b"], "weight_decay": 0.0}]`. The remaining tensors form
-                a last group with the optimizer's own values. If you pass this argument, even as an empty list,
-                every push may carry hyperparameters, and a tensor without a gradient stays unchanged.
+            param_groups: As in PyTorch, such as `[{"params": ["b"], "weight_decay": 0.0}]`. Tensors that are not listed
+                go into an additional group, which comes last and uses the hyperparameters of `optimizer`. If you pass
+                this argument, even as an empty list, every push may carry hyperparameters, and a tensor without a
+                gradient stays unchanged.
             buffers: Names of tensors that a push replaces instead of training, such as batch normalization statistics.
-                They are stored after all other tensors. Buffers imply parameter groups.
+                They are stored after all other tensors. Passing buffers also enables parameter groups, as
+                `param_groups=[]` does.
             tables: Sparse embedding tables by name, each made by [`table`][paramserver.table]. With tables, `tensors`
                 may be empty.
 

@@ -42,7 +42,7 @@ class Tensors(dict[str, Array]):
         """In asynchronous training, one number per rank: how many of the rank's steps every requested block contains.
         """
         self.age_ms = 0
-        """After a pull with `consistency`, the maximum age of the blocks when they were read, in milliseconds."""
+        """After a pull with `consistency`, an upper limit in milliseconds on how stale the blocks were when read."""
 
     def digest(self) -> str:
         """Return the hexadecimal xxh3-128 hash of the values, to check that weights are bit-identical."""
