@@ -197,7 +197,7 @@ class Saver:
     async def _check_not_grown(self, model: Description, blocks: Blocks) -> None:
         """Raise if a table's max_rows grew during the save.
 
-        The checkpoint's spec has the old max_rows, so the saved rows and admission counts would not fit that spec.
+        The checkpoint's spec would have the old max_rows, and the saved rows and admission counts would not fit it.
         """
         counted = (one for one in blocks.tables if COUNTS in one.columns)
         grown = any(len(one.columns[COUNTS]) != one.spec.filter_blocks for one in counted)

@@ -131,8 +131,8 @@ class Discovery:
     async def _ask_all(self) -> pb.ClusterDescription | None:
         """Query all servers concurrently, and return one description, or None if no server responded.
 
-        The method returns early if one response lists all servers that have not responded yet as members of its
-        cluster. Otherwise it keeps waiting, because an unlisted server may belong to a different cluster.
+        The method returns early if a response shows that all remaining servers are members of the same cluster.
+        Otherwise it keeps waiting, because an unlisted server may belong to a different cluster.
         """
         asking = {asyncio.create_task(self._ask(address)): address for address in self._servers}
         answers: dict[str, pb.ClusterDescription] = {}

@@ -1,8 +1,8 @@
 """Encodes and decodes export files, whose weights may be rounded, quantized or pruned (docs/formats.md).
 
-A compressed tensor is stored as several arrays with suffixed names, such as `NAME:values` and `NAME:scale`. Other
-programs therefore cannot mistake its integers for weights. `compress` reports each tensor's largest error, which it
-measures on the values that `decompress` returns. A file whose digest does not match is rejected. This module does no
+A quantized or sparse tensor is stored as several arrays with suffixed names, such as `NAME:values` and `NAME:scale`.
+Other programs therefore cannot mistake its integers for weights. `compress` reports each tensor's largest error, which
+it measures on the values that `decompress` returns. A file whose digest does not match is rejected. This module does no
 I/O.
 """
 

@@ -8,7 +8,7 @@ most of those words change by only 1. A delta has four sections:
 3. One signed byte per changed word, with its difference modulo 2**16. The value -128 means "use the next long
    difference".
 4. For each changed word, the number of unchanged words since the previous change. Each number is stored as bytes that
-add up to it. All of these bytes are 255, except the last.
+   add up to it. All of these bytes are 255, except the last.
 
 For example, word 2 grows by 1 and word 303 grows by 500. The header is (2, 1, 3), section 2 is [500],
 section 3 is [1, -128], and section 4 is [2, 255, 45].

@@ -38,8 +38,8 @@ from paramserver.worker.transport.network import StreamEnded
 log = logging.getLogger("paramserver")
 
 CONNECT_S = 1.0
-"""The timeout for opening a lane. If a firewall drops the packets, each attempt wastes this much time. The client makes
-another attempt only after AVOID_S.
+"""The timeout for opening a lane. If a firewall drops the packets, each attempt wastes this much time. After repeated
+failures, the client makes only one attempt per AVOID_S.
 """
 AVOID_S = 300.0
 AVOID_FIRST_S = 5.0
