@@ -122,8 +122,8 @@ class Saver:
             raise FailedPrecondition(f"model {name!r} has no values yet", "wait until a worker has initialized it")
 
         async def rates() -> tuple[tuple[int, float], ...]:
-            # Fetch the learning rates again after the blocks have been read. A rate change for a step before the saved
-            # step may have become final in the meantime.
+            # Fetch the learning rates again after the blocks have been read. The servers report a rate change only once
+            # its step is final, so the earlier description may lack a change that took effect before the saved step.
             return (await self._catalogue.describe_again(model)).rates
 
         while True:

@@ -3,8 +3,8 @@
 Invariants:
 
 * A response counts only in the term in which it was sent (bug: late_acknowledgement).
-* Entries in flight are not sent again. If a peer is silent, the leader sends an empty request after the last entry
-  sent, and the response shows what arrived (bug: resend_in_flight).
+* Entries in flight are not sent again. If a peer is silent, the leader sends it an empty request whose previous index
+  refers to the last entry sent. The response shows which entries arrived (bug: resend_in_flight).
 * Heartbeats carry no entries. The leader skips a peer's heartbeat only if the peer has heard from it since the previous
   heartbeat (C1 timing).
 

@@ -138,8 +138,8 @@ class Reader:
         heads = [head for head in map(self._head, numbers) if head is not None]
         newest = self._newest(heads)
         listed = newest.head.segments if newest is not None else ()
-        # A file that is not part of the log may still hold a record that reports a batch of the newest segment as
-        # durable. Skip the files that were started before the newest segment, because their records predate its
+        # Also scan the files that are not part of the log. Their records may show which batches of the newest segment
+        # were durable. Skip the files that were started before the newest segment, because their records predate its
         # batches.
         older = {head.number for head in heads if newest is not None and head.batch <= newest.batch}
         self._gather(set(numbers) - {row.number for row in listed} - older)

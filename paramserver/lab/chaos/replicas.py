@@ -1,7 +1,8 @@
 """Reads the two models of a chaos run from every replica, after a fault or at the end of a stage.
 
-These are the counting model (see `counting`) and the model that trains on handwritten digits. Each replica is asked
-directly for at least the last acknowledged version. A replica that does not respond is reported as a problem.
+These are the counting model (see `counting`) and the model that trains on handwritten digits. This module reads each
+replica directly, and requests the last acknowledged version or a newer one. A replica that does not respond is reported
+as a problem.
 """
 
 from __future__ import annotations

@@ -108,7 +108,8 @@ class AsyncPushes(GradientAggregator):
             raise invalid("block", "a response to a block before its next push", f"block {frame.block} again")
         pushes = self._pushes.setdefault(rank, {})
         if (earlier := pushes.get(index)) is not None and earlier.step < now[rank]:
-            return False  # The earlier push is applied, but `applied` has not received its result yet.
+            # The state machine has applied the earlier push. Wait until `self.applied()` has handled the result.
+            return False
         if step < now[rank]:
             self._leader.count("pushes_duplicate")
         elif earlier is not None:

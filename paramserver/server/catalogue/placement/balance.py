@@ -282,8 +282,8 @@ class Balance:
             led[node].append(group)
         load = {node: sum(self._weights[group] for group in groups) for node, groups in led.items()}
         for start in sorted(load, key=lambda node: (-load[node], node)):
-            # Each entry holds a node, the weight that it receives, the cost at the earlier nodes of the chain, and the
-            # transfers so far.
+            # Each queue entry describes a partial chain: its last node, the weight of the group that this node
+            # receives, the total change in the squared loads of the earlier nodes, and the transfers so far.
             queue: deque[tuple[NodeId, int, int, dict[GroupId, NodeId]]] = deque([(start, 0, 0, {})])
             seen = {start}
             while queue:
