@@ -31,7 +31,7 @@ TABLES = "tables"
 """Models with embedding tables."""
 REVISED_TABLES = "revised tables"
 """The command `ReviseTables`, which upgrades a model's embedding tables. The upgraded tables support a changing
-learning rate. They also count the steps in which they received no gradient.
+learning rate. Also, their rows do not age toward expiry during a step in which the table receives no gradient.
 """
 
 # Features that add only commands or fields.

@@ -65,7 +65,8 @@ class RaftElection(Election):
     def handle_vote_request(self, request: VoteRequest) -> None:
         """Grant or reject a vote in the current term.
 
-        `ReplicaCore._follow_term` has already adopted a higher term, or dropped the request if a leader is alive.
+        `ReplicaCore._follow_term` runs first. If the request has a higher term, that method adopts the term. If it
+        drops the request instead because a leader is alive, this method is not called.
         """
         state = self._state
         free = state.vote == request.sender or (state.vote == 0 and state.leader == 0)

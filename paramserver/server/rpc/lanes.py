@@ -40,7 +40,9 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 KEY_LIFE_S = 5.0
-"""How long the server waits for a key. The wait starts when a connection arrives or a client agrees to use a lane."""
+"""How long a new connection has to send its key. It is also how long a client has to connect and send the key after it
+agrees to use a lane.
+"""
 UNKNOWN_MAX = 32
 """The most connections that may be waiting without having sent a key."""
 BACKLOG = 128

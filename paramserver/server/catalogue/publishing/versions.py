@@ -40,10 +40,12 @@ def publish(
 ) -> tuple[VersionRecord, ...] | CommandResult:
     """Return the model's versions after the command, or an error.
 
-    `weights`, `delta` and `later_whole` are the models that hold the command's uploads. The caller must open them
-    afterwards, starting with `weights`, or with `delta` if there are no weights. If that first upload cannot be opened,
-    the caller must reject the command. Opening the others cannot fail. `relatives` holds the combined model and its
-    parts by name, if the command involves parts.
+    `weights`, `delta` and `later_whole` are the models that hold the command's uploads. `later_whole` holds the full
+    weights of an earlier version that was published only as a delta. If the command involves parts, `relatives` holds
+    the combined model and its parts by name.
+
+    The caller must open the uploads afterwards, starting with `weights`, or with `delta` if there are no weights. If
+    that first upload cannot be opened, the caller must reject the command. Opening the others cannot fail.
     """
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced
@@ -212,11 +214,12 @@ def roll_back_together(
 def discard_parts(
     relatives: Mapping[str, ModelRecord], model: ModelRecord, command: RollBack, session: SessionId
 ) -> tuple[ModelRecord, ...] | CommandResult:
-    """Drop the versions of parts that are newer than the combined model, and return the parts (P1 whole-versions).
+    """Drop each part's versions that are newer than the combined model's newest version (P1 whole-versions).
 
-    Readers see only the versions of the combined model, so they are not affected. A request from a dead publisher could
-    still arrive and add a version to a part afterwards. To prevent that, this function ends the publisher's lease on
-    every part except `model`.
+    Return the updated parts. Readers see only the versions of the combined model, so they are not affected.
+
+    A request from a dead publisher could still arrive and add a version to a part afterwards. To prevent that, this
+    function ends the publisher's lease on every part except `model`.
     """
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced

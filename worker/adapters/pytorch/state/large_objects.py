@@ -31,7 +31,9 @@ MARK = "paramserver.shared"
 OBJECTS = "tracked"
 """The key of the large objects in the shared state."""
 ROOM_BYTES = STATE_BYTES_MAX - (8 << 10)
-"""The maximum total size of the tracked arrays in a record. The random state always needs at least another 8 KiB."""
+"""The maximum total size of the tracked arrays in a record. This leaves 8 KiB, which is the least that the state of the
+random number generators needs.
+"""
 REST_BYTES = 64 << 10
 """The maximum total size of the arrays that a large object keeps in the record."""
 
