@@ -61,11 +61,4 @@ def _fsdp(part: dict[str, Any]) -> str:
   save and a load, and {part["rounds_models"]} times for DiLoCo rounds."""
 
 
-def _restart(part: dict[str, Any]) -> str:
-    times = " and ".join(f"{one['recovery_s']:.1f} s ({one['ratio']:.1f} times)" for one in part["kills"])
-    return f"""\
-- **Restart** (three servers on one machine, {part["model_mb"]} MB with Adam). Compared with reading their files,
-  recovery took {times}."""
-
-
-_OTHER_PARTS = {"ranks_failover": _failover, "ranks_cpu": _cpu, "fsdp_memory": _fsdp, "restart": _restart}
+_OTHER_PARTS = {"ranks_failover": _failover, "ranks_cpu": _cpu, "fsdp_memory": _fsdp}
