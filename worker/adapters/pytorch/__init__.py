@@ -3,8 +3,9 @@
 `DistributedOptimizer` trains a module through the servers. Its modules are, in reading order:
 
 - `optimizer`: The public class, which delegates to one participant.
-- `participant`: The base class of the participants. It starts state tracking and resumes a run.
-- `single_process`: The participant for a rank that is one process.
+- `participant`: The base class of the participants. It holds the rules of a step, and resumes a run.
+- `single_process`: The base class for a rank that is one process.
+- `server_update`: The participant whose optimizer runs on the servers.
 - `worker_update`, `own_optimizers`: The participant that runs the script's optimizer on the workers.
 - `groups`: The participant for a rank that is a DDP or FSDP2 process group.
 - `settings`, `ungrouped`, `hyperparameters`: Translate the script's optimizer for the servers.
@@ -18,5 +19,6 @@ The other features are:
 - `embeddings`, `tables`: Embedding modules whose rows are stored on the servers.
 - `collectives`: A `torch.distributed` backend that communicates through the servers.
 
-The helper modules are `connection`, `module_tensors`, `process_group`, `run_facts` and `sync_batchnorm`.
+The helper modules are `connection`, `internals`, `module_tensors`, `options`, `process_group`, `run_facts` and
+`sync_batchnorm`.
 """

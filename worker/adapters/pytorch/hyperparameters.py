@@ -12,6 +12,7 @@ import torch
 from paramserver.common.listing import either
 from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec
 from paramserver.numerics.optimizers.interface import decimal
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.errors import InvalidArgument
 
 USE_WORKERS = (
@@ -59,7 +60,7 @@ class Hyperparameters:
                 f"the servers run {supported} of torch.optim; {USE_ADAM if sparse else USE_WORKERS}",
             )
         check_no_state(optimizer.state.values())
-        if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
+        if internals.step_hooks(optimizer):
             raise InvalidArgument(
                 f"optimizer {self._name} has step hooks, which would never run",
                 "register them on the DistributedOptimizer",

@@ -10,12 +10,11 @@ from collections.abc import Iterator
 import torch
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.embeddings import check_no_tables
 from paramserver.worker.adapters.pytorch.process_group import check_supported, reshard
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
-
-_WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
-"""The attributes in which `torch.compile` and activation checkpointing store the module that they wrap."""
+from paramserver.worker.publish.names import WRAPPERS
 
 
 class ModuleTensors:
@@ -38,7 +37,7 @@ class ModuleTensors:
         self.buffers: dict[str, torch.Size] = {}
         first: dict[int, str] = {}
         reshard(module)
-        for name, owner, attribute in _walk(module, ""):
+        for name, owner, attribute, is_parameter in _walk(module, ""):
             tensor = getattr(owner, attribute)
             if torch.nn.parameter.is_lazy(tensor):
                 raise InvalidArgument(f"tensor {name!r} is not initialized", "run one forward pass first")
@@ -49,7 +48,7 @@ class ModuleTensors:
                 self.aliases[first[id(tensor)]].append(name)
                 continue
             self._places[name], self.aliases[name] = (owner, attribute), []
-            if attribute in owner._parameters:
+            if is_parameter:
                 self.parameters[name] = tensor
             else:
                 self.buffers[name] = tensor.shape
@@ -79,16 +78,15 @@ class ModuleTensors:
                 )
 
 
-def _walk(module: torch.nn.Module, prefix: str) -> Iterator[tuple[str, torch.nn.Module, str]]:
+def _walk(module: torch.nn.Module, prefix: str) -> Iterator[tuple[str, torch.nn.Module, str, bool]]:
     if any(kind.__name__ == "FullyShardedDataParallel" for kind in type(module).__mro__):
         raise InvalidArgument(
             "FullyShardedDataParallel (FSDP1) is not supported, because its flat shards have no names",
             "use torch.distributed.fsdp.fully_shard (FSDP2)",
         )
-    for attribute, tensor in (*module._parameters.items(), *module._buffers.items()):
-        if tensor is not None and attribute not in module._non_persistent_buffers_set:
-            yield prefix + attribute, module, attribute
+    for attribute, _, is_parameter in internals.own_tensors(module):
+        yield prefix + attribute, module, attribute, is_parameter
     wrapper = isinstance(module, DistributedDataParallel | DataParallel)
-    for name, child in module._modules.items():
+    for name, child in internals.children(module).items():
         if child is not None:
-            yield from _walk(child, prefix if wrapper or name in _WRAPPED else f"{prefix}{name}.")
+            yield from _walk(child, prefix if wrapper or name in WRAPPERS else f"{prefix}{name}.")

@@ -5,7 +5,7 @@
 This module contains only the interface that scripts, schedulers and a GradScaler use. It delegates the work to one of
 three participant classes:
 
-- `SingleProcess` (`single_process.py`) is the default.
+- `ServerUpdate` (`server_update.py`) is the default.
 - `MultiProcess` (`groups/multi_process.py`) is used if the rank is a DDP or FSDP2 process group.
 - `WorkerUpdate` (`worker_update.py`) is used if the optimizer runs on the workers instead of the servers.
 """
@@ -21,14 +21,15 @@ from typing import Any, Literal
 import torch
 
 from paramserver.numerics.optimizers import OptimizerSpec
-from paramserver.worker.adapters.pytorch import collectives
+from paramserver.worker.adapters.pytorch import collectives, internals
 from paramserver.worker.adapters.pytorch.gradients.collector import Scaling
 from paramserver.worker.adapters.pytorch.groups.multi_process import MultiProcess
 from paramserver.worker.adapters.pytorch.hyperparameters import check_no_state
+from paramserver.worker.adapters.pytorch.options import Options
 from paramserver.worker.adapters.pytorch.own_optimizers import OwnOptimizers, reason_for_workers
 from paramserver.worker.adapters.pytorch.participant import Participant
 from paramserver.worker.adapters.pytorch.process_group import ProcessGroup, is_distributed
-from paramserver.worker.adapters.pytorch.single_process import SingleProcess
+from paramserver.worker.adapters.pytorch.server_update import ServerUpdate
 from paramserver.worker.adapters.pytorch.sync_batchnorm import SyncBatchNorms
 from paramserver.worker.adapters.pytorch.worker_update import WorkerUpdate
 from paramserver.worker.api.client import Client
@@ -126,21 +127,30 @@ class DistributedOptimizer(torch.optim.Optimizer):
             Unavailable: No server responds.
             DeadlineExceeded: The model did not get its initial weights in time.
         """
-        options |= {"name": name, "servers": servers, "rank": rank, "ranks": ranks, "overlap": overlap}
-        options |= {"unused": unused, "timeout": timeout, "max_grad_norm": max_grad_norm, "store_frozen": store_frozen}
-        options["local_update"] = local_update
+        chosen = Options(
+            name=name,
+            servers=servers,
+            rank=rank,
+            ranks=ranks,
+            overlap=overlap,
+            unused=unused,
+            timeout=timeout,
+            process_group=process_group,
+            store_frozen=store_frozen,
+            model=options | {"max_grad_norm": max_grad_norm, "local_update": local_update},
+        )
         participant: Participant
         given: Any = optimizer
         if (reason := reason_for_workers(given, update_on)) is not None:
-            participant = WorkerUpdate(self, given, named_parameters, reason, process_group=process_group, **options)
+            participant = WorkerUpdate(self, given, named_parameters, reason, chosen)
         # A subclass of `DistributedOptimizer` does not detect a DDP module. Each of its processes stays a separate
         # rank, as in earlier releases.
         elif process_group is not None or (type(self) is DistributedOptimizer and is_distributed(named_parameters)):
             if collectives.is_active():
                 raise collectives.unsupported("a process group as one rank (DDP, FSDP2 or process_group=)")
-            participant = MultiProcess(self, given, named_parameters, process_group=process_group, **options)
+            participant = MultiProcess(self, given, named_parameters, chosen)
         else:
-            participant = SingleProcess(self, given, named_parameters, **options)
+            participant = ServerUpdate(self, given, named_parameters, chosen)
         settings = participant.settings
         super().__init__(settings.parameters(), settings.defaults())
         self._stock = settings.optimizer if settings.grouped else None
@@ -154,7 +164,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._norms = SyncBatchNorms(named_parameters, self.param_groups, participant.processes)
         self._guard = None if self._stock is None else self._stock.register_step_pre_hook(_reject_step)
         try:
-            participant.join(elastic=getattr(options.get("mode"), "elastic", False))
+            participant.join()
         except BaseException:
             self.close()
             raise
@@ -224,12 +234,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _after_step(self) -> None:
         if self._stock is not None:
-            # Without this flag, a scheduler on the original optimizer warns that `step()` was never called.
-            self._stock._opt_called = True
+            internals.mark_stepped(self._stock)
         if (tracker := self._participant.tracker) is not None:
             for scaler in tracker.scalers() if self.model.skipped and hasattr(self, "found_inf") else ():
-                for found in scaler._found_inf_per_device(self).values():
-                    found.fill_(1.0)  # As under DDP, an overflow on any rank lowers the scale on all ranks.
+                # As under DDP, an overflow on any rank lowers the scale on all ranks.
+                internals.report_overflow(scaler, self)
             tracker.after_step()
 
     def zero_grad(self, set_to_none: bool = True) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from paramserver.numerics.optimizers import Replace
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.connection import once_free
 from paramserver.worker.adapters.pytorch.hyperparameters import check_not_wrapped, lacked_by_servers
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings, other_place
@@ -27,7 +28,7 @@ from paramserver.worker.api.model import Model
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch
 
 _PARAMETERS = ("params", "param_names")
-_BASE_ATTRIBUTES = {*vars(torch.optim.SGD([torch.zeros(1)])), "_opt_called", "_warned_capturable_if_run_uncaptured"}
+_BASE_ATTRIBUTES = {*vars(torch.optim.SGD([torch.zeros(1)])), *internals.OPTIMIZER_FLAGS}
 
 
 def reason_for_workers(optimizer: Any, update_on: object) -> str | None:
@@ -98,7 +99,7 @@ class OwnOptimizers:
         self._stepping = True
         try:
             for one in self.members:
-                one._opt_called = True  # Without this flag, a scheduler warns after a skipped step.
+                internals.mark_stepped(one)
                 if not skip:
                     one.step()
         finally:

@@ -1,7 +1,7 @@
 """Defines `Participant`, the base class of the objects that do the work of a `DistributedOptimizer`.
 
-There is one subclass for a rank that is a single process, and one for a rank that is a process group. This class holds
-their common logic for `track()`, which stores the script's state with every step and restores it after a restart.
+The subclasses differ in how they transfer gradients and weights. This class holds the rules that they share, and the
+logic of `track()`. It treats a single process as a process group of one.
 
 If a loop has several optimizers, the first one to call `track()` stores the state of all of them. The others are called
 its followers (`state/followers.py`).
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import logging
 import threading
 import weakref
 from collections.abc import Callable
@@ -18,15 +19,22 @@ from typing import Any
 
 import torch
 
+from paramserver.worker.adapters.pytorch import internals
+from paramserver.worker.adapters.pytorch.gradients.all_reduce import AllReduce
 from paramserver.worker.adapters.pytorch.gradients.collector import GradientCollector, Scaling
 from paramserver.worker.adapters.pytorch.gradients.final_gradients import FinalGradients
+from paramserver.worker.adapters.pytorch.options import Options
 from paramserver.worker.adapters.pytorch.run_facts import data_digest
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
+from paramserver.worker.adapters.pytorch.weights import loading
+from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.run_identity import DATA, RunIdentity
 from paramserver.worker.errors import FailedPrecondition
+
+log = logging.getLogger("paramserver")
 
 _threads = threading.local()
 """`_threads.open` lists weak references to the participants that the current thread has created, oldest first."""
@@ -36,22 +44,27 @@ class Participant(abc.ABC):
     """Takes part in a training run on behalf of one `DistributedOptimizer`."""
 
     model: Model
-    settings: OptimizerSettings
-    gradients: GradientCollector | FinalGradients
+    gradients: GradientCollector | FinalGradients | AllReduce
+    _weights: Any
+    _run: RunIdentity
+    """The identity of the run. Only the first process of a group has it."""
+    _opened_at: int
 
-    def __init__(self) -> None:
+    def __init__(self, settings: OptimizerSettings, options: Options, group: WorkerGroup) -> None:
+        self.settings, self.options, self._group, self._timeout = settings, options, group, options.timeout
+        self.restored = False
+        """Whether the script has restored its own state without `track`."""
         self.tracker: Tracker | SecondaryOptimizer | None = None
         self.started = False
         """Whether this process has finished a step."""
-        self._checked = self._elastic = self._left = False
+        self._checked = self._warned = self._left = False
 
-    def join(self, *, elastic: bool) -> None:
+    def join(self) -> None:
         """Register this participant with its thread, once the model is open.
 
         If another optimizer of the thread has called `track()` and has not begun its loop, this participant becomes a
         follower of that optimizer.
         """
-        self._elastic = elastic
         for other in self._neighbors():
             if isinstance(other.tracker, Tracker) and not other.tracker.begun:
                 self._follow(other, other.tracker)
@@ -70,7 +83,7 @@ class Participant(abc.ABC):
         return [one for one in found if one and one is not self and one._is_open and one.model.rank == self.model.rank]
 
     def _follow(self, lead: Participant, tracker: Tracker) -> None:
-        if self._elastic or lead._elastic:
+        if self.options.elastic or lead.options.elastic:
             raise FailedPrecondition(
                 "track() cannot resume several optimizers in elastic training, which continues without this rank",
                 "use a fixed number of ranks, or put all parameters into one optimizer with several groups",
@@ -122,7 +135,7 @@ class Participant(abc.ABC):
 
     def _check_before_first_step(self) -> None:
         if not self.started and not self._checked:
-            self.take_loaded_weights()
+            self._check_weights(may_restore=True)
             self._checked = True
 
     @property
@@ -131,9 +144,9 @@ class Participant(abc.ABC):
         return self.model.spec.ranks
 
     @property
-    @abc.abstractmethod
     def waiting(self) -> bool:
         """Whether a step has been submitted and has not finished."""
+        return self.gradients.waiting
 
     @abc.abstractmethod
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
@@ -142,9 +155,36 @@ class Participant(abc.ABC):
         Return False if a GradScaler overflow skips the step on this rank only.
         """
 
-    @abc.abstractmethod
+    def _before_step(self) -> list[str]:
+        """Check a step that the servers will apply, store the tracked state, and return the changed buffers."""
+        buffers = self._check_weights(may_restore=False)
+        if not self.started:
+            self._group.decide(self._check_resumed)
+        if self.tracker is not None:
+            self.tracker.before_step()
+        return buffers
+
+    def _stepped(self, *, identical: bool) -> None:
+        self.started = True
+        if self._group.leads:
+            self._warn_if_identical(identical)
+            self._run.stepped()
+
+    def _warn_if_identical(self, identical: bool) -> None:
+        model = self.model
+        if identical and not self._warned:
+            self._warned = True
+            log.warning(
+                "all ranks of model %r sent identical gradients in step %d, so they probably use the same batches; "
+                "give each rank its own data with a DistributedSampler, paramserver.transformers.Trainer or "
+                "paramserver.lightning.ParamServerStrategy",
+                model.name,
+                model.step - 1,
+            )
+
     def check_run(self, check: Callable[[RunIdentity], None]) -> None:
         """Call `check` in the process that holds the rank. If it fails, raise its error in all processes."""
+        self._group.decide(lambda: check(self._run))
 
     @abc.abstractmethod
     def no_sync(self) -> contextlib.AbstractContextManager[None]: ...
@@ -173,17 +213,71 @@ class Participant(abc.ABC):
             )
         self.rewind()
 
-    @abc.abstractmethod
-    def take_loaded_weights(self) -> None:
-        """Handle weights that the script loaded after it created the optimizer. Call this before any forward pass."""
-
-    @abc.abstractmethod
     def accept_checkpoint(self, step: int) -> None:
-        """Note that the script is restoring its own checkpoint of `step`.
+        """Note that the script restores its own checkpoint. Raises FailedPrecondition if the model's step differs."""
+        self._group.decide(lambda: self._check_step(step))
+        self.restored = True
+
+    def _check_step(self, step: int) -> None:
+        if step not in (self.model.step, self.model.step + self.gradients.replaying):
+            raise FailedPrecondition(
+                f"the checkpoint of step {step} is {'older' if step < self.model.step else 'newer'} than model "
+                f"{self.model.name!r}, which is at step {self.model.step} on the servers",
+                "resume from the servers with track(), or restore them from a file with `paramserver model load`",
+            )
+
+    def _check_resumed(self) -> None:
+        """Raise an error or log a warning if the script resumes a run without having restored its own state."""
+        model = self.model
+        if self.tracker is not None or not self._opened_at or self.restored:
+            return
+        resumes = f"model {model.name!r} resumes at step {model.step} without track()"
+        hint = "call optimizer.track(scheduler=scheduler, ...) before the loop"
+        if self.settings.grouped and "initial_lr" in self.settings.param_groups[0]:
+            raise FailedPrecondition(f"{resumes}, so its learning rate schedule would start again", hint)
+        if self.settings.grouped or internals.has_scheduler(self.settings.owner):
+            log.warning("%s: the script must restore its schedule, data and random state itself; or %s", resumes, hint)
+
+    # --- weights that were changed outside a step
+
+    def _check_weights(self, *, may_restore: bool) -> list[str]:
+        """Handle tensors that the script changed outside `step()`, and return the names of the changed buffers.
+
+        Parameters that were changed before the model's first step become its initial weights. A restarted script may
+        load those initial weights again. If it has done so and `may_restore` is True, the module is reset to the
+        servers' weights.
 
         Raises:
-            FailedPrecondition: The model is at a different step.
+            FailedPrecondition: A parameter was changed in any other way, and the step would overwrite the change.
         """
+        parameters, buffers = self._weights.changed()
+        if not parameters:
+            return buffers
+        if self._replaceable:
+            self._make_initial(parameters)
+            if self.tracker is not None:
+                self.tracker.store_again()
+            return buffers
+        if may_restore and self._were_loaded_before(parameters):
+            self._reset_weights()
+            return []
+        raise loading.changed_error(parameters, self.model.step)
+
+    @property
+    def _replaceable(self) -> bool:
+        """Whether replacing the model loses no step. In asynchronous training, other ranks may have made steps."""
+        return not (self.started or self._opened_at or self.options.asynchronous)
+
+    @abc.abstractmethod
+    def _make_initial(self, parameters: list[str]) -> None:
+        """Replace the model on the servers with one that starts from the module's weights."""
+
+    @abc.abstractmethod
+    def _were_loaded_before(self, parameters: list[str]) -> bool: ...
+
+    @abc.abstractmethod
+    def _reset_weights(self) -> None:
+        """Set the module to the weights that it last received from the servers."""
 
     @abc.abstractmethod
     def broadcast_parameters(self) -> None: ...

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
@@ -47,7 +48,7 @@ def is_distributed(module: Any) -> bool:
 
 def local_part(tensor: torch.Tensor) -> torch.Tensor:
     """Return the local shard of a DTensor without copying it. Any other tensor is returned unchanged."""
-    return tensor._local_tensor if is_sharded(tensor) else tensor
+    return internals.local_shard(tensor) if is_sharded(tensor) else tensor
 
 
 def check_supported(name: str, tensor: torch.Tensor) -> None:
@@ -199,7 +200,7 @@ class TorchGroup(WorkerGroup):
         return torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(self._device)
 
     def _through_store(self, data: bytes) -> list[bytes]:
-        store = dist.distributed_c10d._get_process_group_store(self._group)
+        store = internals.store_of(self._group)
         self._messages += 1
         store.set(f"{self._place}/{self.index}/{self._messages}", data)
         found = [store.get(f"{self._place}/{index}/{self._messages}") for index in range(self.size)]
@@ -213,7 +214,7 @@ class TorchGroup(WorkerGroup):
         A collective call would be unsafe here. One process might skip this method and start to train. PyTorch would
         then match its training collectives with the call that the other processes make here.
         """
-        store = dist.distributed_c10d._get_process_group_store(self._group)
+        store = internals.store_of(self._group)
         place = f"paramserver/{os.environ.get('TORCHELASTIC_RESTART_COUNT', 0)}/{self.ranks}/{what}"
         _meetings[place] += 1
         self._place = f"{place}/{_meetings[place]}"
@@ -251,7 +252,7 @@ def _device_for(group: ProcessGroup | None, tensors: Collection[torch.Tensor]) -
     NCCL needs a different GPU in each process. The device of the tensors is preferred to the current device, because a
     script that never calls `set_device` has the same current device in every process.
     """
-    kinds = {"cpu"} if group is None else {device.type for device in group._device_types}
+    kinds = {"cpu"} if group is None else internals.device_types(group)
     if group is None or "cpu" in kinds:
         return torch.device("cpu")
     if not tensors:

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from paramserver.common.listing import listed
 from paramserver.numerics.optimizers import OptimizerSpec, Replace
 from paramserver.worker.adapters.pytorch.connection import once_free
 from paramserver.worker.adapters.pytorch.hyperparameters import Hyperparameters
@@ -41,7 +42,7 @@ class OptimizerSettings:
         Raises:
             InvalidArgument: The optimizer is not supported, or `unused` is invalid.
         """
-        self._owner = owner
+        self.owner = owner
         self.optimizer = optimizer
         self.hyperparameters = self._translate(optimizer)
         self.unused = unused or self.DEFAULT_UNUSED
@@ -57,7 +58,7 @@ class OptimizerSettings:
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        groups: list[dict[str, Any]] = self._owner.param_groups
+        groups: list[dict[str, Any]] = self.owner.param_groups
         return groups
 
     def open_model(self, client: Client, open_with: Callable[..., Model], weights: ModuleWeights) -> Model:
@@ -96,6 +97,12 @@ class OptimizerSettings:
         """Return the hyperparameters to send with the step."""
         groups: list[OptimizerSpec] = self.current()
         return groups
+
+    def check_missing(self, names: list[str]) -> None:
+        """Raise InvalidArgument if these parameters, which have no gradient, are required to have one."""
+        if names and self.unused == "error":
+            cause = listed(f"tensor {name!r}: expected a gradient, received none" for name in names)
+            raise InvalidArgument(cause, "use it in the loss, or pass unused='zeros' to give it a zero gradient")
 
     def check(self) -> None:
         """Raise FailedPrecondition for a change that the model cannot support. This runs before each step is sent."""

@@ -28,15 +28,15 @@ from typing import Any
 import numpy as np
 import torch
 
-from paramserver.common.listing import listed
 from paramserver.model.spec import GRADIENT_CODEC_NAMES, NonFinite, Reduction
 from paramserver.numerics.types import GradientCodec
 from paramserver.worker.adapters.pytorch.embeddings import tables_in
 from paramserver.worker.adapters.pytorch.gradients.all_reduce import AllReduce
 from paramserver.worker.adapters.pytorch.gradients.collector import Scaling
+from paramserver.worker.adapters.pytorch.options import Options
 from paramserver.worker.adapters.pytorch.own_optimizers import OwnOptimizers, OwnSettings
 from paramserver.worker.adapters.pytorch.process_group import is_distributed, wrappers_around
-from paramserver.worker.adapters.pytorch.single_process import SingleProcess
+from paramserver.worker.adapters.pytorch.single_process import SingleProcess, reusable
 from paramserver.worker.adapters.pytorch.state.large_objects import OBJECTS, SharingTracker
 from paramserver.worker.adapters.pytorch.state.snapshot import Snapshot, digest_of
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
@@ -45,11 +45,11 @@ from paramserver.worker.api.model_shares import Shares
 from paramserver.worker.api.model_steps import WorkerSteps
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.types.param_groups import checked_norm
-from paramserver.worker.types.spec import Asynchronous
 
 log = logging.getLogger("paramserver")
 
 _OF_THE_MEAN = ("codec", "log_codec", "reduction", "non_finite")
+_OF_THE_UPDATE = ("max_grad_norm", "local_update")
 _SEVERAL = "pass a list of optimizers to one DistributedOptimizer"
 
 
@@ -57,60 +57,46 @@ def unsupported(what: str, reason: str, hint: str) -> InvalidArgument:
     return InvalidArgument(f"{what} is not supported with an optimizer that runs on the workers ({reason})", hint)
 
 
-def _check_options(source: Any, options: Mapping[str, Any], reason: str) -> None:
+def _check_options(source: Any, options: Options, reason: str) -> None:
     servers = "use an optimizer that the servers run, or paramserver.torch.DiLoCo"
-    if options["process_group"] is not None or is_distributed(source):
+    if options.process_group is not None or is_distributed(source):
         raise unsupported("DDP, FSDP2 or a process group", reason, f"make each process a rank, or {servers}")
-    mode, codec = options.get("mode"), options.get("codec")
-    if isinstance(mode, Asynchronous) or getattr(mode, "elastic", False) or options.get("rank") == "any":
-        raise unsupported(
-            "asynchronous training" if isinstance(mode, Asynchronous) else "elastic training", reason, servers
-        )
+    codec = options.model.get("codec")
+    if options.asynchronous or options.elastic or options.rank == "any":
+        raise unsupported("asynchronous training" if options.asynchronous else "elastic training", reason, servers)
     if isinstance(source, torch.nn.Module | list) and (tables := tables_in(source)):
         hint = "use torch.nn.Embedding, or an optimizer that the servers run"
         raise unsupported(f"the embedding table {next(iter(tables))!r}", reason, hint)
     if isinstance(GRADIENT_CODEC_NAMES.get(codec, codec), GradientCodec):  # type: ignore[arg-type]
         raise unsupported(f"codec={codec!r}", reason, "use 'bf16' or 'fp16'")
     for option in ("clip_norm", "reject_norm"):
-        if options.get(option) is not None:
+        if options.model.get(option) is not None:
             raise unsupported(option, reason, ".grad holds the mean after backward(), so clip or check it there")
-    if "weights_codec" in options:
+    if "weights_codec" in options.model:
         raise unsupported("weights_codec", reason, "remove it; a step downloads the mean gradient, in log_codec")
 
 
 class WorkerUpdate(SingleProcess):
     """The implementation of `DistributedOptimizer` for an optimizer that runs on the workers."""
 
-    SETTINGS = OwnSettings
-    gradients: AllReduce  # type: ignore[assignment]
+    gradients: AllReduce
     tracker: _WorkerTracker | None
 
-    def __init__(self, owner: torch.optim.Optimizer, optimizer: Any, source: Any, reason: str, **options: Any) -> None:
+    def __init__(
+        self, owner: torch.optim.Optimizer, optimizer: Any, source: Any, reason: str, options: Options
+    ) -> None:
         """Open the model, and restore the weights and the optimizer state if the run is being resumed.
 
         `reason` explains why the optimizer runs on the workers. `DistributedOptimizer` documents the other arguments.
         """
         self.optimizers = OwnOptimizers(optimizer)
-        source = source if isinstance(source, torch.nn.Module) or not hasattr(source, "__iter__") else list(source)
+        source = reusable(source)
         _check_options(source, options, reason)
-        self._reason, self._max_norm = reason, checked_norm(options["max_grad_norm"])
-        overlap = options["overlap"]
-        del options["process_group"]
-        mean = {name: options.pop(name) for name in _OF_THE_MEAN if name in options}
-        mean |= {name: options[name] for name in ("block_bytes", "timeout") if name in options}
-        skips = mean.get("non_finite") is NonFinite.SKIP
-        options |= {"max_grad_norm": None, "local_update": False, "overlap": False}
-        exact = {"reduction": Reduction.SUM, "non_finite": NonFinite.ALLOW}
-        super().__init__(owner, self.optimizers, source, **options, **exact)  # type: ignore[arg-type]
-        self.gradients.close()
-        calls = {"computing": self._computing, "committing": self._committing}
-        how: dict[str, Any] = {"overlap": overlap, "zeros": self.settings.unused == "zeros", "skips": skips, **calls}
-        if skips:
-            # `AllReduce` itself skips the step on all ranks, so the servers do not need `non_finite`. Removing the
-            # option lets gradients be sent during the backward pass.
-            del mean["non_finite"]
-        self.gradients = AllReduce(self.client, self.model, self._weights, mean, **how)
-        self._closing.callback(self.gradients.disconnect)
+        self._reason, self._max_norm = reason, checked_norm(options.model["max_grad_norm"])
+        # The main model only stores weights. Each block comes from one rank, so the sum is that rank's exact values.
+        stored = {key: value for key, value in options.model.items() if key not in (*_OF_THE_MEAN, *_OF_THE_UPDATE)}
+        stored |= {"reduction": Reduction.SUM, "non_finite": NonFinite.ALLOW}
+        super().__init__(OwnSettings(owner, self.optimizers, options.unused), source, options, stored)
         self._names = {id(one): name for name, one in (self._weights.parameters | self._weights.local).items()}
         self._shares = Shares(self.model, self._timeout)
         self._progress = WorkerSteps(self.model.step, self._settle)
@@ -140,6 +126,26 @@ class WorkerUpdate(SingleProcess):
             log.warning(
                 "model %r: the servers do not run %s, so the optimizer runs on the workers", self.model.name, reason
             )
+
+    def _new_gradients(self, undo: contextlib.ExitStack) -> AllReduce:
+        mean = {key: value for key, value in self.options.model.items() if key in (*_OF_THE_MEAN, "block_bytes")}
+        if skips := mean.get("non_finite") is NonFinite.SKIP:
+            # `AllReduce` itself skips the step on all ranks, so the servers do not need `non_finite`. Removing the
+            # option lets gradients be sent during the backward pass.
+            del mean["non_finite"]
+        gradients = AllReduce(
+            self.client,
+            self.model,
+            self._weights,
+            mean | {"timeout": self._timeout},
+            overlap=self.options.overlap,
+            zeros=self.settings.unused == "zeros",
+            skips=skips,
+            computing=self._computing,
+            committing=self._committing,
+        )
+        undo.callback(gradients.disconnect)
+        return gradients
 
     # --- resuming
 
@@ -202,13 +208,10 @@ class WorkerUpdate(SingleProcess):
         self._steps.seek(self.model.step)
         self.gradients.replaying = True
 
-    def _check_weights(self, *, may_restore: bool) -> list[str]:
-        before = self._steps.description.model
-        buffers = super()._check_weights(may_restore=may_restore)
-        if self._steps.description.model != before:  # The script loaded weights, which replaced the model.
-            self.gradients.disconnect()
-            self.gradients.position = 0
-        return buffers
+    def _make_initial(self, parameters: list[str]) -> None:
+        super()._make_initial(parameters)
+        self.gradients.disconnect()
+        self.gradients.position = 0
 
     def broadcast_parameters(self) -> None:
         if self.started or self.gradients.waiting:
@@ -273,22 +276,14 @@ class WorkerUpdate(SingleProcess):
         gradients.done()
         self._weights.changes.begin_step(self._weights.local)
         self._advance(progress.step + 1)
-        self._warn_if_identical(gradients.identical)
-        self.started = True
-        self._run.stepped()
+        self._stepped(identical=gradients.identical)
         return True
 
     def _update(self, scaling: Scaling | None, *, skip: bool) -> None:
         named, norm = self._weights.parameters, math.nan
-        missing = [name for name, one in named.items() if one.grad is None and one.requires_grad]
-        if missing and self.settings.unused == "error":
-            cause = listed(f"tensor {name!r}: expected a gradient, received none" for name in missing)
-            raise InvalidArgument(cause, "use it in the loss, or pass unused='zeros' to give it a zero gradient")
-        if not skip and scaling is not None and scaling.scale is not None:
-            inverse = scaling.scale.cpu().double().reciprocal().float().reshape(())
-            for parameter in named.values():
-                if parameter.grad is not None:
-                    parameter.grad.mul_(inverse)
+        self.settings.check_missing([name for name, one in named.items() if one.grad is None and one.requires_grad])
+        if not skip and scaling is not None:
+            scaling.unscale(named.values())
         if not skip and self._max_norm is not None:
             norm = float(torch.nn.utils.clip_grad_norm_(list(named.values()), self._max_norm))
         self.optimizers.step(skip=skip)

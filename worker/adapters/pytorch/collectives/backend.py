@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.collectives import NAME, unsupported
 from paramserver.worker.adapters.pytorch.collectives.exchange import CollectiveExchange, check_size
 from paramserver.worker.adapters.pytorch.settings import RESTART_TIMEOUT_S
@@ -55,7 +56,7 @@ def _deliver(outputs: Sequence[Tensor], values: Sequence[Tensor]) -> dist.Work:
         output.detach().copy_(value.reshape(output.shape))
     future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
     future.set_result(list(outputs))
-    return torch._C._distributed_c10d._create_work_from_future(future)
+    return internals.work_of(future)
 
 
 def _rejects(what: str) -> Callable[..., NoReturn]:

@@ -22,8 +22,8 @@ import torch
 from paramserver.model.companions import means_name
 from paramserver.model.spec import TensorSpec
 from paramserver.numerics.optimizers import Replace
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.connection import once_free
-from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.weights.staging import Upload
 from paramserver.worker.api.client import Client
@@ -41,39 +41,6 @@ UNUSED = "unused"
 and the record tells the next run to ignore the means of those passes.
 """
 ALL_RANKS = "every rank must make the same backward passes; put any extra backward pass under optimizer.no_sync()"
-
-
-class BackwardEnd:
-    """Calls a function at the end of the script's outermost backward pass."""
-
-    def __init__(self, ended: Callable[[], None]) -> None:
-        self._callback = ended
-        self._queued: set[int] = set()
-        """The IDs of the backward passes that already have an end-of-pass callback."""
-
-    def watch(self) -> None:
-        """Arrange for the callback to run when the current backward pass ends. Hooks may call this repeatedly."""
-        backward = torch._C._current_graph_task_id()
-        if backward != -1 and backward not in self._queued:
-            self._queued.add(backward)
-            torch.autograd.Variable._execution_engine.queue_callback(lambda: self._ended(backward))
-
-    def _ended(self, backward: int) -> None:
-        self._queued.discard(backward)
-        outer = torch._C._current_autograd_node()
-        if outer is None:
-            self._callback()
-            return
-
-        # This was a nested backward pass, which reentrant activation checkpointing runs inside a node of the script's
-        # pass. Wait until the outer pass resumes, and then watch for its end.
-        def resumed(_: Any) -> None:
-            hook.remove()
-            self.watch()
-
-        following = next((node for node, _ in outer.next_functions if node is not None), None)
-        if following is not None:
-            hook = following.register_prehook(resumed)
 
 
 class AllReduce:
@@ -108,13 +75,13 @@ class AllReduce:
         self._skips = skips
         self._lock = threading.RLock()
         self._hooks: dict[str, Any] = {}
-        self._end = BackwardEnd(self._ended)
+        self._end = internals.BackwardEnd(self._ended)
         self._model: Model | None = None
         self._open: Handover | None = None
         self._sending: list[str] = []
         self.position = 0
         """The number of exchanges that this rank has completed."""
-        self.tracker: Tracker | None = None
+        self.tracker: Any = None
         self.local = False
         """Whether the script is inside `no_sync()`."""
         self.detached = False

@@ -24,9 +24,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from paramserver.common.listing import listed
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.wire.frames import PushKind
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
@@ -50,6 +50,13 @@ class Scaling(NamedTuple):
     scale: torch.Tensor | None
     """The factor by which the gradients are scaled, or None if the scaler has already unscaled them."""
     overflow: bool
+
+    def unscale(self, parameters: Iterable[torch.Tensor]) -> None:
+        if self.scale is not None and not self.overflow:
+            inverse = self.scale.cpu().double().reciprocal().float().reshape(())  # MPS has no float64.
+            for parameter in parameters:
+                if parameter.grad is not None:
+                    parameter.grad.mul_(inverse)
 
 
 class _Seen(NamedTuple):
@@ -104,8 +111,7 @@ class GradientCollector:
         self._buckets: dict[Any, _Bucket] = {}
         """The bucket that is being filled for each device stream."""
         self._receiver = staging.HostCopier()
-        self._queued: set[int] = set()
-        """The IDs of the backward passes that already have an end-of-pass callback."""
+        self._end = internals.BackwardEnd(self._ended, nested=True)
         self._buffer: Tensors | None = None
         self._views: dict[str, torch.Tensor] = {}
         self._streams = False
@@ -168,13 +174,16 @@ class GradientCollector:
             if gradient.is_cpu:
                 if self.open is not None and early:
                     self._put(self.open, [name])
-                self._seen[name], self._known[name] = _Seen(gradient, gradient._version), fingerprint(gradient)
+                self._seen[name], self._known[name] = (
+                    _Seen(gradient, internals.version(gradient)),
+                    fingerprint(gradient),
+                )
             else:
-                self._seen[name] = _Seen(gradient, gradient._version)
+                self._seen[name] = _Seen(gradient, internals.version(gradient))
                 self._collect(name, gradient, sends=self.open is not None and early)
 
     def _remember(self, gradients: Mapping[str, torch.Tensor]) -> None:
-        self._seen |= {name: _Seen(gradient, gradient._version) for name, gradient in gradients.items()}
+        self._seen |= {name: _Seen(gradient, internals.version(gradient)) for name, gradient in gradients.items()}
         self._known |= fingerprints(gradients)
 
     def _put(self, opened: Handover, names: Collection[str]) -> None:
@@ -193,7 +202,7 @@ class GradientCollector:
         bucket.size += gradient.nbytes
         if bucket.size >= staging.BUCKET_BYTES:
             self._flush([stream])
-        self._await_end()
+        self._end.watch()
 
     def _flush(self, streams: Iterable[Any]) -> None:
         """Fingerprint the buckets of these streams, and start copying the early gradients in them to the host."""
@@ -205,12 +214,6 @@ class GradientCollector:
             if self.open is not None and not self.irregular:
                 self._put(self.open, [name for name in gradients if bucket.names[name]])
             self._known |= fingerprints(gradients)
-
-    def _await_end(self) -> None:
-        backward = torch._C._current_graph_task_id()
-        if backward != -1 and backward not in self._queued:
-            self._queued.add(backward)
-            torch.autograd.Variable._execution_engine.queue_callback(self._ended)
 
     def _ended(self) -> None:
         with self._lock:
@@ -235,11 +238,8 @@ class GradientCollector:
         if self.irregular:
             self.withdraw(timeout)
         names, overflow = self._updated(), scaling is not None and scaling.overflow
-        if scaling is not None and scaling.scale is not None and not overflow:
-            inverse = scaling.scale.cpu().double().reciprocal().float().reshape(())  # MPS has no float64.
-            for parameter in self._parameters.values():
-                if parameter.grad is not None:
-                    parameter.grad.mul_(inverse)
+        if scaling is not None:
+            scaling.unscale(self._parameters.values())
         rows = self._tables.rows(self._settings.unused)
         if (opened := self.open) is not None:
             self._receiver.wait()
@@ -284,9 +284,7 @@ class GradientCollector:
         frozen = self._steps.preparer.frozen
         trained = {name: one for name, one in self._weights.items() if name not in frozen}
         missing = [name for name, parameter in trained.items() if parameter.grad is None]
-        if missing and self._settings.unused == "error":
-            named = listed(f"tensor {name!r}: expected a gradient, received none" for name in missing)
-            raise InvalidArgument(named, "use it in the loss, or pass unused='zeros' to give it a zero gradient")
+        self._settings.check_missing(missing)
         return trained.keys() - (missing if self._settings.unused == "skip" else ())
 
     def withdraw(self, timeout: float | None) -> None:
@@ -321,7 +319,6 @@ class GradientCollector:
         self.waiting = self.irregular = self.replaying = False
         self.open = None
         self._forget()
-        self._queued.clear()
         self._register()
 
     def check_unchanged(self, *, unscaled: bool) -> None:
@@ -340,7 +337,9 @@ class GradientCollector:
             gradient = self._parameters[name].grad
             if gradient is None:
                 self.irregular = True
-            elif gradient is not seen.gradient or gradient._version != seen.version or name not in self._known:
+            elif (
+                gradient is not seen.gradient or internals.version(gradient) != seen.version or name not in self._known
+            ):
                 counted.add(name)
             elif not unscaled:
                 kept[name] = gradient

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.gradients.collector import CHANGED
 from paramserver.worker.adapters.pytorch.process_group import local_part
 from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
@@ -26,25 +27,23 @@ class FinalGradients:
         """Register the gradient hooks. If `watch` is False, changes to the gradients are allowed."""
         self._parameters, self._watch = parameters, watch
         self.tracker: Tracker | SecondaryOptimizer | None = None
+        self.waiting = self.replaying = False
+        """These flags have the same meaning as in `GradientCollector`."""
         self._seen: dict[str, tuple[int, Fingerprint]] = {}
-        self._backward = -1
+        self._end = internals.BackwardEnd(self._remember, nested=True, last=True)
         self._hooks: dict[str, Any] = {}
         self.discard()
 
     def _hook(self, _: torch.Tensor) -> None:
         if self.tracker is not None:
             self.tracker.computing()
-        backward = torch._C._current_graph_task_id()
-        if self._watch and backward not in (-1, self._backward):
-            self._backward = backward
-            queue = torch.autograd.Variable._execution_engine.queue_callback
-            # Queue the callback from inside another callback, so that it runs after the callbacks of DDP and FSDP2.
-            queue(lambda: queue(self._remember))
+        if self._watch:
+            self._end.watch()
 
     def _remember(self) -> None:
         gradients = self._gradients(self._parameters)
         known = fingerprints({name: local_part(one).to_dense() for name, one in gradients.items()})
-        self._seen = {name: (one._version, known[name]) for name, one in gradients.items()}
+        self._seen = {name: (internals.version(one), known[name]) for name, one in gradients.items()}
 
     def _gradients(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
         return {name: gradient for name in names if (gradient := self._parameters[name].grad) is not None}
@@ -55,7 +54,7 @@ class FinalGradients:
         If `unscaled` is True, a GradScaler has changed the values, so only PyTorch's version counters are compared.
         """
         gradients = self._gradients(self._seen)
-        changed = [name for name, one in gradients.items() if one._version != self._seen[name][0]]
+        changed = [name for name, one in gradients.items() if internals.version(one) != self._seen[name][0]]
         if not (changed or unscaled):
             known = {name: seen[1] for name, seen in self._seen.items()}
             changed = differing(known, {name: local_part(one).to_dense() for name, one in gradients.items()})

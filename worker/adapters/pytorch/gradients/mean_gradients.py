@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.gradients.collector import GradientCollector, Scaling
 from paramserver.worker.adapters.pytorch.weights.fingerprint import differing
 from paramserver.worker.adapters.pytorch.weights.staging import Upload
@@ -44,6 +45,7 @@ class MeanGradients(GradientCollector):
         """Register the hooks. `prepare` runs before a step is sent. See `GradientCollector` for the other arguments."""
         self._before_hooks: dict[str, Any] = {}
         super().__init__(*given, **options)
+        self._outermost_end = internals.BackwardEnd(self._outermost_ended)
         self._prepare, self._timeout = prepare, timeout
         self._streams = self.may_stream = self._watch
         self._sealed = self._warned = False
@@ -86,25 +88,16 @@ class MeanGradients(GradientCollector):
             super()._put(opened, names)
         except NonFinite:
             self.irregular = True  # step() will raise the error, or skip the step if a GradScaler is in use.
-        self._await_end()
+        self._outermost_end.watch()
 
-    def _ended(self) -> None:
-        super()._ended()
-        outer = torch._C._current_autograd_node()
-        if outer is None:
-            with self._lock:
-                self._average()
-            return
+    def _collect(self, name: str, gradient: torch.Tensor, *, sends: bool) -> None:
+        super()._collect(name, gradient, sends=sends)
+        self._outermost_end.watch()
 
-        # This was a nested backward pass, which reentrant activation checkpointing runs inside a node of the script's
-        # pass. Wait until the outer pass resumes, and then watch for its end.
-        def resumed(_: Any) -> None:
-            hook.remove()
-            self._await_end()
-
-        following = next((node for node, _ in outer.next_functions if node is not None), None)
-        if following is not None:
-            hook = following.register_prehook(resumed)
+    def _outermost_ended(self) -> None:
+        with self._lock:
+            self._flush(self._buckets)
+            self._average()
 
     @torch.no_grad()
     def _average(self) -> None:

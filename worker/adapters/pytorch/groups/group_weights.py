@@ -19,6 +19,7 @@ import torch
 from paramserver.model.spec import TensorSpec
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.types import Flat
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.groups.exchange import ShareExchange
 from paramserver.worker.adapters.pytorch.module_tensors import ModuleTensors
 from paramserver.worker.adapters.pytorch.process_group import TorchGroup, local_part, reshard
@@ -38,8 +39,8 @@ def module_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> torch.nn.Module:
         *path, attribute = name.split(".")
         owner = root
         for part in path:
-            owner = owner._modules.setdefault(part, torch.nn.Module())
-        (owner._parameters if isinstance(tensor, torch.nn.Parameter) else owner._buffers)[attribute] = tensor
+            owner = internals.children(owner).setdefault(part, torch.nn.Module())
+        internals.put_tensor(owner, attribute, tensor)
     return root
 
 

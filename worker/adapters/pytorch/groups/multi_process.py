@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, cast
 
 import numpy as np
@@ -21,7 +21,6 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from paramserver.common.listing import listed
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.wire.records import Record
@@ -33,8 +32,9 @@ from paramserver.worker.adapters.pytorch.groups.group_model import GroupModel, G
 from paramserver.worker.adapters.pytorch.groups.group_weights import GroupWeights, module_of
 from paramserver.worker.adapters.pytorch.hyperparameters import to_torch
 from paramserver.worker.adapters.pytorch.module_tensors import ModuleTensors
+from paramserver.worker.adapters.pytorch.options import Options
 from paramserver.worker.adapters.pytorch.participant import Participant
-from paramserver.worker.adapters.pytorch.process_group import ProcessGroup, TorchGroup, group_of, is_sharded, local_part
+from paramserver.worker.adapters.pytorch.process_group import TorchGroup, group_of, is_sharded, local_part
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.weights import frozen, loading
 from paramserver.worker.api.client import Client
@@ -48,9 +48,10 @@ from paramserver.worker.shares import initial
 from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.initial import with_values
 from paramserver.worker.shares.steps import SharedSteps
-from paramserver.worker.types.spec import Asynchronous
 
 log = logging.getLogger("paramserver")
+
+_COMMON_OPTIONS = ("name", "rank", "ranks", "overlap", "unused", "timeout", "store_frozen")
 
 
 # The next four functions handle weights that the script loads after it creates the optimizer. They are the
@@ -108,49 +109,32 @@ class MultiProcess(Participant):
     """The implementation of `DistributedOptimizer` in one process of the group."""
 
     gradients: FinalGradients
+    _group: TorchGroup
+    _weights: GroupWeights
 
-    def __init__(
-        self,
-        owner: torch.optim.Optimizer,
-        optimizer: torch.optim.Optimizer | OptimizerSpec,
-        named_parameters: Any,
-        *,
-        process_group: ProcessGroup | None,
-        rank: Any,
-        ranks: int | None,
-        overlap: bool,
-        servers: Any,
-        **options: Any,
-    ) -> None:
-        """Open the model and set the module to its weights.
-
-        `owner` is the `DistributedOptimizer` that the script calls. That class documents the other arguments.
-        """
-        super().__init__()
-        if options.get("local_update"):
+    def __init__(self, owner: torch.optim.Optimizer, optimizer: Any, named_parameters: Any, options: Options) -> None:
+        """Open the model. `owner` is the `DistributedOptimizer` that the script calls."""
+        if options.model["local_update"]:
             cause = "local_update=True is not supported with DDP, FSDP2 or a process group"
             raise InvalidArgument(cause, "leave it out; a group sends its gradient only after the backward pass")
         module = named_parameters if isinstance(named_parameters, torch.nn.Module) else _from_pairs(named_parameters)
         tensors = ModuleTensors(module, "training with DDP, FSDP2 or a process group")
         if isinstance(optimizer, OptimizerSpec):
             optimizer = to_torch(optimizer, list(tensors.parameters.values()))
-        self.settings = OptimizerSettings(owner, optimizer, options.get("unused"))
+        settings = OptimizerSettings(owner, optimizer, options.unused)
         self._wrappers = [one for one in module.modules() if isinstance(one, DistributedDataParallel)]
-        self._group = group = group_of(tensors.parameters, self._wrappers, process_group)
+        group = group_of(tensors.parameters, self._wrappers, options.process_group)
+        super().__init__(settings, options, group)
         self._averages = not self._wrappers and not any(map(is_sharded, tensors.parameters.values()))
         """Whether this class must average the gradients within the group, because neither DDP nor FSDP2 does."""
-        self._timeout = options.get("timeout")
         shapes = {f"tensor {name!r}": (tuple(tensors[name].shape), tensors[name].dtype) for name in tensors}
-        settings = {**options, "rank": rank, "ranks": ranks, "overlap": overlap, "optimizer": type(optimizer), **shapes}
-        group.agree("DistributedOptimizer", settings, self._timeout)
-        rank, ranks = _rank_of(group, rank, ranks)
+        common = {key: getattr(options, key) for key in _COMMON_OPTIONS} | {"optimizer": type(optimizer)}
+        group.agree("DistributedOptimizer", {**options.model, **common, **shapes}, self._timeout)
+        rank, ranks = _rank_of(group, options.rank, options.ranks)
         self._weights = GroupWeights(tensors, group, optimizer.param_groups)
-        self._options = options
-        self._asynchronous = isinstance(options.get("mode"), Asynchronous)
-        self._in_flight = self._replaying = self._restored = self._warned = False
         with contextlib.ExitStack() as undo:
             initial = self._weights_digest()
-            self._real = self._open(undo, servers, rank=rank, ranks=ranks, **options)
+            self._real = self._open(undo, rank=rank, ranks=ranks, timeout=self._timeout, **options.model)
             self._divide()
             undo.callback(lambda: self._steps.close())
             self._steps.pull(self._timeout)
@@ -162,22 +146,15 @@ class MultiProcess(Participant):
             group.decide(lambda: self._identify(initial, current))
             # Changes to the gradients after backward() are allowed in two cases. With only one group, `.grad` already
             # holds the global mean. In asynchronous training, the gradients of different groups are not averaged.
-            watch = overlap and self._shared.ranks > 1 and not self._asynchronous
+            watch = options.overlap and self._shared.ranks > 1 and not self.options.asynchronous
             self.gradients = FinalGradients(self._weights.parameters, watch=watch)
             undo.callback(self.gradients.close)
             self._closing = undo.pop_all()
 
-    def _open(
-        self,
-        undo: contextlib.ExitStack,
-        servers: Any,
-        name: str,
-        store_frozen: bool,
-        unused: str | None,
-        **options: Any,
-    ) -> Model | None:
+    def _open(self, undo: contextlib.ExitStack, **options: Any) -> Model | None:
         """Connect to the servers and open the model. Return the model in the first process, and None in the others."""
         group, weights, timeout = self._group, self._weights, self._timeout
+        servers, name, store_frozen = self.options.servers, self.options.name, self.options.store_frozen
         clients, models = list[Client](), list[Model]()
         if "tables" in options or options.pop("initial_rows", None):
             raise InvalidArgument("a process group cannot train embedding tables", "make each process a rank")
@@ -212,14 +189,11 @@ class MultiProcess(Participant):
         client, facts = self._connections.client, run_facts.hyperparameters(self.settings.optimizer.param_groups)
         self._run = RunIdentity(client, self._shared.real, facts, initial, lambda: current, self._timeout)
 
-    def check_run(self, check: Callable[[RunIdentity], None]) -> None:
-        self._group.decide(lambda: check(self._run))
-
     def _divide(self) -> None:
         """Give each process its share of the model that the first process has opened."""
-        norms = Norms(self._options.get("clip_norm"), self._options.get("reject_norm"))
+        norms = Norms(self.options.model.get("clip_norm"), self.options.model.get("reject_norm"))
         self._steps = SharedSteps(self._connections, self._real, norms)
-        self._weights.attach(self._steps, self._options)
+        self._weights.attach(self._steps, self.options.model)
 
     # --- a step
 
@@ -227,20 +201,15 @@ class MultiProcess(Participant):
     def processes(self) -> int:
         return self._shared.ranks * self._group.size
 
-    @property
-    def waiting(self) -> bool:
-        return self._in_flight
-
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
-        if not self._in_flight:
+        if not self.gradients.waiting:
             self._submit(scaling)
-            self._in_flight = True
+            self.gradients.waiting = True
         self._weights.copy_in(self._steps.wait(timeout))
-        self._shared.run(self._warn_if_identical)
+        self._shared.run(lambda: None)
         self.gradients.discard()
-        self._in_flight, self._replaying, self.started = False, False, True
-        if self._group.leads:
-            self._run.stepped()
+        self.gradients.waiting = self.gradients.replaying = False
+        self._stepped(identical=self._real is not None and steps_of(self._real).identical)
         return True
 
     def _submit(self, scaling: Scaling | None) -> None:
@@ -256,12 +225,8 @@ class MultiProcess(Participant):
 
         overflows, groups, present = zip(*self._group.collect(own), strict=True)
         _check_equal(groups, present)
-        buffers = self._check_weights(may_restore=False)
-        if not self.started:
-            self._group.decide(self._check_resumed)
-        if self.tracker is not None:
-            self.tracker.before_step()
-        skip = any(overflows) or self._replaying
+        buffers = self._before_step()
+        skip = any(overflows) or self.gradients.replaying
         names = self._updated(set(present[0]))
         if self._averages and self._group.size > 1:
             for parameter in parameters.values():
@@ -269,27 +234,15 @@ class MultiProcess(Participant):
         factor = None if scaling is None or scaling.scale is None else 1 / float(scaling.scale)
         names = [] if skip else names
         codecs = self._weights.copy_out(names, buffers, factor)
-        hyperparameters = self.settings.for_step(replaying=self._replaying)
+        hyperparameters = self.settings.for_step(replaying=self.gradients.replaying)
         self._steps.push(names, buffers, hyperparameters, skip=skip, codecs=codecs, resting=self._weights.resting)
 
     def _updated(self, present: set[str]) -> list[str]:
         """Return the parameters that the step updates. Raises InvalidArgument if a required gradient is missing."""
-        unused, never = self.settings.unused, self._options.get("frozen", ())
+        unused, never = self.settings.unused, self.options.model.get("frozen", ())
         trained = [name for name in self._steps.share.places if name in self._weights.parameters and name not in never]
-        if unused == "error" and (missing := [name for name in trained if name not in present]):
-            named = listed(f"tensor {name!r}: expected a gradient, received none" for name in missing)
-            raise InvalidArgument(named, "use it in the loss, or pass unused='zeros' to give it a zero gradient")
+        self.settings.check_missing([name for name in trained if name not in present])
         return [name for name in trained if name in present or unused != "skip"]
-
-    def _warn_if_identical(self) -> None:
-        if steps_of(model := self._shared.real).identical and not self._warned:
-            self._warned = True
-            log.warning(
-                "all ranks of model %r sent identical gradients in step %d, so they probably use the same batches; "
-                "give each group its own data",
-                model.name,
-                model.step - 1,
-            )
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -309,7 +262,7 @@ class MultiProcess(Participant):
         step = self._steps.step - 1
         try:
             # In asynchronous training the blocks have no common earlier version, so keep the newest weights.
-            if not self._asynchronous:
+            if not self.options.asynchronous:
                 self._steps.pull(self._timeout, step)
         except Gone:
             if self._group.leads:
@@ -317,72 +270,29 @@ class MultiProcess(Participant):
             self._steps.pull(self._timeout)
         self._weights.copy_in()
         self._steps.repeat_last_step()
-        self._replaying = True
+        self.gradients.replaying = True
         self._shared.run(lambda: None)
-
-    def accept_checkpoint(self, step: int) -> None:
-        current = self._shared.step
-
-        def check() -> None:
-            if step not in (current, current + self._replaying):
-                raise FailedPrecondition(
-                    f"the checkpoint of step {step} is {'older' if step < current else 'newer'} than model "
-                    f"{self._shared.name!r}, which is at step {current} on the servers",
-                    "resume from the servers with track(), or restore them from a file with `paramserver model load`",
-                )
-
-        self._group.decide(check)
-        self._restored = True
-
-    def _check_resumed(self) -> None:
-        """Raise an error or log a warning if the script resumes a run without having restored its own state."""
-        if self.tracker is None and self._opened_at and not self._restored:
-            resumes = f"model {self._shared.name!r} resumes at step {self._shared.step} without track()"
-            hint = "call optimizer.track(scheduler=scheduler, ...) before the loop"
-            if "initial_lr" in self.settings.param_groups[0]:
-                raise FailedPrecondition(f"{resumes}, so its learning rate schedule would start again", hint)
-            log.warning("%s: the script must restore its schedule, data and random state itself; or %s", resumes, hint)
 
     # --- weights that were changed outside a step
 
-    def take_loaded_weights(self) -> None:
-        self._check_weights(may_restore=True)
+    def _make_initial(self, parameters: list[str]) -> None:
+        loader = replace_model(self._connections, self._steps, self._weights, self._timeout)
+        self._steps.close()
+        self._divide()
+        check_same(self._steps, self._weights, loader, self._timeout)
+        self._weights.accept(parameters)
+        self._weights.resting = []
 
-    def _check_weights(self, *, may_restore: bool) -> list[str]:
-        """Handle tensors that the script changed outside `step()`, and return the names of the changed buffers.
+    def _were_loaded_before(self, parameters: list[str]) -> bool:
+        return were_loaded_before(self._steps, self._weights, parameters, self._timeout)
 
-        If the model has made no step yet, the changed parameters become its initial weights. A restarted script may
-        load those same initial weights again later. If it does and `may_restore` is True, the module is reset to the
-        servers' current weights.
-
-        Raises:
-            FailedPrecondition: A parameter was changed in any other way, and the step would overwrite the change.
-        """
-        weights, timeout = self._weights, self._timeout
-        parameters, buffers = weights.changed()
-        if not parameters:
-            return buffers
-        # Before the first step, the changed parameters are installed by replacing the model on the servers. Never do
-        # that to an asynchronous model, because other ranks may already have made steps that would be lost.
-        if not (self.started or self._opened_at or self._asynchronous):
-            loader = replace_model(self._connections, self._steps, weights, timeout)
-            self._steps.close()
-            self._divide()
-            check_same(self._steps, weights, loader, timeout)
-            weights.accept(parameters)
-            weights.resting = []
-            if self.tracker is not None:
-                self.tracker.store_again()
-            return buffers
-        if may_restore and were_loaded_before(self._steps, weights, parameters, timeout):
-            weights.copy_in()
-            return []
-        raise loading.changed_error(parameters, self._shared.step)
+    def _reset_weights(self) -> None:
+        self._weights.copy_in()
 
     def broadcast_parameters(self) -> None:
-        if self._in_flight:
+        if self.gradients.waiting:
             raise FailedPrecondition(f"step {self._shared.step} is in flight", "call step() to finish it first")
-        if not self._replaying:
+        if not self.gradients.replaying:
             self._steps.pull(self._timeout)
         self._weights.copy_in()
         self._shared.run(lambda: None)

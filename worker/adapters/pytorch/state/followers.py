@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 import torch
 
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.state.optimizer_state import OptimizerState
 from paramserver.worker.api.model import Model
 from paramserver.worker.errors import FailedPrecondition
@@ -123,7 +124,7 @@ class SecondaryOptimizer:
 
     def capture(self) -> dict[str, Any]:
         gradient = self._gradient()
-        unchanged = gradient is None or self._spent == (id(gradient), gradient._version)
+        unchanged = gradient is None or self._spent == (id(gradient), internals.version(gradient))
         self._carried = None if unchanged else weakref.ref(gradient)
         return {"model": self.model.name, "step": self.model.step, **self.state.capture(buffers=True)}
 
@@ -140,7 +141,7 @@ class SecondaryOptimizer:
 
     def zeroed(self) -> None:
         gradient = self._gradient()
-        self._carried, self._spent = None, None if gradient is None else (id(gradient), gradient._version)
+        self._carried, self._spent = None, None if gradient is None else (id(gradient), internals.version(gradient))
 
     def before_step(self) -> None:
         gradient = self._gradient()

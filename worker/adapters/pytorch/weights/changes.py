@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import torch
 
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.process_group import local_part
 from paramserver.worker.adapters.pytorch.weights.fingerprint import Fingerprint, differing, fingerprints, was_moved
 
@@ -124,7 +125,7 @@ class ChangeDetector:
 
 
 def _identity(tensor: torch.Tensor) -> tuple[object, ...]:
-    local, version = local_part(tensor), 0 if tensor.is_inference() else tensor._version
+    local, version = local_part(tensor), 0 if tensor.is_inference() else internals.version(tensor)
     return version, local.data_ptr(), local.dtype, local.shape, local.stride()
 
 

@@ -22,6 +22,7 @@ import torch
 
 from paramserver.common.listing import listed
 from paramserver.model.spec import TensorSpec
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.process_group import is_sharded
 from paramserver.worker.adapters.pytorch.weights.changes import ChangeDetector
 from paramserver.worker.adapters.pytorch.weights.frozen import not_stored_error
@@ -92,14 +93,12 @@ class ModuleWeights:
         """Return the tensors of the module's state dict. A tied tensor appears only under its first name."""
         first: dict[int, str] = {}
         for prefix, owner in module.named_modules(remove_duplicate=False):
-            for attribute, tensor in (*owner._parameters.items(), *owner._buffers.items()):
-                if tensor is None or attribute in owner._non_persistent_buffers_set:
-                    continue
+            for attribute, tensor, is_parameter in internals.own_tensors(owner):
                 name = ".".join(part for part in (*prefix.split("."), attribute) if part not in ("", "_orig_mod"))
                 if torch.nn.parameter.is_lazy(tensor):
                     raise InvalidArgument(f"tensor {name!r} is not initialized", "run one forward pass first")
                 check_plain(name, tensor)
-                if tensor.numel() or attribute in owner._parameters:
+                if tensor.numel() or is_parameter:
                     self._places[name] = owner, attribute
                     self._aliases.setdefault(first.setdefault(id(tensor), name), []).append(name)
         return {name: getattr(*self._places[name]) for name in self._aliases}
@@ -192,7 +191,7 @@ class ModuleWeights:
     def _copy(self, parameters: Sequence[str], buffers: Sequence[str]) -> None:
         upload, views = Upload(), self._copied
         if on_cpu := [name for name in parameters if self.parameters[name].is_cpu]:
-            torch._foreach_copy_([self.parameters[name] for name in on_cpu], [views[name] for name in on_cpu])
+            internals.copy_each([self.parameters[name] for name in on_cpu], [views[name] for name in on_cpu])
         for name in parameters:
             if not self.parameters[name].is_cpu:
                 upload.add(self.parameters[name], views[name])

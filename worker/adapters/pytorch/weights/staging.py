@@ -18,6 +18,8 @@ from typing import Any
 
 import torch
 
+from paramserver.worker.adapters.pytorch import internals
+
 BUCKET_BYTES = 8 << 20
 """The maximum size of a bucket. A larger tensor gets a bucket to itself."""
 
@@ -191,7 +193,7 @@ class Upload:
                 flat = host.to(device, non_blocking=True)
             consumer.wait_stream(stream)
             flat.record_stream(consumer)
-        torch._foreach_copy_(bucket.targets, _views(flat, [target.shape for target in bucket.targets]))
+        internals.copy_each(bucket.targets, _views(flat, [target.shape for target in bucket.targets]))
 
 
 def to_device(values: torch.Tensor, device: torch.device, dtype: torch.dtype | None = None) -> torch.Tensor:

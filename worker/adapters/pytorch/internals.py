@@ -1,0 +1,111 @@
+"""Wraps the private PyTorch names that the optimizer and the backend use.
+
+A new PyTorch release may change any of them. `test_torch_internals.py` checks what each function relies on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import torch
+
+OPTIMIZER_FLAGS = ("_opt_called", "_warned_capturable_if_run_uncaptured")
+"""The attributes that PyTorch adds to an optimizer after its construction."""
+
+
+class BackwardEnd:
+    """Calls a function at the end of the script's outermost backward pass."""
+
+    def __init__(self, ended: Callable[[], None], *, nested: bool = False, last: bool = False) -> None:
+        """With `nested`, inner passes call `ended` too. With `last`, it runs after the callbacks of DDP and FSDP2."""
+        self._callback, self._nested, self._last = ended, nested, last
+        self._queued: set[int] = set()
+        """The IDs of the backward passes that already have an end-of-pass callback."""
+
+    def watch(self) -> None:
+        """Arrange for the callback to run when the current backward pass ends. Hooks may call this repeatedly."""
+        backward = torch._C._current_graph_task_id()
+        if backward != -1 and backward not in self._queued:
+            self._queued.add(backward)
+            queue, ended = torch.autograd.Variable._execution_engine.queue_callback, partial(self._ended, backward)
+            queue(partial(queue, ended) if self._last else ended)
+
+    def _ended(self, backward: int) -> None:
+        self._queued.discard(backward)
+        outer = torch._C._current_autograd_node()
+        if outer is None or self._nested:
+            self._callback()
+            return
+
+        # This was a nested backward pass, which reentrant activation checkpointing runs inside a node of the script's
+        # pass. Wait until the outer pass resumes, and then watch for its end.
+        def resumed(_: Any) -> None:
+            hook.remove()
+            self.watch()
+
+        following = next((node for node, _ in outer.next_functions if node is not None), None)
+        if following is not None:
+            hook = following.register_prehook(resumed)
+
+
+def version(tensor: torch.Tensor) -> int:
+    """Return the counter that every in-place operation increases, except one on `tensor.data`."""
+    return tensor._version
+
+
+def copy_each(targets: list[Any], values: list[Any]) -> None:
+    torch._foreach_copy_(targets, values)
+
+
+def local_shard(tensor: Any) -> torch.Tensor:
+    return tensor._local_tensor
+
+
+def own_tensors(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor, bool]]:
+    """Yield (attribute, tensor, is a parameter) for the state dict's tensors that belong directly to `module`."""
+    for attribute, tensor in (*module._parameters.items(), *module._buffers.items()):
+        if tensor is not None and attribute not in module._non_persistent_buffers_set:
+            yield attribute, tensor, attribute in module._parameters
+
+
+def children(module: torch.nn.Module) -> dict[str, Any]:
+    """Return the module's own dictionary of submodules. Unlike `named_children()`, it includes duplicates."""
+    return module._modules
+
+
+def put_tensor(module: torch.nn.Module, attribute: str, tensor: torch.Tensor) -> None:
+    """Register a tensor without validating its name."""
+    (module._parameters if isinstance(tensor, torch.nn.Parameter) else module._buffers)[attribute] = tensor
+
+
+def mark_stepped(optimizer: Any) -> None:
+    """Keep a scheduler from warning that `step()` was never called."""
+    optimizer._opt_called = True
+
+
+def has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched")
+
+
+def step_hooks(optimizer: torch.optim.Optimizer) -> int:
+    return len(optimizer._optimizer_step_pre_hooks) + len(optimizer._optimizer_step_post_hooks)
+
+
+def report_overflow(scaler: Any, optimizer: torch.optim.Optimizer) -> None:
+    """Make the GradScaler's next `update()` lower the scale."""
+    for found in scaler._found_inf_per_device(optimizer).values():
+        found.fill_(1.0)
+
+
+def store_of(group: Any) -> Any:
+    return torch.distributed.distributed_c10d._get_process_group_store(group)
+
+
+def device_types(group: Any) -> set[str]:
+    return {device.type for device in group._device_types}
+
+
+def work_of(future: Any) -> Any:
+    return torch._C._distributed_c10d._create_work_from_future(future)
