@@ -54,10 +54,14 @@ class ParameterServerError(Exception):
         cause: One line that describes what failed.
         hint: One line that describes what to do. It may be empty.
         retryable: Whether you may repeat the same call unchanged.
+        reason: If a server rejected the call, the name of its reason, such as "CONFLICT". Otherwise it is empty.
+        field: The field or setting that the server rejected. It may be empty.
     """
 
     code = "UNKNOWN"
     retryable = False
+    reason = ""
+    field = ""
 
     def __init__(self, cause: str, hint: str = "") -> None:
         cause, hint = shortened(cause, CHARACTERS_MAX), shortened(hint, CHARACTERS_MAX)

@@ -14,7 +14,6 @@ Invariants of a restore:
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -41,6 +40,7 @@ from paramserver.admin.backup_folder import (
 from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin, ClusterView
 from paramserver.common.checksum import block_digest
+from paramserver.common.conditions import Condition
 from paramserver.common.listing import listed
 from paramserver.model import clocks
 from paramserver.model.grouped_update import first_scalars
@@ -68,8 +68,6 @@ T = TypeVar("T")
 LEADER_S = 30.0
 """How long a group may have no leader before the command fails. An election takes less, even on busy machines."""
 POLL_S = 0.25
-IN_THE_WAY = re.compile("(is|are) being (saved|loaded)")
-"""Matches the metadata group's error for a model that another client is saving or loading. A retry can succeed."""
 CUTS_MAX = 5
 """How many cuts are tried. A cut becomes unusable if a model is deleted or loaded while it is read."""
 PATIENCE_S, RETRY_S = 60.0, 1.0
@@ -146,7 +144,7 @@ def _patiently(name: str, work: Callable[[], T], report: BackupProgress) -> T:
             return work()
         except (FailedPrecondition, NotFound) as busy:
             if time.monotonic() > until or not (
-                isinstance(busy, RankTaken | NotFound) or IN_THE_WAY.search(busy.cause)
+                isinstance(busy, RankTaken | NotFound) or Condition.BUSY.matches(busy.cause)
             ):
                 raise
             if not told:

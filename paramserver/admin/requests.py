@@ -19,6 +19,7 @@ import grpc
 
 from paramserver.admin.backup_folder import StoredRound, StoredToken
 from paramserver.admin.status import ROLES, cause_of, cluster_of, open_channel, refusal_of
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.net.identity import ClusterIdentity
@@ -224,7 +225,7 @@ class Admin:
         try:
             return self._reshape(pb.ReshapeRequest(rebalance=wanted), dry_run)
         except RequestRejected as refused:
-            if refused.code != "INVALID_ARGUMENT" or not refused.cause.startswith("kind"):
+            if refused.code != "INVALID_ARGUMENT" or not Condition.NO_REBALANCE.matches(refused.cause):
                 raise
             raise RequestRejected(
                 "the leader of the metadata group (group 0) is an older version, which cannot rebalance",

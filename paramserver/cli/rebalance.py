@@ -18,6 +18,7 @@ from paramserver.cli.changes import DRY_RUN, JSON, SERVERS, TIMEOUT, Verb, node_
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 from paramserver.cli.text import escape
+from paramserver.common.conditions import Condition
 
 if TYPE_CHECKING:
     from paramserver.admin.requests import Admin, PlannedChange, RebalanceRound
@@ -83,7 +84,7 @@ def _run(admin: Admin, wanted: Any, deadline: float, stream: TextIO) -> tuple[Pl
             if left := len(view.moves) + last.moves_left:
                 once(f"moves left: {left}", said, stream)
         except RequestRejected as refused:
-            silent = refused.reason == "QUORUM" and "respond" in refused.cause
+            silent = refused.reason == "QUORUM" and Condition.NODE_SILENT.matches(refused.cause)
             if not silent or time.monotonic() > min(deadline, responded + SILENT_S):
                 raise
             once(f"waiting: {refused.cause}", said, stream)

@@ -185,7 +185,7 @@ class Loader:
             try:
                 await self._sender.send(self._network, self._routes, unfinished.weights, layout)
             except InvalidArgument as error:
-                if not error.cause.startswith("part"):
+                if error.field != "part":
                     raise
                 raise FailedPrecondition(
                     "the checkpoint contains an unfinished step, which servers of this version cannot load",

@@ -14,6 +14,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from paramserver.common.conditions import Condition
 from paramserver.model.companions import store_of
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode
@@ -53,7 +54,7 @@ async def read_with_shared_state(
         try:
             pin = await catalogue.pin(model, wanted)
         except FailedPrecondition as error:
-            if wanted is None or step is not None or "is being saved" in error.cause:
+            if wanted is None or step is not None or Condition.PINNED.matches(error.cause):
                 raise
             wanted = None
             continue

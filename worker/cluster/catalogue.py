@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec
@@ -430,7 +431,7 @@ class Catalogue:
             except FailedPrecondition as error:
                 # A model can have only one pin at a time. If the model has tables, subscribers pin it briefly and often
                 # to copy them. Wait for the current pin to be released instead of failing.
-                if not model.spec.tables or "is being saved" not in error.cause:
+                if not model.spec.tables or not Condition.PINNED.matches(error.cause):
                     raise
             await asyncio.sleep(PIN_RETRY_S)
 

@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import Any
 
 from paramserver.common.checksum import digest
+from paramserver.common.conditions import Condition
 from paramserver.common.listing import listed
 from paramserver.model.runs import FROZEN_PREFIX
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
@@ -132,7 +133,7 @@ def open_model(
         try:
             return client.model(name, tensors, optimizer=outer, param_groups=(outer,), initial=initial, **options)
         except (FailedPrecondition, InvalidArgument) as error:
-            if initial is None or "older version" not in str(error):
+            if initial is None or not Condition.OLDER_SERVER.matches(error.cause):
                 raise
             log.warning("%s cannot store buffers, tied names or the digest of frozen parameters: %s", name, error.cause)
         tensors = [TensorSpec(tensor.name, tensor.shape) for tensor in tensors if not tensor.buffer]

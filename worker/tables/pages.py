@@ -15,6 +15,7 @@ from functools import cached_property
 from typing import Any, cast
 
 from paramserver.common.checksum import crc32c
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.net.lanes import VERSION as LANE
 from paramserver.numerics.tables.batches import RowGradients
@@ -83,7 +84,7 @@ class PageReader(Puller):
                 frame = await self._ask(part, page=wanted, lane=LANE, **which)
                 break
             except Gone as gone:
-                if attempt == GONE_RETRIES or "not since" in gone.cause:
+                if attempt == GONE_RETRIES or Condition.CHANGES_GONE.matches(gone.cause):
                     raise
             await asyncio.sleep(GONE_RETRY_S)
         if frame.version != version and not pin:

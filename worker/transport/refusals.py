@@ -43,6 +43,12 @@ def transient(refusal: Refusal) -> bool:
 
 def to_error(refusal: Refusal) -> errors.ParameterServerError:
     """Return the exception from `paramserver.worker.errors` that corresponds to the refusal."""
+    error = _exception(refusal)
+    error.reason, error.field = refusal.reason.name, refusal.field
+    return error
+
+
+def _exception(refusal: Refusal) -> errors.ParameterServerError:
     match refusal.reason:
         case Reason.RANK_TAKEN:
             ends = f", lease ends in {refusal.lease_ends_ms / 1000:.1f} s" if refusal.lease_ends_ms else ""

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from paramserver.common.conditions import Condition
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.course import Course
@@ -107,7 +108,7 @@ class RecipeWorker(SimulatedWorker):
             try:
                 await self._step(engine, tensors, step)
             except ParameterServerError as error:
-                if "the ranks disagree" not in str(error) or not self._script.disputed & {step, step + 1}:
+                if not Condition.RANKS_DISAGREE.matches(str(error)) or not self._script.disputed & {step, step + 1}:
                     raise
                 self._counts["plans rejected"] += 1
                 self._system.cluster.scheduler.after(0, self._restart)

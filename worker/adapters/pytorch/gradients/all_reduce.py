@@ -267,7 +267,7 @@ class AllReduce:
             explained.why = error.why
             raise explained from None
         except FailedPrecondition as error:
-            if "the ranks disagree on the tracked objects" not in error.cause:
+            if error.field != "the tracked objects":
                 raise
             raise FailedPrecondition(f"the ranks are at different steps ({error.cause})", ALL_RANKS) from None
         self._deliver()

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -20,8 +19,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.common.conditions import Condition
 from paramserver.model.companions import Companion, store_of
-from paramserver.numerics.optimizers import Replace
 from paramserver.wire.records import STATE_BYTES_MAX
 from paramserver.worker.adapters.pytorch.connection import once_free
 from paramserver.worker.adapters.pytorch.state.snapshot import Snapshot, difference, restored
@@ -53,7 +52,7 @@ def needing_new_servers(feature: str) -> Iterator[None]:
     try:
         yield
     except (InvalidArgument, FailedPrecondition) as error:
-        if not re.search(f"(needs|received) {Replace.kind}", error.cause):
+        if not Condition.NO_REPLACE.matches(error.cause):
             raise
         cause = f"{feature} needs servers of this release ({error.cause})"
         raise FailedPrecondition(cause, "upgrade all servers") from None
@@ -229,7 +228,7 @@ class SharedState:
         try:
             yield
         except FailedPrecondition as error:
-            if "the ranks disagree" not in error.cause:
+            if not Condition.RANKS_DISAGREE.matches(error.cause):
                 raise
             raise self._diverged(self._compare(EXPLAIN_S) or "the ranks have different digests") from None
 

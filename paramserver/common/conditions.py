@@ -1,0 +1,24 @@
+"""Recognizes the server errors that differ from other errors only in their message.
+
+Prefer an error's `reason` and `field`. Released servers set no distinctive field for the conditions below, and released
+clients match the same phrases, so the phrases are part of the protocol. `test_conditions.py` freezes them.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+
+
+class Condition(enum.Enum):
+    PINNED = "is being saved"
+    BUSY = "(is|are) being (saved|loaded)"
+    CHANGES_GONE = "not since"
+    RANKS_DISAGREE = "the ranks disagree"
+    OLDER_SERVER = "older version"
+    NO_REPLACE = "(needs|received) replace"
+    NO_REBALANCE = "^kind"
+    NODE_SILENT = "respond"
+
+    def matches(self, cause: str) -> bool:
+        return re.search(self.value, cause) is not None

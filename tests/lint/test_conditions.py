@@ -1,0 +1,40 @@
+"""Clients recognize some server errors by a phrase, so rewording one would silently disable a retry."""
+
+import ast
+from pathlib import Path
+
+import pytest
+
+from paramserver.common.conditions import Condition
+from paramserver.common.errors import invalid
+from paramserver.worker.transport.refusals import to_error
+
+PACKAGE = Path(__file__).parents[2] / "paramserver"
+
+
+@pytest.fixture(scope="module")
+def messages():
+    files = [*PACKAGE.glob("server/**/*.py"), *PACKAGE.glob("model/*.py")]
+    nodes = (node for file in files for node in ast.walk(ast.parse(file.read_text())))
+    return [ast.unparse(node) for node in nodes if isinstance(node, ast.JoinedStr)]
+
+
+@pytest.mark.parametrize(
+    ("condition", "phrase", "places"),
+    [
+        (Condition.PINNED, "is being saved by another client", 3),
+        (Condition.BUSY, "models are being saved", 1),
+        (Condition.BUSY, "is being loaded", 1),
+        (Condition.CHANGES_GONE, "not since step", 1),
+        (Condition.RANKS_DISAGREE, "the ranks disagree on", 1),
+        (Condition.OLDER_SERVER, "may lack: it runs an older version", 2),
+        (Condition.NODE_SILENT, "not respond, so the replicas cannot be placed", 1),
+    ],
+)
+def test_the_servers_keep_the_phrases_that_clients_match(messages, condition, phrase, places):
+    assert sum(phrase in one and condition.matches(one) for one in messages) >= places
+
+
+def test_an_exception_carries_the_reason_and_the_field():
+    error = to_error(invalid("part", "0", 9))
+    assert (error.reason, error.field) == ("INVALID", "part")
