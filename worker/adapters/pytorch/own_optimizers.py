@@ -237,7 +237,8 @@ def _is_opaque(key: str, value: Any) -> bool:
 
 def _names_in(optimizer: torch.optim.Optimizer, names: Mapping[int, str]) -> dict[Any, str]:
     """Return a map from each parameter's index in the optimizer's state dict to its name."""
-    return dict(enumerate(names[id(one)] for group in optimizer.param_groups for one in group["params"]))
+    parameters = (one for group in optimizer.param_groups for one in group["params"])
+    return {index: names[id(one)] for index, one in enumerate(parameters) if id(one) in names}
 
 
 def _own_vars(optimizer: torch.optim.Optimizer) -> list[tuple[str, Any]]:

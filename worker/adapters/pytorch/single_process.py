@@ -48,13 +48,15 @@ class SingleProcess(Participant):
         with contextlib.ExitStack() as undo:
             self._tables = ModuleTables(source, settings.optimizer, settings.hyperparameters)
             placeholders = list(self._tables.parameters.values())
-            self._weights = ModuleWeights(
-                source, settings.optimizer.param_groups if settings.grouped else None, placeholders
-            )
+            groups = settings.optimizer.param_groups if settings.grouped else None
+            self._weights = ModuleWeights(source, groups, placeholders)
             undo.callback(self._weights.close)
             connection = OptimizerClient(options.servers, timeout, settings.TIMEOUT_S)
             undo.callback(connection.close)
             self.client = connection.client
+            if self._weights.renamed and frozen.has_any(self.client, options.name, self._weights.renamed, timeout):
+                self._weights = ModuleWeights(source, groups, placeholders, old_names=True)
+                undo.callback(self._weights.close)
             if settings.grouped:
                 names = self._weights.frozen()
                 self._weights.keep_local(
@@ -69,7 +71,7 @@ class SingleProcess(Participant):
             self.transfer = WeightTransfer(self.model, self._weights, stored, timeout)
             self._opened_at = self.model.step
             current = initial == run_facts.weights_digest(self._weights.parameters.values())
-            facts = run_facts.hyperparameters(settings.optimizer.param_groups if settings.grouped else ())
+            facts = run_facts.hyperparameters(groups or ())
             self._run = RunIdentity(self.client, self.model, facts, initial, lambda: current, timeout)
             self.gradients = self._new_gradients(undo)
             self._closing = undo.pop_all()

@@ -30,6 +30,18 @@ def local_names(client: Client, model: str, frozen: Sequence[str], store: bool, 
     return [] if store else list(frozen)
 
 
+def has_any(client: Client, model: str, tensors: Mapping[str, torch.Tensor], timeout: float | None) -> bool:
+    """Return whether an existing model has one of these tensors under this name, either stored or as a mark."""
+    try:
+        spec = client.describe(model, timeout=timeout).spec
+    except NotFound:
+        return False
+    if any(name in tensors for one in spec.tensors for name in names_of(one)):
+        return True
+    marks = _marks_in(spec)
+    return bool(marks) and any(mark(*one) in marks for one in tensors.items())
+
+
 def mark(name: str, tensor: torch.Tensor) -> str:
     """Return the mark that identifies this frozen parameter and its values."""
     raw = bytes_of(tensor.detach().cpu()).numpy()

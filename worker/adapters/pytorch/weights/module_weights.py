@@ -29,6 +29,7 @@ from paramserver.worker.adapters.pytorch.weights.frozen import not_stored_error
 from paramserver.worker.adapters.pytorch.weights.staging import Upload, to_host
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.publish.names import WRAPPERS
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The supported parameter types. The servers store float32, and half-precision parameters are rounded copies."""
@@ -41,7 +42,12 @@ class ModuleWeights:
     """The parameters and buffers of a module in a single process."""
 
     def __init__(
-        self, source: Any, groups: Sequence[Mapping[str, Any]] | None = None, tables: Sequence[torch.Tensor] = ()
+        self,
+        source: Any,
+        groups: Sequence[Mapping[str, Any]] | None = None,
+        tables: Sequence[torch.Tensor] = (),
+        *,
+        old_names: bool = False,
     ) -> None:
         """Collect the tensors.
 
@@ -49,6 +55,7 @@ class ModuleWeights:
             source: A module, or (name, parameter) pairs.
             groups: The optimizer's parameter groups. None trains all parameters as one group.
             tables: The placeholder parameters of embedding tables, which are left out.
+            old_names: Whether to keep activation checkpointing's wrapper in the names, as releases before 0.5.0 did.
 
         Raises:
             InvalidArgument: A tensor is not supported, or a parameter of the optimizer is not in the module.
@@ -58,7 +65,9 @@ class ModuleWeights:
         """Maps each tensor name to its submodule and attribute, so that a buffer is found even after it was replaced.
         """
         self._aliases: dict[str, list[str]] = {}
-        found = checked(source) if self._module is None else self._collect(self._module)
+        self.renamed: dict[str, torch.Tensor] = {}
+        """The tensors whose names depend on `old_names`, by their old names."""
+        found = checked(source) if self._module is None else self._collect(self._module, old_names)
         group_of = {id(one): index for index, group in enumerate(groups or ()) for one in group["params"]}
         if missing := group_of.keys() - set(map(id, found.values())):
             raise InvalidArgument(
@@ -69,6 +78,8 @@ class ModuleWeights:
         placeholders = set(map(id, tables))
         found = {name: one for name, one in found.items() if id(one) not in placeholders}
         trained = [(name, one) for name, one in found.items() if groups is None or id(one) in group_of]
+        # An integer parameter, such as a quantized base weight, can never have a gradient.
+        trained = [(name, one) for name, one in trained if one.is_floating_point() or one.is_complex()]
         self.parameters = checked(trained) if trained or not tables else {}
         self._groups = {name: group_of.get(id(one), 0) for name, one in self.parameters.items()}
         others = found if self._module is not None else {}
@@ -89,12 +100,15 @@ class ModuleWeights:
         """The servers' values from the last call of `copy_in`."""
         _open.add(self)
 
-    def _collect(self, module: torch.nn.Module) -> dict[str, Any]:
+    def _collect(self, module: torch.nn.Module, old_names: bool) -> dict[str, Any]:
         """Return the tensors of the module's state dict. A tied tensor appears only under its first name."""
         first: dict[int, str] = {}
         for prefix, owner in module.named_modules(remove_duplicate=False):
             for attribute, tensor, is_parameter in internals.own_tensors(owner):
-                name = ".".join(part for part in (*prefix.split("."), attribute) if part not in ("", "_orig_mod"))
+                path = [part for part in (*prefix.split("."), attribute) if part not in ("", "_orig_mod")]
+                name = ".".join(part for part in path if old_names or part not in WRAPPERS)
+                if not WRAPPERS.isdisjoint(path):
+                    self.renamed[".".join(path)] = tensor
                 if torch.nn.parameter.is_lazy(tensor):
                     raise InvalidArgument(f"tensor {name!r} is not initialized", "run one forward pass first")
                 check_plain(name, tensor)

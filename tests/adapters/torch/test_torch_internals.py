@@ -1,0 +1,73 @@
+"""What `internals.py` relies on in PyTorch. Run these tests first after an upgrade."""
+
+import warnings
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.tensor import DTensor, init_device_mesh
+from torch.utils.checkpoint import checkpoint
+
+from paramserver.worker.adapters.pytorch import internals
+
+
+@pytest.mark.parametrize(("nested", "expected"), [(False, [True]), (True, [False])])
+def test_the_end_of_a_nested_backward_pass(nested, expected):
+    inputs, layer, found = torch.ones(2, requires_grad=True), torch.nn.Linear(2, 2), []
+    end = internals.BackwardEnd(lambda: found.append(inputs.grad is not None), nested=nested)
+    for one in layer.parameters():
+        one.register_hook(lambda _: end.watch())
+    checkpoint(layer, inputs * 2, use_reentrant=True).sum().backward()
+    assert found == expected
+
+
+def test_the_last_callback_runs_after_those_that_were_queued_later():
+    tensor, order = torch.ones(1, requires_grad=True), []
+    tensor.register_hook(lambda _: internals.BackwardEnd(lambda: order.append("last"), last=True).watch())
+    tensor.register_hook(lambda _: internals.BackwardEnd(lambda: order.append("other")).watch())
+    tensor.sum().backward()
+    assert order == ["other", "last"]
+
+
+def test_a_copy_increases_the_version():
+    internals.copy_each([tensor := torch.zeros(1)], [torch.ones(1)])
+    assert tensor.item() == 1
+    assert internals.version(tensor) > 0
+
+
+def test_a_modules_tensors_and_children():
+    net = torch.nn.Linear(1, 1, bias=False)
+    net.register_buffer("cache", torch.ones(1), persistent=False)
+    internals.put_tensor(net, "mean", torch.ones(1))
+    assert [(name, kind) for name, _, kind in internals.own_tensors(net)] == [("weight", True), ("mean", False)]
+    assert internals.children(torch.nn.Sequential(net, net)) == {"0": net, "1": net}
+
+
+def test_an_optimizers_scheduler_hooks_and_scaler():
+    weight = torch.ones(1, requires_grad=True)
+    sgd, scaler = torch.optim.SGD([weight]), torch.amp.GradScaler("cpu", 8.0)
+    assert not internals.has_scheduler(sgd)
+    scheduler = torch.optim.lr_scheduler.StepLR(sgd, 1)
+    assert internals.has_scheduler(sgd)
+    internals.mark_stepped(sgd)
+    with warnings.catch_warnings(action="error"):
+        scheduler.step()
+    sgd.register_step_post_hook(lambda *_: None)
+    assert internals.step_hooks(sgd) == 1
+    scaler.scale(weight.sum()).backward()
+    scaler.step(sgd)
+    internals.report_overflow(scaler, sgd)
+    scaler.update()
+    assert scaler.get_scale() == 4
+
+
+def test_a_process_group(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        assert "cpu" in internals.device_types(dist.group.WORLD)
+        assert internals.store_of(dist.group.WORLD).add("count", 2) == 2
+        sharded = DTensor.from_local(local := torch.ones(2), init_device_mesh("cpu", (1,)))
+        assert internals.local_shard(sharded).data_ptr() == local.data_ptr()
+    finally:
+        dist.destroy_process_group()
