@@ -24,11 +24,10 @@ from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
 from paramserver.worker.local_steps.replica import LocalModel, TensorEntry, TensorRole
-from paramserver.worker.publish.names import WRAPPERS
 
 log = logging.getLogger("paramserver.diloco")
 
-_WRAPPERS = WRAPPERS | {"module"}
+_WRAPPERS = frozenset({"module", "_orig_mod", "_checkpoint_wrapped_module"})
 """Name components that PyTorch's wrappers add. Older releases stored them as part of the tensor names."""
 
 
