@@ -59,8 +59,12 @@ from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
 from paramserver.worker.cluster.companions import owner_of
 from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, NotFound, RankTaken
+from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.publisher import KEEP_MAX, Publisher
+from paramserver.worker.publish.runs.manifest import is_run
+from paramserver.worker.publish.runs.reader import read_bytes
+from paramserver.worker.publish.runs.writer import write_bytes
 from paramserver.worker.publish.subscriber import Subscriber
 
 T = TypeVar("T")
@@ -68,6 +72,7 @@ T = TypeVar("T")
 LEADER_S = 30.0
 """How long a group may have no leader before the command fails. An election takes less, even on busy machines."""
 POLL_S = 0.25
+RUN_FILE = "run-"
 CUTS_MAX = 5
 """How many cuts are tried. A cut becomes unusable if a model is deleted or loaded while it is read."""
 PATIENCE_S, RETRY_S = 60.0, 1.0
@@ -184,7 +189,8 @@ def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report:
     # version. Save all full versions. Also save the versions that belong to the cut, which include each model's newest.
     # Skip the other deltas, because the backup would have to store each of them at full size.
     wanted = {
-        model.spec.name: [one for one in model.published if one.weights or cut.holds(one)] for model in cut.published
+        model.spec.name: [one for one in model.published if (one.weights and not is_run([one])) or cut.holds(one)]
+        for model in cut.published
     }
     digests = {one.digest.hex() for versions in wanted.values() for one in versions}
     there = to.manifest
@@ -281,21 +287,26 @@ def _versions(
     """
     name = model.spec.name
     reader = Subscriber(client, name)
+
+    async def read(version: PublishedVersion) -> memoryview:
+        if is_run([version]):
+            return (await read_bytes(connection_of(client), version)).data
+        # If the weights were published in several parts, this call reads only the list of those parts. Each part is a
+        # published model with its own name, so it is saved separately.
+        return (await reader._core.exactly(version.version, version.digest)).safetensors
+
     found: list[StoredVersion] = []
     for one in reversed(wanted):
         digest = one.digest.hex()
         if digest not in files:
             try:
                 with report.progress(f"{name} version {one.version}"):
-                    # If the weights were published in several parts, this call reads only the list of those parts. Each
-                    # part is a published model with its own name, so it is saved separately.
-                    reading = reader._start(reader._core.exactly(one.version, one.digest), timeout_s)
-                    weights = client._calls.result(reading)
+                    data = client._calls.result(reader._start(read(one), timeout_s))
             except (Gone, NotFound):
                 if cut.holds(one):
                     raise
                 continue
-            files[digest] = to.write(_weights(one), weights.safetensors)
+            files[digest] = to.write(_weights(one), data)
             report.line(f"{name}: published version {one.version}, {files[digest].size} bytes")
         found.insert(0, StoredVersion(name, one.epoch, one.version, digest, files[digest]))
     for one in wanted:
@@ -304,6 +315,8 @@ def _versions(
 
 
 def _weights(version: PublishedVersion) -> str:
+    if is_run([version]):
+        return f"{RUN_FILE}{version.digest.hex()}.bin"
     return f"weights-{version.digest.hex()}.safetensors"
 
 
@@ -333,6 +346,9 @@ def restore(
             admin.restore_rounds(made.model, made.generation, model.rounds)
     for name in dict.fromkeys(one.name for one in manifest.published):
         versions = [one for one in manifest.published if one.name == name]
+        if versions[-1].stored.file.startswith(RUN_FILE):
+            _restore_run(client, folder, versions[-1], timeout_s, report)
+            continue
         _publish(client, folder, versions, timeout_s, report)
         made = client.describe(name)
         if [one.digest.hex() for one in made.published] == [one.digest for one in versions]:
@@ -450,6 +466,17 @@ def _is(client: Client, model: Description, path: Path) -> bool:
         return False
     compared = _compared(client, checkpoint)
     return bool(compared.nodes) and not compared.differing and not compared.trained
+
+
+def _restore_run(client: Client, folder: Path, one: StoredVersion, timeout_s: float, report: BackupProgress) -> None:
+    data, calls = np.fromfile(folder / one.stored.file, np.uint8), client._calls
+
+    def write() -> None:
+        work = write_bytes(connection_of(client), one.name, data, bytes.fromhex(one.digest))
+        calls.result(calls.start(work, timeout_s, f"restoring run {one.name!r}"))
+
+    _patiently(one.name, write, report)
+    report.line(f"{one.name}: step {one.version} of a run")
 
 
 def _publish(

@@ -3,6 +3,7 @@
     DIR/manifest.json              the contents, with the size and SHA-256 of each file; written last
     DIR/model-3.npz                a model at one step, as `model save` writes it
     DIR/weights-9f2c.safetensors   a published version, named after its digest
+    DIR/run-41d7.bin               a version of a run, named after its digest
 
 The manifest appears only when every file that it lists is durable. Until then, `unfinished.json` lists the files
 completed so far, and the next run resumes from it. A backup that passes `read` and `check` is exactly the backup that
@@ -40,8 +41,8 @@ MANIFEST_BYTES_MAX = 1 << 30
 NEW = ".new"
 """The suffix of a file that is still being written."""
 READ_BYTES = 4 << 20
-_OURS = re.compile(r"\.?(model-\d+\.npz|weights-[0-9a-f]+\.safetensors|unfinished\.json)(\..+)?")
-_FILE = re.compile(r"model-\d+\.npz|weights-[0-9a-f]+\.safetensors")
+_OURS = re.compile(r"\.?(model-\d+\.npz|weights-[0-9a-f]+\.safetensors|run-[0-9a-f]+\.bin|unfinished\.json)(\..+)?")
+_FILE = re.compile(r"model-\d+\.npz|weights-[0-9a-f]+\.safetensors|run-[0-9a-f]+\.bin")
 NOT_OURS = {"lost+found"}
 """Entries that are ignored, because the directory may be the root of a file system."""
 

@@ -29,7 +29,7 @@ from paramserver.worker.checkpoint.save import SMALLEST_LEASE_MS, Saved
 from paramserver.worker.cluster.catalogue import Description, PinGrant, PublishedVersion, published_of, rates_of
 from paramserver.worker.cluster.companions import owner_of
 from paramserver.worker.errors import NotFound, ParameterServerError
-from paramserver.worker.publish.subscriber import HOLD_S
+from paramserver.worker.publish.connection import HOLD_S
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 
 CUT_TIMEOUT_S = 60.0

@@ -5,5 +5,6 @@
 - `publishing` and `staging` send a version. `parts` and `sharded` do so from several processes.
 - `held` caches versions in a reader. `table_following` and `table_readers` give readers embedding tables.
 - `checkpoints` reads weights from files. `files`, `export` and `compression` write them.
+- `runs` stores the state of a `Run` in the same way.
 - `connection`, `names` and `vllm_check` are helpers.
 """

@@ -37,6 +37,7 @@ from paramserver.worker.errors import (
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import Packed
 from paramserver.worker.publish.deltas import WORTH, DeltaBuilder
+from paramserver.worker.publish.runs.manifest import is_run
 from paramserver.worker.publish.staging import ROOM, PreparedBuffer, Staging, kept, weights_spec
 from paramserver.worker.push.initial_values import Initializer
 from paramserver.worker.transport.refusals import LeaseGone
@@ -118,6 +119,7 @@ class Publishing:
         to = self._to
         asked = weights_spec(self.name, 1, BLOCK_BYTES_MIN)
         created = await self._create(asked)
+        self._check_kind(created.published)
         initializer = Initializer(
             network=to.network, cluster=to.cluster, routes=to.routes, catalogue=to.catalogue, aside=to.aside
         )
@@ -129,6 +131,10 @@ class Publishing:
         except RankTaken as taken:
             raise self._taken(taken) from None
         self._lease.start()
+
+    def _check_kind(self, published: tuple[PublishedVersion, ...]) -> None:
+        if is_run(published):
+            raise SpecMismatch(f"{self.name!r} is a run, whose state a publisher would replace", "choose another name")
 
     async def _create(self, asked: ModelSpec) -> Description:
         """Create the model. If an uninitialized model was abandoned under the same name, replace it."""

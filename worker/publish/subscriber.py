@@ -47,10 +47,12 @@ from paramserver.worker.errors import (
     ProtocolError,
     Unavailable,
 )
-from paramserver.worker.publish.connection import PublishingContext, connection_of
+from paramserver.worker.publish.connection import PublishingContext, connection_of, hold
 from paramserver.worker.publish.contents import Fingerprint, NamedTensors, packed, written
 from paramserver.worker.publish.deltas import WORTH, Delta
 from paramserver.worker.publish.held import VersionCache
+from paramserver.worker.publish.runs.manifest import is_run
+from paramserver.worker.publish.runs.reader import read_weights
 from paramserver.worker.publish.table_following import CACHE_ROWS, REFRESH_S, TableFollowing, start_version
 from paramserver.worker.publish.table_readers import TableReader
 from paramserver.worker.publish.weights import Weights
@@ -77,10 +79,6 @@ LOOK_S_MAX = 1.0
 """The maximum polling interval. A hundred readers may be waiting for a trainer that starts late or has slow steps."""
 IDLE_S = 0.1
 """After this long without a new version, a reader prepares its buffer for the next one."""
-HOLD_S = 0.5
-"""How often a reader asks the servers to keep the version that it is reading. After each request, the servers keep the
-version for two seconds.
-"""
 NOTHING = (0, 0)
 """A value below every real (epoch, version)."""
 
@@ -238,6 +236,9 @@ class VersionReader:
         return None if base is None else (base, False)
 
     async def _read(self, described: Description, wanted: PublishedVersion) -> Weights:
+        if is_run([wanted]):
+            self.state = f"version {wanted.version} is being read"
+            return Weights(await read_weights(self._to, wanted), wanted.version, wanted.epoch, wanted.digest.hex())
         async with self._turn:
             return await self._read_alone(described, wanted)
 
@@ -272,7 +273,7 @@ class VersionReader:
         async def read() -> tuple[list[Delta], Flat]:
             return await self._deltas(steps), await self._bytes(base.weights, base.version, self._held.room)
 
-        deltas, flat = await with_background(read(), self._hold(base.weights))
+        deltas, flat = await with_background(read(), hold(self._to, base.weights))
         await self._aside(partial(self._held.whole, flat, base.size, base.digest))
         return deltas
 
@@ -280,7 +281,7 @@ class VersionReader:
         found: dict[int, Delta] = {}
 
         async def fetch(one: PublishedVersion) -> None:
-            flat = await with_background(self._bytes(one.delta, one.version), self._hold(one.delta))
+            flat = await with_background(self._bytes(one.delta, one.version), hold(self._to, one.delta))
             found[one.delta] = await self._to.aside(partial(Delta, flat.view(np.uint8)[: one.delta_size]))
 
         await all_of(fetch(one) for one in steps)
@@ -352,13 +353,6 @@ class VersionReader:
         await puller.pull(PullTarget(patient=joins), flat)
         self.received += flat.nbytes
         return flat
-
-    async def _hold(self, weights: int) -> None:
-        """Keep asking the servers not to delete this internal model while it is being read (P4 bounded-versions)."""
-        while True:
-            await asyncio.sleep(HOLD_S)
-            with contextlib.suppress(ParameterServerError):
-                await self._to.catalogue.hold(weights)
 
     def trained(self, found: Sequence[tuple[Tensors, Description]]) -> Weights:
         """Convert a step of a trained model, or a round of all fragments of a DiLoCo run, to `Weights`."""

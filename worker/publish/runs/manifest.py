@@ -1,0 +1,158 @@
+"""Defines the bytes of a run's version, and divides them among the ranks.
+
+A *blob* is the contents of a tensor, or the description of an object. Its key is a digest of its contents. Equal blobs
+are stored once, and each rank that holds one uploads a part of it. This single rule covers the replicas of DDP, the
+shards of FSDP2, tied weights, and buffers that differ between ranks.
+
+A version consists of each rank's *share*, padded to complete blocks, followed by the manifest and its length. The
+manifest contains the digest of every block, and the manifest's own digest identifies the version.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from paramserver.common.checksum import digest
+from paramserver.model.spec import BLOCK_BYTES_MULTIPLE
+from paramserver.numerics.types import BLOCK_BYTES_MAX
+from paramserver.worker.cluster.catalogue import PublishedVersion
+from paramserver.worker.errors import ProtocolError
+
+FORMAT = 1
+LAYOUT = digest([b"paramserver.run"])
+"""The `layout` of every version of a run, which distinguishes it from published weights."""
+LENGTH = struct.Struct("<Q")
+
+
+def is_run(versions: Iterable[PublishedVersion]) -> bool:
+    return any(one.layout == LAYOUT for one in versions)
+
+
+class StoredTensor(NamedTuple):
+    """One rank's part of a tensor of shape `shape`. The part begins at the index `start`, and has the shape `size`."""
+
+    blob: str
+    dtype: str
+    shape: tuple[int, ...]
+    start: tuple[int, ...]
+    size: tuple[int, ...]
+    strides: tuple[int, ...] | None
+    """The strides of the part, or None if it is contiguous. The blob is always in row-major order."""
+    sharded_dims: tuple[int | None, ...] | None
+    """For a DTensor, the tensor dimension that each mesh dimension shards, or None where the mesh replicates."""
+    on_cpu: bool
+
+
+def overlap(part: StoredTensor, start: Sequence[int], size: Sequence[int]) -> tuple[Any, Any] | None:
+    """Return the index of the common elements in `part` and in the given region, or None if there are none."""
+    source, target = [], []
+    for first, count, wanted_first, wanted_count in zip(part.start, part.size, start, size, strict=True):
+        low, high = max(first, wanted_first), min(first + count, wanted_first + wanted_count)
+        if low >= high:
+            return None
+        source.append(slice(low - first, high - first))
+        target.append(slice(low - wanted_first, high - wanted_first))
+    return tuple(source), tuple(target)
+
+
+def distinct_parts(descriptions: Iterable[Mapping[str, Any]], path: str) -> list[StoredTensor]:
+    """Return the parts that make up a tensor. If several ranks have the same region, the first one's part is used."""
+    parts: dict[object, StoredTensor] = {}
+    for description in descriptions:
+        part = StoredTensor(*description["tensors"][path])
+        if part.size == part.shape:
+            return [part]
+        parts.setdefault((part.start, part.size), part)
+    return list(parts.values())
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    step: int
+    position: dict[str, Any]
+    """The state of the training loop, such as the epoch."""
+    weights: str | None
+    """The name of the module that subscribers receive."""
+    objects: list[dict[str, str]]
+    """For each rank, the blob that describes each object."""
+    blobs: dict[str, list[list[int]]]
+    """The offset and the size of each piece of each blob."""
+    block_bytes: int
+    digests: list[str]
+
+    def to_bytes(self) -> bytes:
+        fields = {name: getattr(self, name) for name in self.__slots__}
+        text = json.dumps({"format": FORMAT, **fields}, separators=(",", ":")).encode()
+        text += b" " * (-len(text) % LENGTH.size)
+        return text + LENGTH.pack(len(text))
+
+    @classmethod
+    def at_end_of(cls, data: memoryview, expected: bytes) -> Manifest:
+        """Parse the end of a version whose digest is `expected`. Raises ProtocolError."""
+        own = data[-manifest_size(data) :]
+        if digest([own]) != expected:
+            raise ProtocolError("the manifest of a run's version does not match its digest")
+        fields = json.loads(bytes(own[: -LENGTH.size]))
+        if (found := fields.pop("format")) != FORMAT:
+            raise ProtocolError(f"the run was stored in format {found}, not {FORMAT}", "upgrade this client")
+        return cls(**fields)
+
+
+def manifest_size(end: memoryview) -> int:
+    return int(LENGTH.unpack(end[-LENGTH.size :])[0]) + LENGTH.size
+
+
+class Piece(NamedTuple):
+    """The `size` bytes of a blob that begin at `start`, and their `offset` in a share."""
+
+    blob: str
+    start: int
+    size: int
+    offset: int
+
+
+class Division:
+    """Assigns every byte of a version to one rank. All ranks compute the same result."""
+
+    def __init__(self, held: Sequence[Mapping[str, int]]) -> None:
+        """`held` has the size of each blob that each rank holds."""
+        self.pieces: list[list[Piece]] = [[] for _ in held]
+        self.sizes = [0] * len(held)
+        holders: dict[str, list[int]] = {}
+        for rank, blobs in enumerate(held):
+            for blob in blobs:
+                holders.setdefault(blob, []).append(rank)
+        common: dict[tuple[int, ...], dict[str, int]] = {}
+        for blob, ranks in holders.items():
+            common.setdefault(tuple(ranks), {})[blob] = held[ranks[0]][blob]
+        for owners, sizes in common.items():
+            self._split(sizes, owners)
+        # Every block has a fixed cost on the servers, so use as few as possible, and size them to need little padding.
+        count = _ceiling(max(self.sizes), BLOCK_BYTES_MAX)
+        self.block_bytes = _ceiling(max(self.sizes), count * BLOCK_BYTES_MULTIPLE) * BLOCK_BYTES_MULTIPLE
+        self.blocks: list[range] = []
+        self.blobs: dict[str, list[list[int]]] = {blob: [] for blob in holders}
+        for size, pieces in zip(self.sizes, self.pieces, strict=True):
+            first = self.blocks[-1].stop if self.blocks else 0
+            self.blocks.append(range(first, first + _ceiling(size, self.block_bytes)))
+            for piece in pieces:
+                self.blobs[piece.blob].append([first * self.block_bytes + piece.offset, piece.size])
+
+    def _split(self, blobs: Mapping[str, int], ranks: Sequence[int]) -> None:
+        """Concatenate the blobs, and give each rank an equal part."""
+        quota, done = _ceiling(sum(blobs.values()), len(ranks)), 0
+        for blob, total in blobs.items():
+            start = 0
+            while start < total:
+                rank, size = ranks[done // quota], min(total - start, quota - done % quota)
+                self.pieces[rank].append(Piece(blob, start, size, self.sizes[rank]))
+                self.sizes[rank] += size
+                start, done = start + size, done + size
+
+
+def _ceiling(dividend: int, divisor: int) -> int:
+    return -(-dividend // divisor)

@@ -1,0 +1,131 @@
+"""Uploads the versions of a run, and makes each visible with one command (J1 complete-versions, J2 one-job).
+
+Rank 0 owns the `RunWriter`. It creates a staging model, every rank calls `send` for its own blocks, and rank 0 commits.
+This code runs on the client's event loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from paramserver.model.layout import Layout
+from paramserver.model.versions import SEPARATOR
+from paramserver.numerics.types import FLOAT, Flat
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.cluster.catalogue import PublishedVersion
+from paramserver.worker.concurrency.tasks import with_background
+from paramserver.worker.errors import RankTaken, SpecMismatch
+from paramserver.worker.publish.connection import PublishingContext
+from paramserver.worker.publish.contents import Bytes
+from paramserver.worker.publish.publishing import Publishing, Retention
+from paramserver.worker.publish.runs.manifest import LAYOUT, Manifest, is_run
+from paramserver.worker.publish.staging import Staging, weights_spec
+from paramserver.worker.push.initial_values import Sender
+
+
+class RunWriter(Publishing):
+    """Holds the lease on a run's name."""
+
+    def __init__(self, to: PublishingContext, name: str) -> None:
+        super().__init__(to, name, Retention(versions=1, deltas=0))
+        self._own: set[bytes] = set()
+        """The digests that the newest version may have: the last confirmed one, and those of unconfirmed commits."""
+
+    async def start(self) -> PublishedVersion | None:
+        """Take the lease, and return the newest version. Raises RankTaken or SpecMismatch."""
+        await self.open()
+        # Read the versions only now, because the previous job could commit until this one had the lease.
+        published = (await self._to.catalogue.describe_again(self._model)).published
+        self._own = {one.digest for one in published[-1:]}
+        return published[-1] if published else None
+
+    def _check_kind(self, published: tuple[PublishedVersion, ...]) -> None:
+        if published and not is_run(published):
+            raise SpecMismatch(f"{self.name!r} holds published weights, not a run", "give the run another name")
+
+    def _taken(self, taken: RankTaken) -> RankTaken:
+        return RankTaken(
+            f"run {self.name!r} belongs to another job, {taken.holder or 'which is still alive'}",
+            "stop one of the two jobs, or give this one another name",
+            holder=taken.holder,
+            lease_ends_ms=taken.lease_ends_ms,
+        )
+
+    async def stage(self, step: int, size: int, block_bytes: int) -> Staging:
+        """Create the staging model for a version of `size` bytes."""
+        self._check_lease()
+        spec = weights_spec(f"{self.name}{SEPARATOR}{step}", size // FLOAT.itemsize, block_bytes)
+        return Staging(self._to, await self._to.catalogue.load(spec, step, ()))
+
+    async def stored_step(self) -> int:
+        """Return the step of the newest version, or 0. Raises RankTaken if another job has stored that version."""
+        published = (await self._to.catalogue.describe_again(self._model)).published
+        if published and published[-1].digest not in self._own:
+            raise RankTaken(
+                f"another job has taken over run {self.name!r}, and has stored step {published[-1].version}",
+                "this job's state was not stored; start it again to continue from that step",
+            )
+        return published[-1].version if published else 0
+
+    async def commit(self, staging: Staging, step: int, digest: bytes) -> None:
+        """Make the staging model the newest version. The servers first confirm that it has all its blocks."""
+
+        async def attempt(lease_epoch: int) -> None:
+            # An expired lease is claimed again automatically, so holding it does not prove that no other job has run.
+            await self.stored_step()
+            self._own.add(digest)
+            command = pb.PublishVersion(
+                model=self._model.model,
+                generation=self._model.generation,
+                lease_epoch=lease_epoch,
+                version=step,
+                digest=digest,
+                layout=LAYOUT,
+                size=staging.elements * FLOAT.itemsize,
+                keep=self._keep.versions,
+                weights=staging.model,
+                weights_epoch=staging.epoch,
+            )
+            await self._to.catalogue.publish(command)
+            self._own = {digest}
+
+        await self._under_lease(attempt)
+
+
+async def send(
+    to: PublishingContext, model: int, epoch: int, first: int, data: Bytes, progress: Callable[[int], None]
+) -> None:
+    """Upload `data` into a staging model, beginning at block `first`. `progress` is called for each stored block."""
+    described = await to.catalogue.describe(model=model)
+    layout, size = Layout(described.spec), described.spec.block_bytes
+    if blocks := range(first, first - (-data.size // size)):
+        scalars = np.empty((layout.blocks, 0), np.float64)
+        sender = Sender(to.cluster, described, epoch, to.catalogue, scalars=scalars, stored=progress, blocks=blocks)
+        values: Any = _Shifted(data.view(FLOAT), layout.block_slice(first).start)
+        await sender.send(to.network, to.routes, values, layout)
+
+
+class _Shifted:
+    """A part of a flat array, which is sliced with offsets into the complete array."""
+
+    def __init__(self, values: Flat, start: int) -> None:
+        self._values, self._start = values, start
+
+    def __getitem__(self, place: slice) -> Flat:
+        return self._values[place.start - self._start : place.stop - self._start]
+
+
+async def write_bytes(to: PublishingContext, name: str, data: Bytes, digest: bytes) -> None:
+    """Store a version from a backup, unless the run has already reached its step."""
+    manifest, writer = Manifest.at_end_of(data.data, digest), RunWriter(to, name)
+    newest = await writer.start()
+    try:
+        if newest is None or newest.version < manifest.step:
+            staging = await writer.stage(manifest.step, data.size, manifest.block_bytes)
+            await with_background(staging.send(data.view(FLOAT)), staging.keep())
+            await writer.commit(staging, manifest.step, digest)
+    finally:
+        await writer.close()
