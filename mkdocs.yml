@@ -71,6 +71,7 @@ nav:
       - when-to-use.md
       - Overview and installation: repository/README.md
       - tutorial.md
+      - guide/run.md
       - guide/from-ddp.md
       - guide/quickstart.md
       - examples.md

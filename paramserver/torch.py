@@ -1,5 +1,6 @@
 """The PyTorch integration. It needs `pip install 'paramserver[torch]'`.
 
+`Run` stores the state of an unchanged DDP or FSDP2 job.
 `DistributedOptimizer` replaces a `torch.optim` optimizer, and `DiLoCo` wraps one.
 """
 
@@ -9,9 +10,10 @@ try:
     from paramserver.worker.adapters.pytorch.embeddings import EmbeddingBag as EmbeddingBag
     from paramserver.worker.adapters.pytorch.embeddings import attach_tables as attach_tables
     from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer as DistributedOptimizer
+    from paramserver.worker.adapters.pytorch.run.api import Run as Run
 except ModuleNotFoundError as error:
     if error.name != "torch":
         raise
     raise ImportError("paramserver.torch needs PyTorch: pip install 'paramserver[torch]'") from None
 
-__all__ = ["DiLoCo", "DistributedOptimizer", "Embedding", "EmbeddingBag", "attach_tables"]
+__all__ = ["DiLoCo", "DistributedOptimizer", "Embedding", "EmbeddingBag", "Run", "attach_tables"]

@@ -7,10 +7,12 @@ client library share the helpers `connected` and `told`.
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paramserver.cli import codes, flags, table_usage
@@ -22,12 +24,16 @@ from paramserver.cli.text import SENTENCE_MAX, escape, listing
 if TYPE_CHECKING:
     from paramserver.wire.table_usage import TableUsage
     from paramserver.worker.api.client import Client
-    from paramserver.worker.cluster.catalogue import Description, ModelSummary, Round
+    from paramserver.worker.cluster.catalogue import Description, ModelSummary, PublishedVersion, Round
 
 SOME = "--servers 127.0.0.1:7101"
 MODEL = Flag("MODEL", "the model's name", flags.name_value, metavar="MODEL", required=True)
 PATH = Flag(
-    "PATH", "a .safetensors or .npz file, which is written atomically", flags.path, metavar="PATH", required=True
+    "PATH",
+    "a .safetensors or .npz file, or .pt for a Run; it is written atomically",
+    flags.path,
+    metavar="PATH",
+    required=True,
 )
 STEP = Flag("--step", "the current or a future step to save (default: the current step)",
             flags.integer(0, 2**62 - 1), metavar="STEP")  # fmt: skip
@@ -187,6 +193,13 @@ def _as_json(model: Description, used: Sequence[TableUsage] = ()) -> dict[str, o
     }  # fmt: skip
 
 
+def _run_version(model: Description) -> PublishedVersion | None:
+    """Return the newest version if the model stores a `Run`."""
+    from paramserver.worker.publish.runs.manifest import is_run
+
+    return model.published[-1] if is_run(model.published) else None
+
+
 def _blocks(numbers: range) -> str:
     steps = f" in steps of {numbers.step}" if numbers.step > 1 else ""
     return f"{numbers[0]}..{numbers[-1]}{steps}" if numbers else "-"
@@ -196,6 +209,9 @@ def _described(model: Description) -> str:
     from paramserver.model.spec import Mode
 
     spec = model.spec
+    if version := _run_version(model):
+        job = "a job holds its lease" if model.ranks[0].held else "no job is running"
+        return f"run {escape(spec.name)}: step {version.version} is stored, {version.size} bytes; {job}"
     held = ", ".join(str(one.rank) for one in model.ranks if one.held) or "none"
     state = "open" if model.open else "uninitialized"
     ranks = f"{spec.ranks} ranks"
@@ -250,16 +266,23 @@ def _check_path(values: flags.Values, *, reading: bool) -> None:
 
 
 def _save(values: flags.Values) -> int:
-    _check_path(values, reading=False)
+    options = {key: values[key] for key in ("step", "timeout", "weights_only")}
+    for_torch = str(values["PATH"]).lower().endswith((".pt", ".pth"))
+    if not for_torch:
+        _check_path(values, reading=False)
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client, progress_bar("saving") as progress:
-        saved = client.save(
-            values["MODEL"],
-            values["PATH"],
-            step=values["step"],
-            timeout=values["timeout"],
-            progress=progress,
-            weights_only=values["weights_only"],
-        )
+        if _run_version(client.fragments(values["MODEL"])[0]) is None:
+            saved = client.save(values["MODEL"], values["PATH"], progress=progress, **options)
+        elif for_torch and importlib.util.find_spec("torch"):
+            from paramserver.worker.adapters.pytorch.run.file import save
+
+            saved = save(client, values["MODEL"], Path(values["PATH"]).expanduser(), **options)
+        else:
+            raise CommandError(
+                f"{escape(values['MODEL'])} is a run, which is saved with PyTorch as a .pt file",
+                "install torch" if for_torch else "name a .pt file, or write only the weights with `model export`",
+                code=codes.USAGE,
+            )
     if values["json"]:
         print(json.dumps({"model": values["MODEL"], **asdict(saved)}))
     else:
@@ -338,14 +361,16 @@ def _delete(values: flags.Values) -> int:
 
 def _confirm(client: Client, name: str) -> None:
     """Ask the user to confirm the deletion. Raise `CommandError` if the user declines or there is no terminal."""
-    parameters = sum(one.spec.parameters for one in client.fragments(name))
+    models = client.fragments(name)
+    version = _run_version(models[0])
+    what = f"a run at step {version.version}" if version else f"{sum(one.spec.parameters for one in models)} parameters"
     if not sys.stdin.isatty():
         raise CommandError(
             "cannot ask for confirmation without a terminal",
             "pass --yes to delete without confirmation",
             code=codes.USAGE,
         )
-    print(f"delete {escape(name)}, {parameters} parameters, on all servers? [y/N] ", end="", file=sys.stderr)
+    print(f"delete {escape(name)}, {what}, on all servers? [y/N] ", end="", file=sys.stderr)
     sys.stderr.flush()
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise CommandError("nothing was deleted", code=codes.REFUSED)
@@ -357,8 +382,6 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
 
     The callback does nothing unless standard error is a terminal and the `rich` package is installed.
     """
-    import importlib.util
-
     if not sys.stderr.isatty() or importlib.util.find_spec("rich") is None:
         yield lambda _done, _total: None
         return

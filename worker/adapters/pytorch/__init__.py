@@ -15,6 +15,7 @@
 
 The other features are:
 
+- `run`: `Run`, which stores an unchanged DDP or FSDP2 job in the background.
 - `diloco`, `diloco_replica`: DiLoCo training.
 - `embeddings`, `tables`: Embedding modules whose rows are stored on the servers.
 - `collectives`: A `torch.distributed` backend that communicates through the servers.

@@ -13,14 +13,16 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 from paramserver.worker.api.client import Client, connect
-from paramserver.worker.api.model import Model
 from paramserver.worker.environment import SERVERS, SESSION
 from paramserver.worker.errors import RankTaken
 from paramserver.worker.transport.retry import TIMEOUT_S
 
 log = logging.getLogger("paramserver")
+
+T = TypeVar("T")
 
 _RETRY_S = 0.25
 _EXPIRY_S = 10.0
@@ -68,7 +70,7 @@ class OptimizerClient:
             self._owned = False
 
 
-def once_free(open_model: Callable[[], Model]) -> Model:
+def once_free(open_model: Callable[[], T]) -> T:
     """Call `open_model`, and retry until the lease of the rank's previous holder has expired.
 
     Raises:

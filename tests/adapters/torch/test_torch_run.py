@@ -1,0 +1,346 @@
+"""`Run` in one process: exact resumption, rejected input, and the readers of a run."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import random
+import signal
+import threading
+import types
+import uuid
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import paramserver
+from paramserver import errors
+from paramserver.cli import main
+from paramserver.common import checksum
+from paramserver.lab.cluster import Cluster, wait_for
+from paramserver.torch import Run
+from paramserver.worker.adapters.pytorch.run import pacing
+from paramserver.worker.publish.connection import connection_of
+from paramserver.worker.publish.runs.manifest import manifest_size
+from paramserver.worker.publish.runs.writer import RunWriter, write_bytes
+from tests.adapters.torch.runs import Training, digest, train
+
+
+@pytest.fixture
+def name():
+    return f"run-{uuid.uuid4().hex[:8]}"
+
+
+def linear(width=4, kind=torch.optim.Adam):
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(4, width), nn.Linear(width, 1))
+    return {"net": net, "optimizer": kind(net.parameters(), lr=0.1)}
+
+
+def take_step(net, optimizer):
+    net(torch.randn(3, 4)).square().sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def complete_run(name, servers, job, steps=2):
+    with Run(name, servers=servers, **job) as run:
+        for _ in run.steps(steps):
+            take_step(**job)
+
+
+def stored_step(name, servers):
+    with paramserver.connect(servers) as client:
+        return client.describe(name).published[-1].version
+
+
+@pytest.mark.parametrize("loop", ["epochs", "steps"])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        pytest.param({}, marks=pytest.mark.cuda),
+        {"peek": True, "own_generator": True},
+        {"num_workers": 2},
+        {"stateful": True},
+        {"stateful": True, "num_workers": 2},
+        {"stateful": True, "num_workers": 2, "persistent_workers": True},
+    ],
+    ids=lambda settings: "-".join(settings) or "plain",
+)
+def test_a_job_that_fails_within_and_between_epochs_equals_plain_pytorch(servers, name, loop, settings):
+    outcomes = [train(name, servers, crash, loop, **settings) for crash in (2, 6, 10, 12, None, None)]
+    assert [first for first, _ in outcomes] == [0, 1, 5, 9, 11, 15]
+    assert outcomes[-2][1] == outcomes[-1][1] == train(loop=loop, **settings)[1]
+
+
+def test_no_version_is_stored_while_gradients_accumulate(servers, name):
+    job = linear()
+    with Run(name, servers=servers, every=1, **job) as run:
+        for step in run.steps(9):
+            job["net"](torch.ones(4)).backward()
+            if step % 3 == 2:
+                take_step(**job)
+            run.flush()
+            assert run.durable_step == step // 3 * 3
+
+
+def test_a_layer_that_was_unfrozen_and_added_to_the_optimizer_stays_so(servers, name):
+    def weights_after(name, steps):
+        net = linear()["net"]
+        net[0].requires_grad_(False)
+        optimizer = torch.optim.Adam(net[1].parameters())
+        with Run(name, servers=servers, net=net, optimizer=optimizer) as run:
+            for step in run.steps(steps):
+                if step == 1:
+                    optimizer.add_param_group({"params": net[0].requires_grad_().parameters()})
+                take_step(net, optimizer)
+        return digest(net.parameters())
+
+    weights_after(name, 3)
+    assert weights_after(name, 5) == weights_after(f"{name}-reference", 5)
+
+
+def test_plain_values_and_unusual_tensors_are_restored_without_sharing_memory(servers, name):
+    values = {
+        "bfloat16": torch.randn(3).bfloat16(),
+        "transposed": torch.randn(3, 5).T,
+        "empty": torch.empty(0, 2),
+        "flags": torch.tensor([True, False, True]),
+        "complex": torch.randn(2, dtype=torch.complex64),
+        "twins": [torch.ones(2), torch.ones(2)],
+        "blocks": torch.randn(1_300_001),
+    }
+    best = types.SimpleNamespace(loss=float("inf"), note="é")
+    with Run(name, servers=servers, values=values, best=best, scale=torch.tensor(2.0)) as run:
+        list(run.steps(1))
+    found, restored, scale = {}, types.SimpleNamespace(), nn.Parameter(torch.tensor(0.0))
+    Run(name, servers=servers, values=found, best=restored, scale=scale).close()
+    torch.testing.assert_close(found, values, rtol=0, atol=0, check_stride=True)
+    assert (restored, scale.item()) == (best, 2)
+    assert found["twins"][0].data_ptr() != found["twins"][1].data_ptr()
+
+
+def test_frozen_weights_are_not_stored_and_must_be_unchanged(servers, name):
+    job = linear(width=1)
+    job["net"].base = nn.Parameter(torch.randn(1 << 20), requires_grad=False)
+    complete_run(name, servers, job)
+    with paramserver.connect(servers) as client:
+        assert client.describe(name).published[-1].size < 100_000
+    job["net"].base[5] += 1
+    with pytest.raises(errors.SpecMismatch, match="frozen parameter 'base'"):
+        Run(name, servers=servers, **job)
+
+
+@pytest.mark.parametrize(
+    ("other", "message"),
+    [
+        (lambda: linear(width=5), r"'0.weight' is stored as torch.float32 \(4, 4\)"),
+        (lambda: linear(kind=torch.optim.SGD), "stored optimizer is Adam, but the script's is SGD"),
+        (lambda: {"net": linear()["net"]}, "only the stored run has the object 'optimizer'"),
+    ],
+)
+def test_another_job_under_the_same_name_is_rejected_before_anything_changes(servers, name, other, message):
+    complete_run(name, servers, linear())
+    job = other()
+    with pytest.raises(errors.SpecMismatch, match=message):
+        Run(name, servers=servers, **job)
+    assert digest(job["net"].parameters()) == digest(other()["net"].parameters())
+    assert stored_step(name, servers) == 2
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"best": 1.0}, "put plain values into a dict"),
+        ({"every": 0}, "positive number of steps"),
+        ({"net": None}, "parameter of shape .* was not passed"),
+        ({"step": {}}, "reserved name"),
+    ],
+)
+def test_invalid_arguments_name_the_cause(servers, name, arguments, message):
+    with pytest.raises(errors.InvalidArgument, match=message):
+        Run(name, servers=servers, **linear() | arguments)
+
+
+def test_an_iterator_that_was_created_before_the_run_is_rejected(servers, name):
+    job = Training()
+    batches = iter(job.loader)
+    with job.run(name, servers) as run, pytest.raises(errors.FailedPrecondition, match="only after Run"):
+        [job.step(next(batches)) for _ in run.steps(3)]
+
+
+def test_non_finite_weights_never_replace_a_good_version(servers, name):
+    complete_run(name, servers, job := linear())
+    job["net"][1].bias.register_hook(lambda gradient: gradient * torch.nan)
+    with pytest.raises(errors.NonFinite, match=r"'1\.bias' of net"):
+        complete_run(name, servers, job, steps=3)
+    assert stored_step(name, servers) == 2
+
+
+@pytest.mark.parametrize(("how", "stored"), [("exit", 2), ("break", 2), ("sigterm", 3)])
+def test_ending_while_an_average_is_swapped_in_stores_only_trained_weights(servers, name, how, stored):
+    job, history = linear(), [None]
+    with Run(name, servers=servers, every=2, **job) as run, contextlib.suppress(SystemExit):
+        for step in run.steps(9):
+            take_step(**job)
+            history.append(digest(job["net"].parameters()))
+            job["net"][0].weight.data.neg_()
+            if step == 2:
+                wait_for(lambda: run.durable_step or None, "the version", 60)
+                if how == "break":
+                    break
+                if how == "exit":
+                    raise SystemExit
+                signal.raise_signal(signal.SIGTERM)
+            job["net"][0].weight.data.neg_()
+        with pytest.raises(errors.FailedPrecondition, match="left within an iteration"):
+            run.flush()
+    with Run(name, servers=servers, **(job := linear())) as run:
+        assert (run.step, digest(job["net"].parameters())) == (stored, history[stored])
+
+
+def test_the_scripts_signal_handler_runs_after_the_step_is_stored(servers, name):
+    job, seen = linear(), []
+    previous = signal.signal(signal.SIGUSR1, handler := lambda *_: seen.append(run.durable_step))
+    with Run(name, servers=servers, every=100, **job) as run:
+        for step in run.steps(5):
+            if step == 2:
+                signal.raise_signal(signal.SIGUSR1)
+            take_step(**job)
+    assert signal.signal(signal.SIGUSR1, previous) is handler
+    assert seen == [3]
+
+
+def test_training_continues_during_an_upload_and_does_not_change_it(servers, name, monkeypatch):
+    release, stage, job = threading.Event(), RunWriter.stage, linear()
+
+    async def delayed(self, *arguments):
+        await self._to.aside(release.wait)
+        return await stage(self, *arguments)
+
+    monkeypatch.setattr(RunWriter, "stage", delayed)
+    history = [None]
+    with Run(name, servers=servers, **job) as run, paramserver.connect(servers) as client:
+        for step in run.steps(20):
+            take_step(**job)
+            history.append(job["net"][0].weight.detach().clone())
+            if step == 10:
+                assert run.durable_step == 0
+                release.set()
+                weights = paramserver.Subscriber(client, name).pull()
+    assert weights.version < 10
+    assert torch.equal(weights.torch()["0.weight"], history[weights.version])
+
+
+def test_a_second_job_is_rejected_while_the_first_is_alive(servers, name):
+    with Run(name, servers=servers, **linear()), pytest.raises(errors.RankTaken, match="belongs to another job"):
+        Run(name, servers=servers, **linear())
+
+
+def test_a_superseded_job_cannot_write_even_after_its_successor_has_ended(servers, name):
+    with paramserver.connect(servers) as client, Run(name, servers=client, **(job := linear())) as old:
+        complete_run(name, client, linear())  # The same session takes the lease at once, as after a restart.
+        with pytest.raises(errors.RankTaken, match="another job"):
+            [take_step(**job) for _ in old.steps(5)]
+    assert stored_step(name, servers) == 2
+
+
+def test_training_continues_without_servers_but_a_start_fails(name, caplog, monkeypatch):
+    job = linear()
+    with Cluster(1) as cluster, Run(name, servers=cluster.endpoints, every=2, **job) as run:
+        for step in run.steps(12):
+            take_step(**job)
+            if step == 2:
+                wait_for(lambda: run.durable_step or None, "the version", 60)
+                monkeypatch.setattr("paramserver.worker.adapters.pytorch.run.job.STALL_S", 0.2)
+                cluster.kill(1)
+            if step == 9:
+                assert "could not store step 4, so a restart would resume at step 2" in caplog.text
+                with pytest.raises((errors.Unavailable, errors.DeadlineExceeded)):
+                    Run(name, servers=cluster.endpoints, timeout=0.3, **linear())
+                monkeypatch.undo()
+                cluster.start_server(1)
+        assert run.durable_step == stored_step(name, cluster.endpoints) == 12
+
+
+def test_state_that_the_servers_cannot_hold_is_an_error(servers, name, monkeypatch):
+    complete_run(name, servers, linear())
+    stage = RunWriter.stage
+    monkeypatch.setattr(RunWriter, "stage", lambda self, step, *_: stage(self, step, 1 << 39, 2 << 20))
+    with pytest.raises(errors.InvalidArgument, match="the servers cannot store run"):
+        complete_run(name, servers, linear(), steps=4)
+    assert stored_step(name, servers) == 2
+
+
+def test_runs_and_published_weights_do_not_replace_each_other(servers, name):
+    complete_run(name, servers, linear())
+    with paramserver.connect(servers) as client:
+        with pytest.raises(errors.SpecMismatch, match="is a run"):
+            paramserver.Publisher(client, name)
+        with paramserver.Publisher(client, f"{name}-weights") as publisher:
+            publisher.publish({"w": np.ones(2)}, version=1)
+    with pytest.raises(errors.SpecMismatch, match="not a run"):
+        Run(f"{name}-weights", servers=servers, **linear())
+
+
+def test_plain_pytorch_resumes_exactly_from_a_saved_run(servers, name, tmp_path):
+    complete_run(name, servers, original := linear())
+    take_step(**original)
+    assert main(["model", "save", name, str(tmp_path / "run.pt"), "--servers", servers]) == 0
+    saved, job = torch.load(tmp_path / "run.pt"), linear()
+    for key, one in job.items():
+        one.load_state_dict(saved[key])
+    torch.set_rng_state(saved["random"][0]["torch"])
+    random.setstate(saved["random"][0]["python"])
+    np.random.set_state(saved["random"][0]["numpy"])
+    take_step(**job)
+    assert (saved["step"], digest(job["net"].parameters())) == (2, digest(original["net"].parameters()))
+
+
+def test_a_run_is_shown_exported_backed_up_and_deleted(name, tmp_path, capsys):
+    def command(*words):
+        assert main([*map(str, words), "--servers", cluster.endpoints]) == 0
+        return capsys.readouterr().out
+
+    with Cluster(1) as cluster:
+        train(name, cluster.endpoints, crash=8)
+        assert "step 7 is stored" in command("model", "show", name)
+        assert f"{name}@7" in command("status")
+        command("backup", "create", tmp_path / "backup")
+        command("model", "delete", name, "--yes")
+        assert json.loads(command("model", "list", "--json"))["models"] == []
+    with Cluster(1) as cluster:
+        command("backup", "restore", tmp_path / "backup")
+        assert train(name, cluster.endpoints) == (7, train()[1])
+        command("model", "export", name, tmp_path / "weights.safetensors")
+        (job := Training()).run(name, cluster.endpoints).close()
+    expected = {key: one for key, one in job.net.state_dict().items() if not key.startswith("frozen")}
+    exported = paramserver.load_weights(tmp_path / "weights.safetensors").torch()
+    torch.testing.assert_close(exported, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("delay_s", "size"), [(0.5, 1000), (0.001, 10**9)])
+def test_versions_are_as_frequent_as_the_time_share_and_the_write_limit_allow(delay_s, size):
+    """A simulated day of one-second steps, in which each upload lasts for three steps and delays them."""
+    pacer, now, versions = pacing.Pacer(servers=3), 0.0, 0
+    while now < 86_400:
+        pacer.step_ended(now := now + 1)
+        if pacer.due(now):
+            versions += 1
+            pacer.copied(now, 0.0, size)
+            for _ in range(3):
+                pacer.step_ended(now := now + 1 + delay_s / 3)
+            pacer.uploaded(3.0)
+    assert 0.9 < max(versions * delay_s / now / pacing.TIME_SHARE, versions * size / pacing.BYTES_PER_DAY) < 1.01
+
+
+def test_a_version_in_format_1_is_restored(servers, name):
+    data, values = np.fromfile(Path(__file__).parents[2] / "compat" / "run-1.bin", np.uint8), {}
+    expected = checksum.digest([data.data[-manifest_size(data.data) :]])
+    with paramserver.connect(servers) as client:
+        client._calls.start(write_bytes(connection_of(client), name, data, expected), None, "the upload").result()
+    with Run(name, servers=servers, values=values) as run:
+        assert (run.step, values["weights"].tolist(), values["best"]) == (3, [0, 1, 2], 0.25)

@@ -1,0 +1,84 @@
+"""Gives a restarted DDP module the gradient buckets that it had before (J5 exact-resume).
+
+DDP sums a process's first step in provisional buckets, and then rebuilds them in the order in which the gradients
+arrived. With three or more ranks, an element's position in its bucket determines the order of its sum, so the first
+resumed step would be rounded differently. A backward pass of zeros in the stored order takes that step's place.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from paramserver.worker.adapters.pytorch.process_group import is_distributed, wrappers_around
+from paramserver.worker.adapters.pytorch.run.objects import RunObject, State
+
+log = logging.getLogger("paramserver")
+
+
+class Buckets(RunObject):
+    """The state of the DDP wrappers around a run's modules. Restore it first, because gradient hooks will run."""
+
+    def __init__(self, modules: Sequence[torch.nn.Module]) -> None:
+        found = [one for module in modules for one in module.modules() if isinstance(one, DistributedDataParallel)]
+        if not any(map(is_distributed, modules)):  # The script may have passed the module inside the wrapper.
+            places = {id(one): at for at, one in enumerate(one for module in modules for one in module.parameters())}
+            found = wrappers_around(one for module in modules for one in module.parameters())
+            found.sort(key=lambda wrapper: min(places.get(id(one), len(places)) for one in wrapper.parameters()))
+        self._wrappers = [one for one in dict.fromkeys(found) if "reducer" in vars(one)]
+        self._orders: dict[int, list[int]] = {}
+
+    def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
+        return {}
+
+    def get(self) -> State:
+        for at, wrapper in enumerate(self._wrappers):
+            if at not in self._orders and _can_replay(wrapper) and (buckets := rebuilt_buckets(wrapper)):
+                places = {id(one): place for place, one in enumerate(wrapper.parameters())}
+                self._orders[at] = [places[id(one)] for one in buckets]
+        return State([(self._orders.get(at), one.require_forward_param_sync) for at, one in enumerate(self._wrappers)])
+
+    def set(self, state: State) -> None:
+        for at, (wrapper, (order, sync_buffers)) in enumerate(zip(self._wrappers, state.values, strict=False)):
+            wrapper.require_forward_param_sync = sync_buffers
+            if at in self._orders or not _order_matters(wrapper):
+                continue
+            parameters = list(wrapper.parameters())
+            if order and _can_replay(wrapper) and all(parameters[place].requires_grad for place in order):
+                _backward_in_order(wrapper, [parameters[place] for place in order])
+                self._orders[at] = order
+            elif not _can_replay(wrapper):
+                log.warning("with static_graph or sparse gradients, DDP may round the first resumed step differently")
+
+
+def _order_matters(wrapper: DistributedDataParallel) -> bool:
+    """With `find_unused_parameters`, DDP keeps its first buckets."""
+    return wrapper.process_group.size() > 2 and (wrapper.static_graph or not wrapper.find_unused_parameters)
+
+
+def _can_replay(wrapper: DistributedDataParallel) -> bool:
+    sparse = any(getattr(one, "sparse", False) is True for one in wrapper.modules())
+    return _order_matters(wrapper) and not wrapper.static_graph and not sparse
+
+
+def rebuilt_buckets(wrapper: DistributedDataParallel) -> list[torch.Tensor]:
+    """Return the parameters in the order of DDP's final buckets, or nothing before the first backward pass.
+
+    All ranks must call this together. If a rebuild is pending, it happens now instead of in the next forward pass.
+    """
+    wrapper._has_rebuilt_buckets |= wrapper.reducer._rebuild_buckets()
+    buckets = wrapper.reducer._get_zeros_like_grad_buckets() if wrapper._has_rebuilt_buckets else ()
+    return [one for bucket in buckets for one in bucket.parameters()]
+
+
+@torch.enable_grad()
+def _backward_in_order(wrapper: DistributedDataParallel, parameters: Sequence[torch.Tensor]) -> None:
+    wrapper.reducer.prepare_for_forward()
+    views = [one.view_as(one) for one in reversed(parameters)]  # Autograd runs the newest node first.
+    wrapper.reducer.prepare_for_backward([])
+    torch.autograd.backward(views, [one.new_zeros(()).expand_as(one) for one in views])
+    wrapper.zero_grad()

@@ -1,0 +1,137 @@
+"""Reads this rank's state from a version, which may have been stored with another number of ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+from paramserver.worker.adapters.pytorch.process_group import TorchGroup, is_sharded, local_part
+from paramserver.worker.adapters.pytorch.run.capture import region, sharded_dims
+from paramserver.worker.adapters.pytorch.run.objects import State, replace_tensors
+from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.publish.runs.manifest import StoredTensor, distinct_parts, overlap
+from paramserver.worker.publish.runs.reader import BATCH_BLOCKS, Blobs, RunReader, batches
+
+Call = Callable[[Coroutine[Any, Any, Any]], Any]
+"""Runs a coroutine on the client's event loop, and returns its result."""
+
+
+class StoredState:
+    """One version, as one rank sees it. A rank that is new to the job sees the state of rank 0."""
+
+    def __init__(self, reader: RunReader, call: Call, rank: int) -> None:
+        self._reader, self._call, self.manifest = reader, call, reader.manifest
+        self._own = self.manifest.objects[rank if rank < len(self.manifest.objects) else 0]
+        self._descriptions = call(reader.descriptions(self._own.values()))
+        self.objects: dict[str, Any] = {name: self._descriptions[key] for name, key in self._own.items()}
+        """The description of each object."""
+
+    def plan(
+        self, name: str, templates: Mapping[str, torch.Tensor], device: torch.device | None
+    ) -> dict[str, TensorPlan]:
+        """Choose the stored parts for each tensor of an object.
+
+        A tensor from an accelerator that has no template goes to `device`. If that is None, all tensors are complete
+        and on the CPU.
+        """
+        plans = {}
+        for path, fields in self.objects[name]["tensors"].items():
+            own = StoredTensor(*fields)
+            if own.sharded_dims and device is not None and path not in templates:
+                raise FailedPrecondition(
+                    f"{path!r} of {name} is a DTensor that the object does not have yet, so its mesh is unknown",
+                    "create the tensor before Run",
+                )
+            plan = plans[path] = TensorPlan(own, templates.get(path), device)
+            if (own.start, own.size) != (plan.start, plan.size) and own.size != own.shape:
+                keys = [objects[name] for objects in self.manifest.objects]
+                if missing := set(keys) - self._descriptions.keys():
+                    self._descriptions |= self._call(self._reader.descriptions(missing))
+                parts = distinct_parts((self._descriptions[key] for key in keys), path)
+                plan.parts = [part for part in parts if overlap(part, plan.start, plan.size)]
+        return plans
+
+    def read(self, plans: Mapping[str, Mapping[str, TensorPlan]], group: TorchGroup, relay: bool) -> dict[str, State]:
+        """Download the planned objects. With `relay`, blocks that all ranks need are downloaded only once."""
+        wanted = (part.blob for tensors in plans.values() for plan in tensors.values() for part in plan.parts)
+        blobs = Blobs(self.manifest, wanted)
+        if relay:
+            common = set.intersection(*group.collect(lambda: set(blobs.missing)))
+            for batch in batches(common, max(BATCH_BLOCKS, group.size)):
+                self._relay(batch, blobs, group)
+
+        def download() -> None:
+            for batch in batches(blobs.missing):
+                blobs.fill(self._call(self._reader.blocks(batch)))
+
+        group.collect(download)
+        taken: set[str] = set()
+
+        def tensor(name: str, path: str, _placeholder: object) -> torch.Tensor:
+            return plans[name][path].build(blobs, taken)
+
+        return {
+            name: State(replace_tensors(stored["state"], partial(tensor, name)), stored["facts"])
+            for name, stored in self.objects.items()
+            if name in plans
+        }
+
+    def _relay(self, batch: Sequence[int], blobs: Blobs, group: TorchGroup) -> None:
+        shares, size = [batch[rank :: group.size] for rank in range(group.size)], self.manifest.block_bytes
+        own = np.empty((len(shares[0]), size), np.uint8)
+
+        def download() -> None:
+            for at, data in enumerate(self._call(self._reader.blocks(shares[group.index])).values()):
+                own[at] = data
+
+        group.collect(download)
+        for blocks, rows in zip(shares, group._from_all(torch.from_numpy(own)), strict=True):
+            blobs.fill(dict(zip(blocks, rows.numpy(), strict=False)))
+
+
+class TensorPlan:
+    """The region of a tensor that this rank needs, and the stored parts that cover it."""
+
+    def __init__(self, stored: StoredTensor, template: torch.Tensor | None, device: torch.device | None) -> None:
+        self._stored, self.parts = stored, [stored]
+        self._mesh: Any = None
+        self._dims: Sequence[int | None] = ()
+        if template is not None and is_sharded(template):
+            self._mesh = template.device_mesh
+            self._dims = sharded_dims(template) if template.shape == stored.shape else stored.sharded_dims or ()
+        self.start, self.size = region(stored.shape, self._mesh, self._dims)
+        self._device = device if template is None else local_part(template).device
+
+    def build(self, blobs: Blobs, taken: set[str]) -> torch.Tensor:
+        """Create the tensor. Only the first tensor of each blob uses the blob's memory, which `taken` records."""
+        stored, dtype = self._stored, getattr(torch, self._stored.dtype)
+        unchanged = (stored.start, stored.size) == (self.start, self.size)
+
+        def values(part: StoredTensor) -> torch.Tensor:
+            return torch.from_numpy(blobs[part.blob]).view(dtype).view(part.size)
+
+        if unchanged and not stored.strides and all(self.size) and stored.blob not in taken:
+            taken.add(stored.blob)
+            tensor = values(stored)
+        else:
+            tensor = torch.empty(self.size, dtype=dtype, device="cpu")
+            if unchanged and stored.strides:
+                tensor = tensor.as_strided(self.size, stored.strides)
+            for part in self.parts:
+                if places := overlap(part, self.start, self.size):
+                    tensor[places[1]] = values(part)[places[0]]
+        if self._device is not None and not stored.on_cpu:
+            tensor = tensor.to(self._device)
+        return self._distributed(tensor) if self._dims else tensor
+
+    def _distributed(self, part: torch.Tensor) -> torch.Tensor:
+        from torch.distributed.tensor import DTensor, Replicate, Shard
+
+        placements = [Replicate() if dim is None else Shard(dim) for dim in self._dims]
+        complete = torch.empty(self._stored.shape, device="meta")
+        tensor = DTensor.from_local(part, self._mesh, placements, shape=complete.shape, stride=complete.stride())
+        return tensor.to(self._device)  # `from_local` moves an offloaded shard to the mesh's device.

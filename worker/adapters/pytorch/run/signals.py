@@ -1,0 +1,68 @@
+"""Delays SIGTERM and SIGUSR1 until the run has stored its current step."""
+
+from __future__ import annotations
+
+import multiprocessing
+import multiprocessing.util
+import os
+import signal
+import threading
+from types import FrameType
+from typing import Any
+
+SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
+
+
+class Notices:
+    """Records the signals that arrive between `install` and `remove`. It does nothing outside the main thread."""
+
+    def __init__(self) -> None:
+        self.received: set[int] = set()
+        self._previous: dict[int, Any] = {}
+        self._pid = os.getpid()
+        multiprocessing.util.register_after_fork(self, Notices._in_child)
+
+    def install(self) -> None:
+        for number in SIGNALS if threading.current_thread() is threading.main_thread() else ():
+            self._previous[number] = signal.signal(number, self._record) or signal.SIG_DFL
+
+    def _record(self, number: int, _frame: FrameType | None) -> None:
+        self.received.add(number)
+        if os.getpid() != self._pid:  # A forked child has inherited this handler.
+            self.remove()
+
+    def deliver(self, number: int) -> None:
+        """Call the script's own handler. Without one, exit after SIGTERM and continue after SIGUSR1."""
+        self.received.discard(number)
+        previous = self._previous.get(number, signal.SIG_DFL)
+        if callable(previous):
+            previous(number, None)
+        elif number == signal.SIGTERM and previous is signal.SIG_DFL:
+            raise SystemExit(128 + number)
+
+    def remove(self) -> None:
+        """Restore the script's handlers, and pass on the signals that were not delivered."""
+        if threading.current_thread() is not threading.main_thread():
+            return
+        previous, self._previous = self._previous, {}
+        for number, handler in previous.items():
+            if signal.getsignal(number) == self._record:
+                signal.signal(number, handler)
+        while self.received:
+            number = self.received.pop()
+            if number == signal.SIGTERM or callable(previous.get(number)):
+                signal.raise_signal(number)
+
+    def _in_child(self) -> None:
+        """Keep a DataLoader's worker alive when a scheduler signals all processes, so that the step can finish."""
+        self.received.clear()
+        self.remove()
+        target = getattr(multiprocessing.current_process(), "_target", None)
+        if getattr(target, "__name__", "") == "_worker_loop" and hasattr(signal, "sigwaitinfo"):
+            signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+            threading.Thread(target=self._exit_when_parent_asks, daemon=True).start()
+
+    def _exit_when_parent_asks(self) -> None:
+        while signal.sigwaitinfo(SIGNALS).si_pid != self._pid:
+            pass
+        os._exit(0)
