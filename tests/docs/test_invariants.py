@@ -8,7 +8,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 NAMED = dict(re.findall(r"^### ([A-Z]\d+) (\S+)$", (ROOT / "docs" / "invariants.md").read_text(), re.MULTILINE))
-CITED = re.compile(r"(?<![\w.#])([SMRACWIDEPFJLNTXY]\d\d?)[ \n]+(?:# +)?([a-z][a-z0-9]*(?:-[a-z0-9]+)*)(?=[),:;. \n]|$)")
+CITED = re.compile(
+    r"(?<![\w.#])([SMRACWIDEPFJLNTXY]\d\d?)[ \n]+(?:# +)?([a-z][a-z0-9]*(?:-[a-z0-9]+)*)(?=[),:;. \n]|$)"
+)
 FOLDERS = ("benchmarks", "consensus", "paramserver", "proto", "tests", "worker")
 
 
