@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import multiprocessing
 import random
 import signal
 import threading
@@ -344,3 +345,11 @@ def test_a_version_in_format_1_is_restored(servers, name):
         client._calls.start(write_bytes(connection_of(client), name, data, expected), None, "the upload").result()
     with Run(name, servers=servers, values=values) as run:
         assert (run.step, values["weights"].tolist(), values["best"]) == (3, [0, 1, 2], 0.25)
+
+
+def test_closing_a_run_stops_the_workers_of_its_stateful_loader(servers, name):
+    job, before = Training(stateful=True, num_workers=2), set(multiprocessing.active_children())
+    with job.run(name, servers):
+        next(iter(job.loader))
+        workers = set(multiprocessing.active_children()) - before
+    assert [one.is_alive() for one in workers] == [False, False]

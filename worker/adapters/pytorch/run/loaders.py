@@ -60,6 +60,8 @@ class LoaderState(RunObject):
         self._seeks = any(kind.__name__ == "StatefulDataLoader" for kind in self._kind.__mro__)
         self._current: Callable[[], Pass | None] = lambda: None
         self._workers: dict[int, dict[str, bytes]] = {}
+        self._reporting: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The iterators whose workers attach their random state to batches."""
         self.passes = 0
         self.fetches = 0
         # Python looks up `__iter__` on the class, so the loader needs a subclass of its own.
@@ -68,8 +70,11 @@ class LoaderState(RunObject):
 
     def close(self) -> None:
         _set_class(self.loader, self._kind)
-        if self._seeks and self.loader.persistent_workers:
-            self.loader.load_state_dict({})  # This discards the workers, which attach their random state to batches.
+        if self._seeks and self.loader.num_workers:
+            # Left to the garbage collector, each worker would block an arbitrary thread for five seconds.
+            for iterator in filter(lambda one: one is not None, {*self._reporting, self.loader._iterator}):
+                iterator._shutdown_workers()
+            self.loader.load_state_dict({})  # This discards the iterator.
 
     @property
     def length(self) -> int | None:
@@ -112,7 +117,10 @@ class LoaderState(RunObject):
     def _iterator(self) -> Iterator[Any]:
         reports = self._seeks and self.loader.num_workers
         with reporting_workers(self.loader, self._workers) if reports else contextlib.nullcontext():
-            return self._kind.__iter__(self.loader)
+            iterator = self._kind.__iter__(self.loader)
+        if reports:
+            self._reporting.add(iterator)
+        return iterator
 
     def _iterate(self) -> Pass:
         batches = Pass(self)
