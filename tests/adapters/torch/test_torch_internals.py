@@ -1,5 +1,6 @@
 """What `internals.py` relies on in PyTorch. Run these tests first after an upgrade."""
 
+import multiprocessing
 import warnings
 
 import pytest
@@ -69,5 +70,27 @@ def test_a_process_group(monkeypatch):
         assert internals.store_of(dist.group.WORLD).add("count", 2) == 2
         sharded = DTensor.from_local(local := torch.ones(2), init_device_mesh("cpu", (1,)))
         assert internals.local_shard(sharded).data_ptr() == local.data_ptr()
+        net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+        assert not internals.rebuilt_buckets(net)
+        internals.backward_in_order(net, order := [net.module.bias, net.module.weight])
+        assert list(map(id, internals.rebuilt_buckets(net))) == list(map(id, order))
     finally:
         dist.destroy_process_group()
+
+
+def test_autograd_grad_differs_from_backward():
+    weight, found = torch.ones((), requires_grad=True), []
+    loss = weight + 1
+    loss.register_hook(lambda _: found.append(internals.in_autograd_grad(loss.grad_fn.next_functions[0][0])))
+    torch.autograd.grad(loss, weight, retain_graph=True)
+    loss.backward()
+    assert found == [True, False]
+
+
+def test_a_loaders_workers_are_stopped():
+    before = set(multiprocessing.active_children())
+    loader = torch.utils.data.DataLoader(range(4), num_workers=1, persistent_workers=True)
+    next(iter(loader))
+    (worker,) = set(multiprocessing.active_children()) - before
+    internals.stop_workers(loader)
+    assert not worker.is_alive()

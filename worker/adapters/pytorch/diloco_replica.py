@@ -125,7 +125,7 @@ class Watch:
         self._loaded = False
         self._remember()
         modules = tensors.module.modules()
-        self._hooks = [module._register_load_state_dict_pre_hook(self._loading) for module in modules]
+        self._hooks = [module.register_load_state_dict_pre_hook(self._loading) for module in modules]
 
     def _loading(self, *_: Any) -> None:
         self._loaded = True

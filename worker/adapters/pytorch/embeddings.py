@@ -26,8 +26,10 @@ from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, distinct, h
 from paramserver.numerics.tables.optimizers import RowOptimizer
 from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, TableSpec
 from paramserver.numerics.types import Flat
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.weights.staging import to_device
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.publish.names import WRAPPERS
 from paramserver.worker.types.table_spec import table
 
 PLACEHOLDER = "touched"
@@ -45,7 +47,6 @@ _NOT_INITIALIZED = (
     "from_pretrained()"
 )
 _MOCK_VALUE = 0.375
-_UNWRAPPED = ("", "_orig_mod", "_checkpoint_wrapped_module")
 
 Counts: TypeAlias = npt.NDArray[np.int64]
 Read: TypeAlias = Callable[[Distinct], Flat]
@@ -115,7 +116,7 @@ class TableModule(torch.nn.Module):
         """The hashed key of each row of `touched.grad`."""
         self._counts: Counts = np.empty(0, np.int64)
         self._grad_version = 0
-        self._placeholder_version = self.touched._version
+        self._placeholder_version = internals.version(self.touched)
         _modules.add(self)
 
     def _spec(self, optimizer: RowOptimizer) -> TableSpec:
@@ -138,7 +139,7 @@ class TableModule(torch.nn.Module):
 
     # --- the forward and backward pass
 
-    @torch._disable_dynamo
+    @internals.uncompiled
     def _look_up(self, keys: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, int | None]:
         """Fetch the rows of the distinct keys.
 
@@ -188,7 +189,7 @@ class TableModule(torch.nn.Module):
             # shape.
             self.touched.data = gradient.new_zeros(()).expand(gradient.shape)
             self.touched.grad = gradient.contiguous()
-            self._hashes, self._counts, self._grad_version = hashes, counts, self.touched.grad._version
+            self._hashes, self._counts, self._grad_version = hashes, counts, internals.version(self.touched.grad)
         if self._notify is not None:
             self._notify()
 
@@ -198,7 +199,7 @@ class TableModule(torch.nn.Module):
         After `zero_grad(set_to_none=False)` the result has no rows, which matches PyTorch's sparse gradients.
         """
         gradient = self.touched.grad
-        if gradient is not None and gradient._version != self._grad_version and not gradient.any():
+        if gradient is not None and internals.version(gradient) != self._grad_version and not gradient.any():
             self._hashes, self._counts = self._hashes[:0], self._counts[:0]
             return gradient[:0]
         return gradient
@@ -248,7 +249,7 @@ class TableModule(torch.nn.Module):
         return self
 
     def _warn_if_initialized(self, name: str) -> None:
-        if self.touched._version != self._placeholder_version and not len(self.touched):
+        if internals.version(self.touched) != self._placeholder_version and not len(self.touched):
             warnings.warn(
                 f"the parameter of table {name!r} was initialized, but it is only a placeholder, so the rows are "
                 "unchanged; pass init_scale= or use from_pretrained()",
@@ -317,15 +318,11 @@ class _Rows(torch.autograd.Function):
 
     @staticmethod
     def backward(context: Any, *gradients: torch.Tensor) -> tuple[None, None, None]:
-        try:
-            torch._C._will_engine_execute_node(context.next_functions[0][0])
-        # The call above serves only to detect torch.autograd.grad. For a parameter, it raises RuntimeError inside that
-        # function and nowhere else.
-        except RuntimeError:
+        if internals.in_autograd_grad(context.next_functions[0][0]):
             raise InvalidArgument(
                 "torch.autograd.grad cannot return the gradient of an embedding table",
                 "use backward(), or differentiate with respect to the module's output",
-            ) from None
+            )
         context.add(gradients[0].detach())
         return None, None, None
 
@@ -443,7 +440,7 @@ def tables_in(source: torch.nn.Module | Iterable[Any]) -> dict[str, TableModule]
     found = {}
     for pair in source.named_parameters() if isinstance(source, torch.nn.Module) else source:
         if isinstance(pair, tuple) and len(pair) == 2 and id(pair[1]) in owners:
-            path = (part for part in str(pair[0]).removesuffix(PLACEHOLDER).split(".") if part not in _UNWRAPPED)
+            path = (part for part in str(pair[0]).removesuffix(PLACEHOLDER).split(".") if part and part not in WRAPPERS)
             found[".".join(path) or "table"] = owners[id(pair[1])]
     return found
 

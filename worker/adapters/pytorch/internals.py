@@ -7,12 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
+F = TypeVar("F", bound=Callable[..., Any])
+
 OPTIMIZER_FLAGS = ("_opt_called", "_warned_capturable_if_run_uncaptured")
 """The attributes that PyTorch adds to an optimizer after its construction."""
+
+
+def uncompiled(function: F) -> F:
+    """Like `torch.compiler.disable`, but import the compiler only in the first call."""
+    return torch._disable_dynamo(function)
 
 
 class BackwardEnd:
@@ -48,6 +55,41 @@ class BackwardEnd:
         following = next((node for node, _ in outer.next_functions if node is not None), None)
         if following is not None:
             hook = following.register_prehook(resumed)
+
+
+def in_autograd_grad(leaf: Any) -> bool:
+    """Return whether `torch.autograd.grad` is computing the gradient of the parameter that has this graph node."""
+    try:
+        torch._C._will_engine_execute_node(leaf)
+    except RuntimeError:
+        return True
+    return False
+
+
+def rebuilt_buckets(wrapper: Any) -> list[torch.Tensor]:
+    """Return the parameters in the order of DDP's final buckets, or nothing before the first backward pass.
+
+    All ranks must call this together. If a rebuild is pending, it happens now instead of in the next forward pass.
+    """
+    wrapper._has_rebuilt_buckets |= wrapper.reducer._rebuild_buckets()
+    buckets = wrapper.reducer._get_zeros_like_grad_buckets() if wrapper._has_rebuilt_buckets else ()
+    return [one for bucket in buckets for one in bucket.parameters()]
+
+
+@torch.enable_grad()
+def backward_in_order(wrapper: Any, parameters: list[torch.Tensor]) -> None:
+    """Run a backward pass of zeros in which DDP receives the gradients in this order."""
+    wrapper.reducer.prepare_for_forward()
+    views = [one.view_as(one) for one in reversed(parameters)]  # Autograd runs the newest node first.
+    wrapper.reducer.prepare_for_backward([])
+    torch.autograd.backward(views, [one.new_zeros(()).expand_as(one) for one in views])
+    wrapper.zero_grad()
+
+
+def stop_workers(loader: Any, *iterators: Any) -> None:
+    """End the worker processes of a data loader's own iterator, and those of `iterators`."""
+    for iterator in {loader._iterator, *iterators} - {None}:
+        iterator._shutdown_workers()
 
 
 def version(tensor: torch.Tensor) -> int:

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.process_group import is_distributed, wrappers_around
 from paramserver.worker.adapters.pytorch.run.objects import RunObject, State
 
@@ -37,7 +38,7 @@ class Buckets(RunObject):
 
     def get(self) -> State:
         for at, wrapper in enumerate(self._wrappers):
-            if at not in self._orders and _can_replay(wrapper) and (buckets := rebuilt_buckets(wrapper)):
+            if at not in self._orders and _can_replay(wrapper) and (buckets := internals.rebuilt_buckets(wrapper)):
                 places = {id(one): place for place, one in enumerate(wrapper.parameters())}
                 self._orders[at] = [places[id(one)] for one in buckets]
         return State([(self._orders.get(at), one.require_forward_param_sync) for at, one in enumerate(self._wrappers)])
@@ -49,7 +50,7 @@ class Buckets(RunObject):
                 continue
             parameters = list(wrapper.parameters())
             if order and _can_replay(wrapper) and all(parameters[place].requires_grad for place in order):
-                _backward_in_order(wrapper, [parameters[place] for place in order])
+                internals.backward_in_order(wrapper, [parameters[place] for place in order])
                 self._orders[at] = order
             elif not _can_replay(wrapper):
                 log.warning("with static_graph or sparse gradients, DDP may round the first resumed step differently")
@@ -63,22 +64,3 @@ def _order_matters(wrapper: DistributedDataParallel) -> bool:
 def _can_replay(wrapper: DistributedDataParallel) -> bool:
     sparse = any(getattr(one, "sparse", False) is True for one in wrapper.modules())
     return _order_matters(wrapper) and not wrapper.static_graph and not sparse
-
-
-def rebuilt_buckets(wrapper: DistributedDataParallel) -> list[torch.Tensor]:
-    """Return the parameters in the order of DDP's final buckets, or nothing before the first backward pass.
-
-    All ranks must call this together. If a rebuild is pending, it happens now instead of in the next forward pass.
-    """
-    wrapper._has_rebuilt_buckets |= wrapper.reducer._rebuild_buckets()
-    buckets = wrapper.reducer._get_zeros_like_grad_buckets() if wrapper._has_rebuilt_buckets else ()
-    return [one for bucket in buckets for one in bucket.parameters()]
-
-
-@torch.enable_grad()
-def _backward_in_order(wrapper: DistributedDataParallel, parameters: Sequence[torch.Tensor]) -> None:
-    wrapper.reducer.prepare_for_forward()
-    views = [one.view_as(one) for one in reversed(parameters)]  # Autograd runs the newest node first.
-    wrapper.reducer.prepare_for_backward([])
-    torch.autograd.backward(views, [one.new_zeros(()).expand_as(one) for one in views])
-    wrapper.zero_grad()

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.run.objects import RunObject, State
 from paramserver.worker.adapters.pytorch.state.random_state import (
     host_random_state,
@@ -72,8 +73,7 @@ class LoaderState(RunObject):
         _set_class(self.loader, self._kind)
         if self._seeks and self.loader.num_workers:
             # Left to the garbage collector, each worker would block an arbitrary thread for five seconds.
-            for iterator in filter(lambda one: one is not None, {*self._reporting, self.loader._iterator}):
-                iterator._shutdown_workers()
+            internals.stop_workers(self.loader, *self._reporting)
             self.loader.load_state_dict({})  # This discards the iterator.
 
     @property
