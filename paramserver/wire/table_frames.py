@@ -49,7 +49,7 @@ def pack(batches: Batches) -> list[Bytes]:
     buffers: list[Bytes] = []
     sizes = []
     for batch in batches:
-        own = [] if batch is None else batch.buffers()
+        own = batch.buffers() if batch else []
         size = sum(map(len, own))
         sizes.append(_ABSENT if batch is None else size)
         buffers += [*own, bytes(-size % _WORD)]
@@ -80,6 +80,8 @@ def unpack_pieces(
         return parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
 
     def batches(table: TableSpec, owned: range, span: slice) -> list[RowGradients]:
+        if span.start == span.stop:
+            return []
         count, size = rows_in(table, span.stop - span.start), 4 * table.dim
         first = span.start + _WORD * count
         last = first + size * count
@@ -156,7 +158,7 @@ def joined(pieces: Sequence[Bytes]) -> memoryview:
 
 def pack_keys(hashes: Sequence[Hashes]) -> bytes:
     """Encode lookup keys. `hashes` has one array per table of the model."""
-    return b"".join([np.array([len(one) for one in hashes], "<u8").data, *(one.data for one in hashes)])
+    return b"".join([np.array(list(map(len, hashes)), "<u8").data, *(one.data for one in filter(len, hashes))])
 
 
 def unpack_keys(tables: int, data: bytes) -> list[Hashes]:
@@ -165,4 +167,5 @@ def unpack_keys(tables: int, data: bytes) -> list[Hashes]:
     counts = words[:tables].tolist()
     if len(counts) != tables or tables + sum(counts) != len(words):
         raise ValueError(f"{len(data)} bytes are not the keys of {tables} tables")
-    return [words[start:stop] for start, stop in pairwise(np.cumsum([tables, *counts]).tolist())]
+    nothing = words[:0]
+    return [words[start:stop] if start < stop else nothing for start, stop in pairwise(accumulate([tables, *counts]))]

@@ -64,7 +64,8 @@ class RowGradients:
         Raises ValueError if the data is malformed, or if a key belongs to none of `buckets`. A bucket is a range of key
         hashes.
         """
-        data = np.frombuffer(buffer, np.uint8)
+        if not len(data := np.frombuffer(buffer, np.uint8)):
+            return cls.empty(spec)
         count = rows_in(spec, len(data))
         hashes, end = data[: 8 * count].view(HASH), (8 + 4 * spec.dim) * count
         check_hashes(spec, hashes, buckets)
@@ -113,18 +114,24 @@ def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> RowGradients:
     `gradients` has one row per input key, including the repeats.
     """
     gradients = np.ascontiguousarray(gradients, FLOAT).reshape(len(keys.inverse), spec.dim)
-    sums = np.full((len(keys.hashes), spec.dim), -0.0, FLOAT)  # -0.0 + x is x, even for x = -0.0
-    batch = RowGradients(keys.hashes, sums, _saturated(np.bincount(keys.inverse)) if spec.counted else None)
+    counts = _saturated(np.bincount(keys.inverse)) if spec.counted else None
+    return RowGradients(keys.hashes, sums_by_key(keys, gradients), counts)
+
+
+def sums_by_key(keys: Distinct, gradients: Flat) -> Flat:
+    """Return one sum per distinct key. `gradients` is a contiguous matrix with one row per input key."""
+    dim = gradients.shape[1]
+    sums = np.full((len(keys.hashes), dim), -0.0, FLOAT)  # -0.0 + x is x, even for x = -0.0
     if kernels.native is not None:
-        kernels.native.rows_add_at(spec.dim, sums, keys.inverse, gradients)
-        return batch
-    columns, size = np.arange(spec.dim), max(1, CHUNK_VALUES // spec.dim)
+        kernels.native.rows_add_at(dim, sums, keys.inverse, gradients)
+        return sums
+    columns, size = np.arange(dim), max(1, CHUNK_VALUES // dim)
     with np.errstate(all="ignore"):
         for start in range(0, len(gradients), size):
             # `add.at` is several times faster on flat arrays.
-            targets = keys.inverse[start : start + size, None].astype(np.intp) * spec.dim + columns
+            targets = keys.inverse[start : start + size, None].astype(np.intp) * dim + columns
             np.add.at(sums.reshape(-1), targets.reshape(-1), gradients[start : start + size].reshape(-1))
-    return batch
+    return sums
 
 
 def merged(spec: TableSpec, by_rank: Sequence[RowGradients | None]) -> RowGradients:

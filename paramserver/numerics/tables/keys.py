@@ -68,12 +68,14 @@ def below(hashes: Hashes, limit: int) -> int:
 
 def cut(spec: TableSpec, hashes: Hashes, buckets: range) -> slice:
     """Return the slice of the sorted `hashes` that belongs to these buckets."""
+    if len(buckets) in (0, spec.buckets):
+        return slice(0, len(hashes) if buckets else 0)
     return slice(below(hashes, spec.first_hash(buckets.start)), below(hashes, spec.first_hash(buckets.stop)))
 
 
 def check_hashes(spec: TableSpec, hashes: Hashes, buckets: range | None = None) -> None:
     """Raise ValueError unless the hashes are strictly ascending and belong to these buckets."""
-    if not (hashes[1:] > hashes[:-1]).all():
+    if len(hashes) > 1 and not (hashes[1:] > hashes[:-1]).all():
         raise ValueError(f"table {spec.name!r}: the keys are repeated or not in the order of their hashes")
     if buckets is not None and len(hashes):
         if int(hashes[0]) < spec.first_hash(buckets.start) or int(hashes[-1]) >= spec.first_hash(buckets.stop):

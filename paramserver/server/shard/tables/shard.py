@@ -233,11 +233,10 @@ class TableShard(Shard):
         If `version` is None, the current rows are read. The result is None if the requested version is not kept.
         """
         tables = self.info.create.spec.tables
-        flat = np.empty(sum(len(keys) * table.dim for keys, table in zip(hashes, tables, strict=True)), FLOAT)
+        asked = [(position, keys, tables[position]) for position, keys in enumerate(hashes) if keys.size]
+        flat = np.empty(sum(len(keys) * table.dim for _, keys, table in asked), FLOAT)
         views, start = self.pinned_views, 0
-        for position, (keys, table) in enumerate(zip(hashes, tables, strict=True)):
-            if not len(keys):
-                continue
+        for position, keys, table in asked:
             out = flat[start : start + len(keys) * table.dim].reshape(len(keys), table.dim)
             start += out.size
             try:

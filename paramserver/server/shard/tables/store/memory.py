@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 _MAPPED_BYTES_MIN = 1 << 20
-_HUGE_PAGES_BYTES_MIN = 8 << 20
+_HUGE_PAGES_BYTES_MIN = 4 << 20
 
 
 def reserved(shape: tuple[int, ...], dtype: npt.DTypeLike) -> npt.NDArray[Any]:

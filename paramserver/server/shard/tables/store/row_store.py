@@ -45,6 +45,7 @@ from paramserver.server.shard.tables.store.state import (
     StepGone,
     Undo,
     ViewLost,
+    counted,
     digest_of,
 )
 
@@ -285,7 +286,7 @@ class RowStore:
         self.evictions = EvictionLog(capacity, step)
         self.previous: tuple[OldWeights, ...] | None = None
         """The old weights of the rows that the last step changed, or None before the first step."""
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()
         self.views: list[PartView] = []
         self._undo: Undo | None = None
         self._previous_view: PartView | None = None
@@ -307,7 +308,7 @@ class RowStore:
         """Whether gradients of new keys are being dropped for lack of room. This stays true if expiry has freed a few
         rows since the last drop.
         """
-        return self.rejecting or (self.full and self.counters.rejected > 0)
+        return self.rejecting or (self.counters.rejected > 0 and self.full)
 
     @property
     def counts_updates(self) -> bool:
@@ -351,7 +352,14 @@ class RowStore:
 
         Raises ValueError, before any change, if the keys are not in ascending order or belong to another part.
         """
-        hashes = np.concatenate([np.empty(0, HASH), *(piece.hashes for piece in pieces)])
+        if not pieces:  # A small table has no rows in most parts.
+            with self.lock:
+                undo, now = self._begin_step(), self.counters.updates if self.counts_updates else self.step
+                self._count(updates=1)
+                self.rejecting = False
+                self._end_step(undo, now)
+            return
+        hashes = np.concatenate([piece.hashes for piece in pieces])
         check_hashes(self.spec, hashes, self.buckets)
         before = np.empty((len(hashes), self.spec.width), FLOAT)
         with self.lock:
@@ -359,11 +367,12 @@ class RowStore:
             rule = rule_of(self.spec.optimizer, self.counters.updates, divisor, learning_rate, revised=self.revised)
             now, rejected = self.counters.updates if self.counts_updates else self.step, self.counters.rejected
             rows = self.arrays.index.find(hashes)
-            admitted = self._admitted(np.flatnonzero(rows < 0), hashes, pieces, undo)
-            rows[admitted] = new = self.arrays.allocate(len(admitted))
+            if len(admitted := (rows < 0).nonzero()[0]):
+                admitted = self._admitted(admitted, hashes, pieces, undo)
+                rows[admitted] = self.arrays.allocate(len(admitted))
             self._keep(rows)
-            if len(new):
-                self._insert(new, hashes[admitted], np.full(len(new), now, STEP), None)
+            if len(admitted):
+                self._insert(rows[admitted], hashes[admitted], np.full(len(admitted), now, STEP), None)
             steps = self.arrays.steps.take(rows)
             steps[admitted] = FREE
             undo.rows.append(OldRows(rows, hashes, steps, before))
@@ -510,5 +519,4 @@ class RowStore:
         return np.bincount(buckets_of(self.spec, hashes), minlength=self.spec.buckets)
 
     def _count(self, **changes: int) -> None:
-        now = self.counters
-        self.counters = replace(now, **{name: getattr(now, name) + change for name, change in changes.items()})
+        self.counters = counted(self.counters, changes)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import struct
-from dataclasses import astuple, field
+from dataclasses import field, fields
+from operator import attrgetter
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
@@ -33,9 +34,21 @@ class PartCounters:
     """Steps that were not skipped."""
 
 
+_NAMES = tuple(one.name for one in fields(PartCounters))
+_values = attrgetter(*_NAMES)  # This is much faster than `astuple`, and runs for every table in every step.
+
+
+def counted(counters: PartCounters, changes: dict[str, int]) -> PartCounters:
+    """Return the counters with the named changes added."""
+    values = list(_values(counters))
+    for name, change in changes.items():
+        values[_NAMES.index(name)] += change
+    return PartCounters(*values)
+
+
 def digest_of(step: int, fingerprint: int, counters: PartCounters) -> bytes:
     """Return the digest of a part."""
-    return digest([struct.pack("<8Q", step, fingerprint, *astuple(counters))])
+    return digest([struct.pack("<8Q", step, fingerprint, *_values(counters))])
 
 
 class OldRows(NamedTuple):
