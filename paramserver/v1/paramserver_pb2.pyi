@@ -2390,6 +2390,7 @@ class LookupRequest(google.protobuf.message.Message):
     LANE_KEY_FIELD_NUMBER: builtins.int
     MIN_CLOCKS_FIELD_NUMBER: builtins.int
     PIN_FIELD_NUMBER: builtins.int
+    KEEP_LANE_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -2406,6 +2407,10 @@ class LookupRequest(google.protobuf.message.Message):
     lane: builtins.int
     lane_key: builtins.bytes
     pin: builtins.int
+    keep_lane: builtins.bool
+    """Asks for a data connection (lane) instead of rows. The server responds with an offer, and serves LookupRequests on
+    that lane until the call ends. Servers before 0.5.0 ignore this field.
+    """
     @property
     def page(self) -> global___PageRequest:
         """Requests one page of stored rows instead of `keys`. This needs a pinned version."""
@@ -2433,12 +2438,31 @@ class LookupRequest(google.protobuf.message.Message):
         lane_key: builtins.bytes = ...,
         min_clocks: collections.abc.Iterable[builtins.int] | None = ...,
         pin: builtins.int = ...,
+        keep_lane: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["min_version", b"min_version", "page", b"page", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keep_lane", b"keep_lane", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
 
 global___LookupRequest = LookupRequest
+
+@typing.final
+class LookupRequests(google.protobuf.message.Message):
+    """The payload of a client's frame on a lane for lookups. The server sends the frames of each request in order."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: builtins.int
+    @property
+    def requests(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LookupRequest]: ...
+    def __init__(
+        self,
+        *,
+        requests: collections.abc.Iterable[global___LookupRequest] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["requests", b"requests"]) -> None: ...
+
+global___LookupRequests = LookupRequests
 
 @typing.final
 class PageRequest(google.protobuf.message.Message):

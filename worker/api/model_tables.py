@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
@@ -11,13 +12,15 @@ from paramserver.numerics.tables.keys import HASH, Distinct
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.pull.puller import PullTarget
+from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, PullTarget
 from paramserver.worker.tables.arrays import check_names, keys_of, like
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.tables.recent_keys import distinct_again
+from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.consistency import ANY, Consistency
 
 T = TypeVar("T")
@@ -138,14 +141,29 @@ class Tables(Mapping[str, Table]):
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> TableRows:
-        """Read rows of several tables at one version, with one request per Raft group.
+        """Read rows of several tables at one version, in one exchange with the servers.
 
         `keys` maps table names to their keys, and `timeout` is in seconds. Otherwise it takes the same arguments and
         raises the same errors as [`Table.lookup`][paramserver.Table.lookup].
         """
-        call = _Lookup(self._model, keys, _want(version, min_version, consistency))
-        calls = self._model.calls
-        return call.expanded(calls.result(calls.start(call.read(), timeout, call.what, self._model.engine.why)))
+        call = _Lookup(self._model, keys, want := _want(version, min_version, consistency))
+        calls, engine, found = self._model.calls, self._model.engine, None
+        budget = Budget(calls.timeout_s if timeout is None else timeout, call.what)
+        # A lane has its own time limit, so it cannot honor a short timeout.
+        if want is None and not engine.in_flight and budget.remaining_s > ATTEMPT_TIMEOUT_S:
+            with call.on_lanes(calls.thread, engine.step) as receive:
+                found = receive()
+        return call.expanded(found or calls.result(calls.start(call.read(), timeout, call.what, engine.why)))
+
+    @contextlib.contextmanager
+    def _ahead(self, keys: Mapping[str, Any], version: int) -> Iterator[Callable[[], TableRows | None]]:
+        """Request rows of the version that the step in flight will create.
+
+        Call the yielded function after that step. It returns the rows, or None if they must be looked up as usual.
+        """
+        call = _Lookup(self._model, keys, None)
+        with call.on_lanes(self._model.calls.thread, version) as receive:
+            yield lambda: call.expanded(found) if (found := receive()) else None
 
     def lookup_later(
         self,
@@ -206,6 +224,16 @@ class _Lookup:
 
     async def read(self) -> LookupResult:
         return await self._engine.read_rows(self._hashes, self._want)
+
+    def on_lanes(
+        self, thread: LoopThread, version: int
+    ) -> contextlib.AbstractContextManager[Callable[[], LookupResult | None]]:
+        """Start `LaneRowReader.exchange` if this handle trains synchronously and the calling thread may block."""
+        engine = self._engine
+        engine.check()
+        if engine.rank is None or engine.model.spec.mode.asynchronous or thread.inside:
+            return contextlib.nullcontext(lambda: None)
+        return engine.rows.exchange(thread, self._hashes, version)
 
     def expanded(self, found: LookupResult) -> TableRows:
         """Arrange the rows like the caller's keys. Keys that were passed as `Distinct` get one row per distinct key."""

@@ -17,7 +17,7 @@ from typing import Any
 from paramserver.common.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame
 from paramserver.worker.cluster.discovery import Cluster
-from paramserver.worker.transport.network import Method, Network, PushMethod, PushStream
+from paramserver.worker.transport.network import LookupLanes, Method, Network, PushMethod, PushStream
 
 LOOK_AGAIN_MS = 3000
 """The delay before the client retries the announcement stream of a foreign server."""
@@ -65,6 +65,11 @@ class ClusterNetwork:
             raise self._judged(address, refusal) from None
         finally:
             await frames.aclose()
+
+    async def lookup_lane(self, address: str, request: Any) -> Any:
+        if not isinstance(self._network, LookupLanes) or self._foreign_at(address):
+            return None
+        return await self._network.lookup_lane(address, request)
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         """Yield the server's announcements.

@@ -80,19 +80,22 @@ class ReplicaChooser:
         self._silence_s = SILENCE_FIRST_S
         self._servers: dict[str, _Server] = {}
 
-    def choose(self, candidates: Sequence[str], *, leader: str = "") -> str:
-        """Choose an address from the non-empty `candidates`. `leader` is the group's leader, if it is known."""
+    def choose(self, candidates: Sequence[str], *, leader: str = "", eager: bool = False) -> str:
+        """Choose an address from the non-empty `candidates`. `leader` is the group's leader, if it is known.
+
+        With `eager`, the leader wins among equally near servers, because it is the first to have a new version.
+        """
         now_s = self._now_s()
         well = [one for one in candidates if self._of(one).rests_until_s <= now_s]
         if not well:
             chosen = min(candidates, key=lambda one: self._of(one).rests_until_s)
         else:
-            chosen = self._by_policy(well, leader)
+            chosen = self._by_policy(well, leader, eager)
         self._turns += 1
         self._of(chosen).turn = self._turns
         return chosen
 
-    def _by_policy(self, well: Sequence[str], leader: str) -> str:
+    def _by_policy(self, well: Sequence[str], leader: str, eager: bool) -> str:
         order = {one: (place + self._first) % len(well) for place, one in enumerate(well)}
         match self.policy:
             case PullPolicy.ROUND_ROBIN:
@@ -103,6 +106,8 @@ class ReplicaChooser:
                 zones = self._zones()
                 well = [one for one in well if zones.get(one) == self._zone] or well
         well = [one for one in well if one in self.on_this_host] or well
+        if eager and leader in well:
+            return leader
         return min(well, key=lambda one: (self._of(one).outstanding, self._of(one).turn, order[one]))
 
     def has_local_follower(self, candidates: Iterable[str], leader: str) -> bool:

@@ -49,7 +49,8 @@ from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.local_update import LocalCopy, LocalStep, ReturnedSum
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
-from paramserver.worker.tables.lookup import LookupResult, RowReader
+from paramserver.worker.tables.lanes import LaneRowReader
+from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import Budget
@@ -166,7 +167,7 @@ class Engine:
             "replicas": replicas,
             "unknown": lambda: catalogue.check_exists(self.model),
         }
-        self._puller, self.rows = Puller(**reading), RowReader(**reading)
+        self._puller, self.rows = Puller(**reading), LaneRowReader(**reading)
         self._newest = NewestPuller(self._puller)
         self._copy: LocalCopy | None = None
         if local_update:
@@ -756,6 +757,7 @@ class Engine:
                     blocks=flight.unacknowledged,
                 )
             )
+        self.rows.close()
         await all_of(pusher.close() for pusher in self._pushers.values())
         for task in self._finishing:
             task.cancel()

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any, cast
 
 import numpy as np
@@ -68,8 +69,7 @@ class RowReader(Puller):
 
         There is no timeout, so the caller must cancel the call.
         """
-        tables = self._model().spec.tables
-        rows = [np.empty((len(keys), table.dim), FLOAT) for table, keys in zip(tables, hashes, strict=True)]
+        rows = self._empty_rows(hashes)
         requests = list(self._requests(hashes, rows)) or [_Request(0, list(hashes))]
         if want.version is not None:
             await self._ask(requests, want)
@@ -89,11 +89,20 @@ class RowReader(Puller):
                 self._seen = max(self._seen, lowest)
                 return LookupResult(rows, lowest, age_ms)
 
+    def _empty_rows(self, hashes: Sequence[Hashes]) -> list[Flat]:
+        pairs = zip(self._no_rows, hashes, strict=True)
+        return [np.empty((keys.size, none.shape[1]), FLOAT) if keys.size else none for none, keys in pairs]
+
+    @cached_property
+    def _no_rows(self) -> list[Flat]:
+        return [np.empty((0, table.dim), FLOAT) for table in self._model().spec.tables]
+
     def _requests(self, hashes: Sequence[Hashes], rows: Sequence[Flat]) -> Iterator[_Request]:
-        model = self._model()
+        model, nothing = self._model(), [hashes[0][:0]] * len(hashes)
+        asked = [(position, model.spec.tables[position], keys) for position, keys in enumerate(hashes) if len(keys)]
         for part in range(model.parts):
-            request = _Request(part, [keys[:0] for keys in hashes])
-            for position, (table, keys) in enumerate(zip(model.spec.tables, hashes, strict=True)):
+            request = _Request(part, nothing.copy())
+            for position, table, keys in asked:
                 start, stop, _ = cut(table, keys, table.part(part, model.parts)).indices(len(keys))
                 while start < stop:
                     room = min(LOOKUP_KEYS_MAX - request.keys, (LOOKUP_BYTES_MAX - request.size) // (4 * table.dim))
@@ -104,7 +113,7 @@ class RowReader(Puller):
                     request.size += len(request.targets[-1])
                     if start < stop:
                         yield request
-                        request = _Request(part, [keys[:0] for keys in hashes])
+                        request = _Request(part, nothing.copy())
             if request.keys:
                 yield request
 

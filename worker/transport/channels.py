@@ -16,14 +16,14 @@ import grpc
 import grpc.aio
 
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
-from paramserver.net import tls_problems
+from paramserver.net import lanes, tls_problems
 from paramserver.net.channels import open_async_channel
 from paramserver.net.identity import Metadata
 from paramserver.net.tls import Certificates
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
 from paramserver.worker.environment import AUTO, transport_from_environment
-from paramserver.worker.transport.lanes import LanePushStream, UnreachableLanePorts
+from paramserver.worker.transport.lanes import LanePushStream, UnreachableLanePorts, opened
 from paramserver.worker.transport.network import READS, Method, PushMethod, PushStream, StreamEnded
 from paramserver.worker.transport.pull_lanes import PullLanes
 
@@ -143,6 +143,24 @@ class GrpcNetwork:
                 yield decode_block(data)
         finally:
             call.cancel()
+
+    async def lookup_lane(self, address: str, request: Any) -> tuple[lanes.Lane, Callable[[], None]] | None:
+        if not self._lanes or address in self._unreachable:
+            return None
+        request.keep_lane = True
+        method: Any = self._channel(address).unary_stream(PREFIX + "Data/Lookup", request_serializer=_serialize)
+        call, lane = GrpcPushStream(method(request, metadata=self.metadata())), None
+        try:
+            with contextlib.suppress(Refusal, TimeoutError):
+                # An older server ignores `keep_lane`, and responds with rows instead of an offer.
+                async with asyncio.timeout(lanes.ANSWER_S):
+                    data = await call.read()
+                if data and (offer := lanes.decode_offer(data)):
+                    lane = await opened(address, offer, self._unreachable, self._certificates)
+        finally:
+            if lane is None:
+                call.cancel()
+        return None if lane is None else (lane, call.cancel)
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         call = self._channel(address).unary_stream(

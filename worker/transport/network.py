@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from enum import StrEnum
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from paramserver.net.identity import Metadata
+from paramserver.net.lanes import Lane
 from paramserver.wire.frames import BlockFrame, PushFrame
 
 
@@ -73,6 +74,14 @@ class PushStream(Protocol):
 
     def cancel(self) -> None:
         """End the stream immediately. Responses that have not been received are lost."""
+
+
+@runtime_checkable
+class LookupLanes(Protocol):
+    """A network with real sockets, which can keep a data connection (lane) open for lookups."""
+
+    async def lookup_lane(self, address: str, request: Any) -> tuple[Lane, Callable[[], None]] | None:
+        """Return a lane and a function that cancels the call behind it, or None if the server provides no lane."""
 
 
 class Network(Protocol):

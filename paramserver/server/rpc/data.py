@@ -34,13 +34,13 @@ from paramserver.net.lanes import Lane, decode_answer, encode_offer
 from paramserver.numerics.codecs import Codec
 from paramserver.server.observe.load import Load, StreamLoad
 from paramserver.server.rpc.admission import OverloadPolicy, Quota
-from paramserver.server.rpc.calls import Context, MethodHandlers
+from paramserver.server.rpc.calls import Context, MethodHandlers, parse
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.lanes import LaneListener, PushLane
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.outbox import StreamOutbox
 from paramserver.server.rpc.pull import PullRequirement, PullService, checked
-from paramserver.server.rpc.pull_lanes import PullResponses, ServedPullLanes
+from paramserver.server.rpc.pull_lanes import PullResponses, ServedPullLane, ServedPullLanes
 from paramserver.server.rpc.rank_values import RankValuesService
 from paramserver.server.rpc.read_budget import NoRoom, RetainedBuffers, WritingRoom
 from paramserver.server.rpc.tables import Lookup, check_lookup_bytes, load_rows
@@ -372,24 +372,47 @@ class DataService:
                     await self._write_pulled(wanted, frame, replies)
 
     async def _lookup(self, request: pb.LookupRequest, context: Context) -> None:
-        if request.cluster != self._cluster:
-            raise Refusal(Reason.WRONG_CLUSTER, "the request is for another cluster", field="cluster")
-        self._check_model(request.group, request.model, Reason.NOT_FOUND)
-        lookup = Lookup(request, self._puller, self._leaders, self._writing)
+        lookup = self._checked_lookup(request)
         try:
+            if request.keep_lane:
+                await self._serve_lookups(context)
+                return
             async with (
                 contextlib.aclosing(lookup.frames(context.time_remaining())) as frames,
                 PullResponses(request, context, self._pull_lanes) as replies,
             ):
                 async for frame in frames:
                     await replies.begin()
-                    self._load.stream(request.group, request.model).pulled(len(frame.payload))
-                    async with self._writing.write():
-                        await replies.write(frame)
+                    await self._write_rows(request, frame, replies)
         except TimeoutError:
             raise self._busy.not_reading(self._limits.reader_patience_ms) from None
         except NoRoom:
             raise self._busy.refusal("limit reached for rows queued for lookups (--pulls-bytes-max)") from None
+
+    async def _serve_lookups(self, context: Context) -> None:
+        """Offer a lane, and serve the lookups that arrive on it. Any rejection ends the call and closes the lane."""
+        if self._pull_lanes is None or (lane := await self._pull_lanes.take(b"", context, reads=True)) is None:
+            return
+        with contextlib.closing(lane):
+            while (data := await lane.read()) is not None:
+                for request in parse(pb.LookupRequests, bytes(data)).requests:
+                    async with contextlib.aclosing(self._checked_lookup(request).frames(None)) as frames:
+                        async for frame in frames:
+                            await self._write_rows(request, frame, lane)
+
+    def _checked_lookup(self, request: pb.LookupRequest) -> Lookup:
+        if request.cluster != self._cluster:
+            raise Refusal(Reason.WRONG_CLUSTER, "the request is for another cluster", field="cluster")
+        self._check_model(request.group, request.model, Reason.NOT_FOUND)
+        return Lookup(request, self._puller, self._leaders, self._writing)
+
+    async def _write_rows(
+        self, request: pb.LookupRequest, frame: BlockFrame, to: PullResponses | ServedPullLane
+    ) -> None:
+        self._load.stream(request.group, request.model).pulled(len(frame.payload))
+        if not isinstance(to, ServedPullLane) or not to.write_nowait(frame):
+            async with self._writing.write():
+                await to.write(frame)
 
     async def _write_wait(self, replies: PullResponses) -> None:
         try:

@@ -23,6 +23,8 @@ from paramserver.server.rpc.lanes import LaneListener
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
 
+NOWAIT_BYTES_MAX = 128 << 10
+"""A lane may hold one unsent frame of this size that does not count toward `--pulls-bytes-max`."""
 SHARE = 4
 """Pulls may use at most 1 / SHARE of a node's lanes."""
 
@@ -30,7 +32,8 @@ SHARE = 4
 class ServedPullLane:
     """The server's end of a lane for pulls. Its public methods run on the event loop.
 
-    `post` schedules a function on that loop. `ended` is called when the lane can no longer send.
+    `post` schedules a function on that loop. `ended` is called when the lane can no longer send. With `reads`, the
+    client may send requests on the lane.
     """
 
     def __init__(
@@ -40,17 +43,29 @@ class ServedPullLane:
         threads: LaneThreadPool,
         post: PostLetter,
         ended: Callable[[ServedPullLane], None],
+        *,
+        reads: bool = False,
     ) -> None:
+        self._requests: asyncio.Queue[memoryview | None] = asyncio.Queue()
         self.key = key
         self._notify = partial(notify, post)
         self._told = ended
         self._problem: Exception | None = None
         self._over = False
         self._written = asyncio.Event()
+        self._queued = self._done = self._awaited = 0
+        """The numbers of the last frame that was queued, that was sent, and that `_write` waits for."""
         self._threads = threads.carrier(
-            lane, LaneCallbacks(received=_nothing_comes, sent=self._sent, ended=self._ended)
+            lane,
+            LaneCallbacks(received=self._received if reads else _nothing_comes, sent=self._sent, ended=self._ended),
         )
         self._threads.start()
+
+    async def read(self) -> memoryview | None:
+        """Return the payload of the client's next frame, or None if the lane has ended."""
+        payload = await self._requests.get()
+        self._threads.taken()
+        return payload
 
     async def write(self, frame: BlockFrame) -> None:
         """Send a block, and return when the kernel has accepted all of it.
@@ -59,6 +74,14 @@ class ServedPullLane:
         """
         await self._write(block_header(frame), frame.payload)
 
+    def write_nowait(self, frame: BlockFrame) -> bool:
+        """Queue a small frame if no other frame is unsent, and return whether it was queued."""
+        if self._over or self._queued > self._done or len(frame.payload) > NOWAIT_BYTES_MAX:
+            return False
+        self._queued += 1
+        self._threads.send(block_header(frame), frame.payload)
+        return True
+
     async def end(self) -> None:
         """Send the frame that marks the end of the pull."""
         await self._write(*lanes.END)
@@ -66,6 +89,7 @@ class ServedPullLane:
     async def _write(self, header: bytes, payload: memoryview | bytes) -> None:
         if not self._over:
             self._written.clear()
+            self._queued = self._awaited = self._queued + 1
             self._threads.send(header, payload)
             await self._written.wait()
         if isinstance(self._problem, BlockingIOError):
@@ -80,12 +104,18 @@ class ServedPullLane:
         self._over, self._problem = True, problem
         self.close()
         self._written.set()
+        self._requests.put_nowait(None)
         self._told(self)
 
     # --- On the lane's threads
 
+    def _received(self, _header: bytes, payload: memoryview) -> None:
+        self._notify(partial(self._requests.put_nowait, payload))
+
     def _sent(self) -> None:
-        self._notify(self._written.set)
+        self._done += 1
+        if self._done == self._awaited:
+            self._notify(self._written.set)
 
     def _ended(self, problem: Exception | None) -> None:
         self._notify(partial(self._end, problem))
@@ -106,7 +136,7 @@ class ServedPullLanes:
         self._idle: dict[bytes, ServedPullLane] = {}
         """The idle lanes by key, starting with the least recently used."""
 
-    async def take(self, key: bytes, context: Context) -> ServedPullLane | None:
+    async def take(self, key: bytes, context: Context, *, reads: bool = False) -> ServedPullLane | None:
         """Return the idle lane for `key`, or wait for the client to open a new lane.
 
         In both cases, the first reply on the gRPC call tells the client which lane is used. Return None if no lane is
@@ -135,7 +165,7 @@ class ServedPullLanes:
             raise Refusal(Reason.NOT_READY, refusal.message) from None
         finally:
             self._listener.withdraw(offer)
-        lane = ServedPullLane(opened, offer.key, self._listener.threads, self._post, self._ended)
+        lane = ServedPullLane(opened, offer.key, self._listener.threads, self._post, self._ended, reads=reads)
         self._open.add(lane)
         self._listener.open += 1
         return lane

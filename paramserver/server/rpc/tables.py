@@ -3,7 +3,7 @@
 Any replica serves `Lookup`, and a group's leader serves `LoadRows`. Each Raft group stores one part of a model's
 tables, together with an empty placeholder block. The block's version serves as the version of the rows. A lookup first
 pulls this block, so it waits for a version and checks consistency exactly as a pull of weights does. It then reads the
-rows of that version on a worker thread (T3 lookups-change-nothing).
+rows of that version, on a worker thread unless they are few (T3 lookups-change-nothing).
 
 A lookup can also request a page of consecutive rows instead of keys. Checkpoints use this to read a pinned version,
 which the replica keeps until it has been saved (R4 pinned-step).
@@ -15,6 +15,7 @@ import contextlib
 from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import replace
 from functools import partial
+from itertools import compress
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal, invalid
@@ -28,7 +29,7 @@ from paramserver.server.rpc.rank_values import commit
 from paramserver.server.rpc.read_budget import WritingRoom
 from paramserver.server.shard.commands import LoadRows
 from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.shard.tables.shard import TableShard, buckets_of
+from paramserver.server.shard.tables.shard import TableShard
 from paramserver.server.shard.tables.store.row_store import StepGone, ViewLost
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame
@@ -38,6 +39,8 @@ from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, unp
 LOOKUP_THREAD = "lookup"
 REQUEST_BYTES_MAX = 8 * (LOOKUP_KEYS_MAX + TABLES_MAX) + 1024
 PAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + (64 << 10)
+INLINE_BYTES_MAX = 128 << 10
+"""Up to this size, reading the rows on the event loop costs the loop less than passing the work to a thread."""
 BEHIND_STEPS_MAX = 4
 """A follower rejects a lookup if it is more than this many steps behind the requested version. The client then tries
 another replica without waiting for a timeout.
@@ -121,7 +124,8 @@ class Lookup:
             else:
                 thread, work, size = PAGES_THREAD, partial(read_page, shard, self._page, head), PAYLOAD_BYTES_MAX
             async with self._room.room(size):
-                frames = await result_of(partial(replica.run, thread, work))
+                inline = _read_if_free(shard, hashes, head) if size <= INLINE_BYTES_MAX else None
+                frames: list[BlockFrame] | Refusal = inline or await result_of(partial(replica.run, thread, work))
                 if isinstance(frames, Refusal):
                     raise frames
                 for frame in frames:
@@ -139,16 +143,28 @@ class Lookup:
             hashes = unpack_keys(len(tables), self._keys)
         except ValueError as error:
             raise invalid("keys", "the counts and hashes of all tables", str(error)) from None
-        size = sum(4 * table.dim * len(keys) for table, keys in zip(tables, hashes, strict=True))
+        size = sum(4 * table.dim * len(keys) for table, keys in zip(tables, hashes, strict=True) if keys.size)
         if size > LOOKUP_BYTES_MAX:
             raise invalid("keys", f"at most {LOOKUP_BYTES_MAX} bytes of rows", f"{size} bytes", reason=Reason.TOO_LARGE)
         return hashes, size
 
 
+def _read_if_free(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[BlockFrame] | Refusal | None:
+    """Read the current rows on the event loop. Return None if that would wait for an update or read older rows."""
+    with contextlib.ExitStack() as held:
+        for store in compress(shard.stores, map(len, hashes)):
+            if not store.lock.acquire(blocking=False):
+                return None
+            held.callback(store.lock.release)
+            if store.step != head.version:
+                return None
+        return _read(shard, hashes, head)
+
+
 def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[BlockFrame] | Refusal:
-    for table, buckets, keys in zip(shard.info.create.spec.tables, buckets_of(shard.info), hashes, strict=True):
+    for store, keys in compress(zip(shard.stores, hashes, strict=True), map(len, hashes)):
         try:
-            check_hashes(table, keys, buckets)
+            check_hashes(store.spec, keys, store.buckets)
         except ValueError as error:
             return invalid("keys", "ascending hashes of this group's part", str(error))
     # `head` is the placeholder block that the lookup pulled. It has clocks (each rank's number of applied pushes) only
