@@ -88,7 +88,7 @@ test-jax: $(JAX_STAMP) ## The adapters for JAX and Keras, on real servers, again
 	@tools/test_jax.sh $(ARGS)
 
 $(TORCH_STAMP): tools/torch-requirements.txt
-	@tools/venv.sh $(PYTHON) .venv-torch tools/torch-requirements.txt -r tools/torch-requirements.txt -e .
+	@NO_DEPS=torchrec==1.8.0 tools/venv.sh $(PYTHON) .venv-torch tools/torch-requirements.txt -r tools/torch-requirements.txt -e .
 
 .PHONY: test-torch
 test-torch: $(TORCH_STAMP) ## The adapters for PyTorch and Keras, on real servers, against torch.optim (in .venv-torch)

@@ -123,6 +123,7 @@ nav:
           - guide/diloco.md
           - guide/tables.md
           - guide/tables-pytorch.md
+          - guide/tables-collections.md
           - guide/tables-serving.md
           - guide/locks.md
           - guide/federated.md

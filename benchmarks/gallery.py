@@ -78,6 +78,8 @@ EXAMPLES = (
     Example("ensemble", "Four models on one cluster, combined by voting, weighted averaging and stacking.", 4, "demo"),
     Example("recommender", "Matrix factorization with [embedding tables](guide/tables-pytorch.md), served while it "
             "trains.", 2, "torch", result="result"),
+    Example("dlrm", "TorchRec's DLRM with [its tables on the servers](guide/tables-collections.md).", 2, "torchrec",
+            result="result"),
     Example("maddpg", "Multi-agent DDPG with asynchronous updates and shared target networks.", 2, "lab",
             result="result"),
     Example("mapreduce_stats", "Exactly-once statistics over sharded files in a [table](guide/tables.md), with a "

@@ -6,6 +6,11 @@
 
 try:
     from paramserver.worker.adapters.pytorch.diloco import DiLoCo as DiLoCo
+    from paramserver.worker.adapters.pytorch.embedding_collections import (
+        EmbeddingBagCollection as EmbeddingBagCollection,
+    )
+    from paramserver.worker.adapters.pytorch.embedding_collections import EmbeddingCollection as EmbeddingCollection
+    from paramserver.worker.adapters.pytorch.embedding_collections import convert_collections as convert_collections
     from paramserver.worker.adapters.pytorch.embeddings import Embedding as Embedding
     from paramserver.worker.adapters.pytorch.embeddings import EmbeddingBag as EmbeddingBag
     from paramserver.worker.adapters.pytorch.embeddings import attach_tables as attach_tables
@@ -16,4 +21,14 @@ except ModuleNotFoundError as error:
         raise
     raise ImportError("paramserver.torch needs PyTorch: pip install 'paramserver[torch]'") from None
 
-__all__ = ["DiLoCo", "DistributedOptimizer", "Embedding", "EmbeddingBag", "Run", "attach_tables"]
+__all__ = [
+    "DiLoCo",
+    "DistributedOptimizer",
+    "Embedding",
+    "EmbeddingBag",
+    "EmbeddingBagCollection",
+    "EmbeddingCollection",
+    "Run",
+    "attach_tables",
+    "convert_collections",
+]

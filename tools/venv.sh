@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # venv.sh PYTHON VENV SOURCE PIP-ARGUMENTS...
 # Makes the virtual environment VENV and installs into it, unless VENV/.installed is already newer than SOURCE.
+# NO_DEPS may name one more package, which is installed without its dependencies.
 # Runs under a lock: of two calls at once the second waits and then finds nothing left to do.
 set -eu
 python=$1 venv=$2 source=$3
@@ -32,5 +33,8 @@ fi
 echo "installing into $venv ..."
 touch "$venv/.started"
 "$venv/bin/python" -m pip install --quiet --disable-pip-version-check "$@"
+if [ -n "${NO_DEPS:-}" ]; then
+    "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-deps "$NO_DEPS"
+fi
 # The stamp carries the time of the start: an edit made while pip ran counts as newer.
 mv "$venv/.started" "$stamp"

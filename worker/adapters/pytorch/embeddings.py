@@ -13,6 +13,7 @@ import threading
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Self, TypeAlias
 
 import numpy as np
@@ -22,14 +23,16 @@ import torch
 from paramserver.common.listing import listed
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.batches import RowGradients
-from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, distinct, hashed, initial_rows
+from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, Keys, distinct, hashed, initial_rows
 from paramserver.numerics.tables.optimizers import RowOptimizer
 from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, TableSpec
 from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch import internals
+from paramserver.worker.adapters.pytorch.sparse_features import integers
 from paramserver.worker.adapters.pytorch.weights.staging import to_device
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.publish.names import WRAPPERS
+from paramserver.worker.publish.table_readers import TableReaders
 from paramserver.worker.types.table_spec import table
 
 PLACEHOLDER = "touched"
@@ -49,8 +52,9 @@ _NOT_INITIALIZED = (
 _MOCK_VALUE = 0.375
 
 Counts: TypeAlias = npt.NDArray[np.int64]
-Read: TypeAlias = Callable[[Distinct], Flat]
-"""A function that looks up distinct keys, and returns a new array with one row per key."""
+Found: TypeAlias = dict[str, tuple[Distinct, Flat]]
+"""For each table name, the distinct keys and a new array with their rows."""
+Read: TypeAlias = Callable[[Mapping[str, Keys]], Found]
 
 _modules: weakref.WeakSet[TableModule] = weakref.WeakSet()
 _accumulating = threading.Lock()
@@ -63,6 +67,8 @@ class TableModule(torch.nn.Module):
     num_embeddings: Any
     embedding_dim: int
     padding_idx: int | None
+    _blocks: Mapping[int, torch.Tensor] | None = None
+    """The initial rows of a converted collection. Each matrix has consecutive keys, and is listed by its first key."""
 
     def __init__(
         self,
@@ -103,6 +109,9 @@ class TableModule(torch.nn.Module):
 
     def _reset(self) -> None:
         self._read: Read | None = None
+        self._table_name = ""
+        self._announced: Keys | None = None
+        """The keys whose rows the next `step()` returns."""
         self._unstored_padding: Flat | None = None
         """The initial row of the padding key, which a lookup returns while the table does not store that key.
 
@@ -127,13 +136,13 @@ class TableModule(torch.nn.Module):
     def _expires(self) -> bool:
         return bool(self._options.get("expire_after_steps"))
 
-    def _connect(self, read: Read, spec: TableSpec) -> None:
+    def _connect(self, read: Read, name: str, spec: TableSpec) -> None:
         """Connect the module to a table.
 
         The padding row is derived from the table's spec instead of this module's options. Training and serving
         therefore use the same padding row, even if they construct the module with different options.
         """
-        self._read, self._unstored_padding = read, None
+        self._read, self._table_name, self._unstored_padding = read, name, None
         if self.padding_idx is not None and not spec.expire_after_steps:
             self._unstored_padding = initial_rows(spec, hashed(np.array([self.padding_idx])))[0]
 
@@ -146,20 +155,16 @@ class TableModule(torch.nn.Module):
         Returns:
             The row index of each key, the rows, and the index of the padding row (None if no key is the padding key).
         """
-        if self._read is None:
-            raise FailedPrecondition(
-                f"{type(self).__name__} is not connected to a table",
-                "pass the module to an open DistributedOptimizer, or to paramserver.torch.attach_tables for inference",
-            )
-        if not torch.is_tensor(keys) or keys.dtype not in (torch.int32, torch.int64) or keys.is_nested:
-            received = keys.dtype if torch.is_tensor(keys) and not keys.is_nested else type(keys).__name__
-            raise InvalidArgument(f"keys: expected a plain tensor of int64 or int32, received {received}")
-        array = keys.cpu().numpy()
+        array = integers("keys", keys)
         if self.num_embeddings is not None and array.size and not 0 <= array.min() <= array.max() < self.num_embeddings:
             outside = array.min() if array.min() < 0 else array.max()
             raise IndexError(f"key {outside} is out of range for {self.num_embeddings} embeddings; None allows any key")
-        found = distinct(array)
-        rows, padding = self._read(found), None
+        ((found, rows, padding),) = look_up({self: array})
+        return to_device(torch.from_numpy(found.inverse), keys.device, keys.dtype).view(keys.shape), rows, padding
+
+    def _trainable(self, found: Distinct, rows: Flat) -> tuple[Distinct, torch.Tensor, int | None]:
+        """Move fetched rows to the module's device, and connect them to the autograd graph."""
+        padding = None
         if self.padding_idx is not None:
             padding = next(iter(np.flatnonzero(found.hashes == hashed(np.array([self.padding_idx]))).tolist()), None)
         unstored = self._unstored_padding
@@ -168,7 +173,7 @@ class TableModule(torch.nn.Module):
         values = to_device(torch.from_numpy(rows), self.touched.device, self.touched.dtype)
         if self._notify is not None and self.touched.requires_grad and torch.is_grad_enabled():
             values = _Rows.apply(self.touched, values, lambda gradient: self._add(found, padding, gradient))
-        return to_device(torch.from_numpy(found.inverse), keys.device, keys.dtype).view(keys.shape), values, padding
+        return found, values, padding
 
     @torch.no_grad()
     def _add(self, keys: Distinct, padding: int | None, gradient: torch.Tensor) -> None:
@@ -306,6 +311,28 @@ class TableModule(torch.nn.Module):
             raise InvalidArgument(f"embeddings: expected a matrix, received shape {tuple(embeddings.shape)}")
         construct: Callable[..., Self] = cls
         return construct(*embeddings.shape, _weight=embeddings, **options).requires_grad_(not freeze)
+
+
+def look_up(keys: Mapping[Any, Keys]) -> list[tuple[Distinct, torch.Tensor, int | None]]:
+    """Fetch rows for several table modules of one model in one exchange.
+
+    Returns:
+        For each module, its distinct keys, their rows, and the index of the padding row or None.
+    """
+    first = next(iter(keys))
+    if first._read is None or any(module._read is not first._read for module in keys):
+        raise FailedPrecondition(
+            f"{type(first).__name__} is not connected to a table",
+            "pass the module to an open DistributedOptimizer, or to paramserver.torch.attach_tables for inference",
+        )
+    found = first._read({module._table_name: own for module, own in keys.items()})
+    return [module._trainable(*found[module._table_name]) for module in keys]
+
+
+def read_with(lookup: Callable[[dict[str, Distinct]], Mapping[str, Flat]], keys: Mapping[str, Keys]) -> Found:
+    """Remove repeated keys, and read the rows of the others with `lookup`."""
+    found = {name: distinct(own) for name, own in keys.items()}
+    return {name: (found[name], rows) for name, rows in lookup(found).items()} if found else {}
 
 
 class _Rows(torch.autograd.Function):
@@ -455,7 +482,7 @@ def check_no_tables(module: torch.nn.Module, feature: str) -> None:
 
 
 def attach_tables(module: torch.nn.Module, tables: Mapping[str, Any]) -> None:
-    """Connect the `Embedding` and `EmbeddingBag` modules in `module` to existing tables, for inference.
+    """Connect the embedding modules and collections in `module` to existing tables, for inference.
 
     Args:
         module: A module with the same structure as the trained module. Load its dense weights afterwards.
@@ -474,8 +501,9 @@ def attach_tables(module: torch.nn.Module, tables: Mapping[str, Any]) -> None:
         if name not in tables or tables[name].spec.dim != one.embedding_dim:
             known = listed((f"{other!r} of width {tables[other].spec.dim}" for other in tables), ", ") or "none"
             raise InvalidArgument(f"there is no table {name!r} of width {one.embedding_dim}", f"the tables are {known}")
+    read = partial(read_with, getattr(tables, "lookup", TableReaders(tables).lookup))
     for name, one in found.items():
-        one._connect(tables[name].lookup, tables[name].spec)
+        one._connect(read, name, tables[name].spec)
 
 
 def check_free(name: str, module: TableModule) -> None:

@@ -64,13 +64,13 @@ class ServerUpdate(SingleProcess):
             gradients = MeanGradients(*parts, watch=True, prepare=self._prepare_to_send, timeout=self._timeout)
         else:
             gradients = GradientCollector(*parts, watch=watch)
-        undo.enter_context(self._tables.attach(self._read_rows, gradients.note))
+        undo.enter_context(self._tables.attach(self.model, self._read_rows, gradients.note))
         return gradients
 
     # --- a step
 
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
-        gradients = self.gradients
+        gradients, version = self.gradients, self.model.step + 1
         if self.model.step < self._applied:
             return self._pass_over()
         try:
@@ -78,7 +78,8 @@ class ServerUpdate(SingleProcess):
             if future is None:
                 return False
             gradients.waiting = True
-            future.result()
+            with self._tables.reading_ahead(self.model, version):
+                future.result()
             # Copy the weights before marking the step as done. After an error or Ctrl-C, the next step() call then
             # repeats the copy.
             self.transfer.copy_step()
@@ -101,6 +102,11 @@ class ServerUpdate(SingleProcess):
         if gradients.scale_lost:
             raise FailedPrecondition("the GradScaler's last step failed", "call zero_grad() and compute the step again")
         self._check_wrappers()
+        if self._tables.announced and self.tracker is not None and self.tracker.state.loaders:
+            raise FailedPrecondition(
+                "prefetch() needs the next batch early, so a restart would skip a batch of the tracked loader",
+                "select each batch by its step number instead of tracking a loader, or remove prefetch()",
+            )
         if overflow and not self.settings.grouped:
             gradients.discard()
             gradients.may_stream = False
@@ -126,17 +132,16 @@ class ServerUpdate(SingleProcess):
             self._check_wrappers()
             self._check_weights(may_restore=False)
 
-    def _read_rows(self, table: str, keys: Distinct) -> Flat:
-        rows: Flat
+    def _read_rows(self, keys: dict[str, Distinct]) -> dict[str, Flat]:
         try:
-            rows = self.model.tables[table].lookup(keys, timeout=self._timeout)
+            rows = self.model.tables.lookup(keys, timeout=self._timeout)
         except Gone:
             if not self.gradients.replaying:
                 raise
             # This step is being repeated after a restart, and the servers no longer have the rows that it used. Use
             # newer rows. This is safe because the step's result is discarded, and `rewind_to` has already warned that
             # the reported loss will differ.
-            rows = self.model.tables[table].lookup(keys, min_version=self.model.step, timeout=self._timeout)
+            rows = self.model.tables.lookup(keys, min_version=self.model.step, timeout=self._timeout)
         return rows
 
     # --- resuming

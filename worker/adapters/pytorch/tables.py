@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -18,13 +18,14 @@ import torch
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.optimizers import OptimizerSpec, adam, sgd
 from paramserver.numerics.tables.batches import RowGradients
-from paramserver.numerics.tables.keys import Distinct
+from paramserver.numerics.tables.keys import Distinct, Keys, distinct
 from paramserver.numerics.tables.optimizers import ROW_OPTIMIZERS, RowOptimizer
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Flat
-from paramserver.worker.adapters.pytorch.embeddings import check_free, tables_in
+from paramserver.worker.adapters.pytorch.embeddings import Found, check_free, read_with, tables_in
 from paramserver.worker.adapters.pytorch.hyperparameters import Hyperparameters
 from paramserver.worker.adapters.pytorch.weights.staging import to_host
+from paramserver.worker.api.model import Model
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
@@ -50,6 +51,8 @@ class ModuleTables:
         self._groups: dict[str, int] = {}
         """For each table, the index of the parameter group whose learning rate it follows."""
         self._first_rates: dict[str, float] = {}
+        self._ahead: dict[tuple[str, int], tuple[Keys, Distinct, Flat]] = {}
+        """The announced keys and the rows that the last step returned for them, by table name and version."""
         for name, module in self._modules.items():
             check_free(name, module)
             module._warn_if_initialized(name)
@@ -97,6 +100,7 @@ class ModuleTables:
             for name, module in self._modules.items()
             if sends and module._pretrained is not None
         }
+        rows |= {name: partial(_chunks, one._blocks) for name, one in self._modules.items() if one._blocks}
         rows |= given or {}
         for name, module in self._modules.items():
             if sends and module.padding_idx is not None and module._pretrained is None:
@@ -104,16 +108,28 @@ class ModuleTables:
         return {"tables": specs, "initial_rows": (rows or None) if sends else None}
 
     def attach(
-        self, read: Callable[[str, Distinct], Flat], notify: Callable[[str, torch.Tensor], None]
+        self,
+        model: Model,
+        lookup: Callable[[dict[str, Distinct]], Mapping[str, Flat]],
+        notify: Callable[[str, torch.Tensor], None],
     ) -> contextlib.ExitStack:
         """Connect the modules to their tables, and return a context manager that disconnects them.
 
-        `read` looks up rows. `notify` is called whenever a table's gradient changes.
+        `lookup` reads rows. `notify` is called whenever a table's gradient changes.
         """
+
+        def read(keys: Mapping[str, Keys]) -> Found:
+            found = {}
+            for name, own in keys.items():
+                # Use announced rows only for the same keys at the same version (T7 announced-rows).
+                if (ahead := self._ahead.get((name, model.step))) and np.array_equal(ahead[0], own):
+                    found[name] = ahead[1:]
+            return found | read_with(lookup, {name: own for name, own in keys.items() if name not in found})
+
         attached = contextlib.ExitStack()
         for name, module in self._modules.items():
             placeholder, trained = module.touched, module.touched.requires_grad
-            module._connect(partial(read, name), self.specs[name].named(name))
+            module._connect(read, name, self.specs[name].named(name))
             module._notify = partial(notify, name, placeholder)
             placeholder.grad = None
             attached.callback(module.__dict__.update, _read=None, _notify=None)
@@ -121,9 +137,30 @@ class ModuleTables:
             placeholder.requires_grad_(trained)
         return attached
 
+    @property
+    def announced(self) -> dict[str, Keys]:
+        """The keys that `prefetch` has announced since the last step, by table name."""
+        return {name: one._announced for name, one in self._modules.items() if one._announced is not None}
+
+    @contextlib.contextmanager
+    def reading_ahead(self, model: Model, version: int) -> Iterator[None]:
+        """Request the announced rows. The body must wait for the step that creates `version`."""
+        self._ahead = {}
+        if not (announced := self.announced):
+            yield
+            return
+        for name in announced:
+            self._modules[name]._announced = None
+        keys = {name: distinct(own) for name, own in announced.items()}
+        with model.tables._ahead(keys, version) as receive:
+            yield
+            for name, rows in (receive() or {}).items():
+                self._ahead[name, version] = announced[name], keys[name], rows
+
     def rates(self, groups: Sequence[Mapping[str, Any]]) -> dict[str, float] | None:
         """Return each table's learning rate for this step. Raises FailedPrecondition if another setting has changed."""
         rates = {}
+        checked: set[int] = set()
         for name, at in self._groups.items():
             own, first, now = self.specs[name].optimizer, self._first_rates[name], float(groups[at]["lr"])
             if self._modules[name].optimizer is not None:
@@ -133,11 +170,13 @@ class ModuleTables:
                 # if the group has one.
                 nominal = float(groups[at].get("max_lr", first))
                 now = own.learning_rate * (now / nominal if nominal else 1.0)
-            elif (changed := self._of_group(name, groups[at])) != own:
+            elif at not in checked and (changed := self._of_group(name, groups[at])) != own:
                 raise FailedPrecondition(
                     f"the optimizer of table {name!r} changed from {own} to {changed}, but only its rate can change",
                     f"{_OWN_OPTIMIZER}; if OneCycleLR or CyclicLR changed it, you can pass cycle_momentum=False",
                 )
+            else:
+                checked.add(at)
             rates[name] = now
         return rates or None
 
@@ -168,6 +207,11 @@ class ModuleTables:
                     "use it in the loss, or pass unused='zeros' to leave it unchanged",
                 )
         return found
+
+
+def _chunks(blocks: Mapping[int, torch.Tensor]) -> Iterator[tuple[Keys, Flat]]:
+    for first, rows in blocks.items():
+        yield np.arange(first, first + len(rows)), rows.to("cpu", torch.float32).numpy()
 
 
 def _with_zero_row(spec: TableSpec, given: Any, key: int) -> Any:
