@@ -10,11 +10,13 @@ import asyncio
 import contextlib
 import itertools
 import os
+import tempfile
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from paramserver.common.conditions import Condition
 from paramserver.model.runs import fragment_name
 from paramserver.model.spec import Mode
 from paramserver.model.versions import part_name
@@ -27,7 +29,7 @@ from paramserver.worker.checkpoint.runs import name_of
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved, Saver
 from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
 from paramserver.worker.checkpoint.tables import with_max_rows
-from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary, PinGrant, Round
+from paramserver.worker.cluster.catalogue import PIN_RETRY_S, Catalogue, Description, ModelSummary, PinGrant, Round
 from paramserver.worker.cluster.companions import delete_companions, delete_constants
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
@@ -35,7 +37,7 @@ from paramserver.worker.cluster.runs import models_behind
 from paramserver.worker.concurrency.callbacks import Progress, reporting
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import CheckpointError, FailedPrecondition, NotFound, SpecMismatch
+from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, NotFound, SpecMismatch
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.transport.network import Network
 from paramserver.worker.types.spec import check_name
@@ -346,6 +348,38 @@ class ModelAdmin:
                     asked=asked[0],
                 )
         return targets
+
+    def _read_dense(self, name: str, step: int, timeout: float | None) -> Checkpoint:
+        """Read the weights and the optimizer state of `step`, without tables. Wait for any other save to finish.
+
+        An asynchronous model is read at its newest state. Raises FailedPrecondition if the model is at another step.
+        """
+        saver = self._saver()
+        saver.directory = Path(tempfile.gettempdir())
+
+        async def nothing(*_: object) -> tuple[()]:
+            return ()
+
+        async def work() -> Checkpoint:
+            model = await self._catalogue.describe(name)
+            exact = not model.spec.mode.asynchronous
+            saver.read_table = nothing if model.spec.tables else None
+            while True:
+                if exact and (version := await saver.lowest_version(model)) != step:
+                    raise Gone(f"the servers are at step {version}", version=version)
+                try:
+                    pin = await self._catalogue.pin(model, step if exact else None)
+                    break
+                except FailedPrecondition as error:
+                    if not Condition.BUSY.matches(error.cause):
+                        raise
+                await asyncio.sleep(PIN_RETRY_S)
+            if exact and pin.step != step:
+                await self._catalogue.release_pin(model, pin.pin)
+                raise Gone(f"the servers have begun to apply step {step}", version=pin.step)
+            return await saver.read(model, pin, lambda _done, _total: None, nothing, exact=True)
+
+        return self._calls.result(self._calls.start(work(), timeout, f"the optimizer state of {name!r}", saver.why))
 
     def _start_replace(self, checkpoint: Checkpoint, timeout: float | None) -> Future[Description]:
         """Load an in-memory checkpoint, replacing the model of the same name."""

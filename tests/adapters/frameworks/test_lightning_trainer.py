@@ -88,7 +88,9 @@ class Run:
         net, history = module(), History()
         self.trainer = L.Trainer(
             **{"max_epochs": 3, "logger": False, "enable_progress_bar": False} | self.settings | settings,
-            strategy=ParamServerStrategy(name=self.name, servers=self.servers, local_update=local_update),
+            strategy=ParamServerStrategy(name=self.name, servers=self.servers, local_update=local_update)
+            if self.servers
+            else "auto",
             accelerator=devices.TYPE,
             devices=[torch.device(devices.DEVICE).index] if devices.CUDA else "auto",
             enable_model_summary=False,
@@ -201,16 +203,33 @@ def test_a_fold_or_trial_does_not_inherit_an_earlier_run(servers, tmp_path, monk
         run.fit(module=Unseeded, max_epochs=2)
 
 
-def test_ckpt_path_must_be_of_the_servers_step(servers, tmp_path):
-    run = Run(servers, tmp_path)
+def test_an_older_ckpt_path_must_belong_to_the_run(servers, tmp_path):
+    run, other = Run(servers, tmp_path), Run(servers, tmp_path)
     run.fit(max_epochs=2)
     first, last = sorted(run.directory.glob("*.ckpt"))
-    with pytest.raises(errors.FailedPrecondition, match=r"step 5, which is older than .* at step 10"):
-        run.fit(ckpt_path=first)
-    new = Run(servers, tmp_path)
-    with pytest.raises(errors.FailedPrecondition, match=r"step 10, which is newer than .* at step 0"):
-        new.fit(ckpt_path=last)
-    assert_identical(run.fit(ckpt_path=last), new.fit())
+    other.fit(max_epochs=1)
+    with pytest.raises(errors.FailedPrecondition, match=r"step 10, which is newer than .* at step 5"):
+        other.fit(ckpt_path=last)
+    assert_identical(run.fit(ckpt_path=first), other.fit())
+    with pytest.raises(errors.FailedPrecondition, match=r"step 5, which is older than .* at step 15"):
+        other.fit(ckpt_path=first)
+    run.trainer.save_checkpoint(tmp_path / "after.ckpt")
+    assert torch.load(tmp_path / "after.ckpt")["optimizer_states"][0]["state"][1]["step"] == 15
+
+
+@pytest.mark.parametrize(("file", "step"), [("epoch=0-step=5", 5), ("step=5", 5), ("step=7", 7)])
+def test_a_job_moves_from_plain_lightning_and_back(servers, tmp_path, file, step):
+    plain, moved = (Run(one, tmp_path, use_distributed_sampler=False) for one in (None, servers))
+    plain.fit(ModelCheckpoint(plain.directory, "{step}", every_n_train_steps=1, save_top_k=-1), max_epochs=2)
+    path = plain.directory / f"{file}.ckpt"
+    expected = plain.fit(ckpt_path=path)["weights"]
+    kill = Kill(moved.directory, [f"on_after_backward:0:{at}" for at in (step, step + 2)], interrupt)
+    for _ in kill.points:
+        with pytest.raises(Interrupted):
+            moved.fit(kill, ckpt_path=path)
+    torch.testing.assert_close(moved.fit(ckpt_path=path)["weights"], expected, rtol=1e-3, atol=1e-4)
+    ours, theirs = (torch.load(one.directory / "epoch=2-step=15.ckpt")["optimizer_states"][0] for one in (moved, plain))
+    torch.testing.assert_close(ours["state"], theirs["state"], rtol=1e-3, atol=1e-4)
 
 
 def test_ckpt_path_is_not_compared_with_a_replica_that_is_behind():

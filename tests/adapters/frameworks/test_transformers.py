@@ -120,6 +120,30 @@ def test_the_default_arguments_of_transformers_work(servers: str, tmp_path: Path
     assert trainer.train().global_step == 3, "a second call resumes the finished run"
 
 
+@pytest.mark.parametrize(("optim", "first"), [("adamw_torch", 3), ("adafactor", 5)])
+def test_a_job_moves_from_the_stock_trainer_and_back(servers: str, tmp_path: Path, optim: str, first: int) -> None:
+    class Fail(transformers.TrainerCallback):
+        def __init__(self, step: int) -> None:
+            self.step = step
+
+        def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            if state.global_step == self.step:
+                raise InterruptedError
+
+    def train(name: str, checkpoint: str | None, fails_at: int = -1) -> Any:
+        given = {"servers": servers, "callbacks": [Fail(fails_at)]} if name == optim else None
+        trainer = make(tmp_path / name, stock=not given, dropout=0.1, given=given, optim=optim, save_steps=1)
+        trainer.train(checkpoint and str(tmp_path / checkpoint))
+        return trainer.model.lm_head.weight
+
+    expected = train("stock", None)
+    for step in (first, 7, 8):
+        with pytest.raises(InterruptedError):
+            train(optim, f"stock/checkpoint-{first}", step)
+    torch.testing.assert_close(train(optim, f"{optim}/checkpoint-6"), expected)
+    torch.testing.assert_close(train("back", f"{optim}/checkpoint-7"), expected)
+
+
 def test_a_run_resumes_only_with_matching_arguments(servers: str, tmp_path: Path) -> None:
     def again(**options: Any) -> Any:
         return make(tmp_path / "again", given={"servers": servers}, **options)
@@ -127,7 +151,8 @@ def test_a_run_resumes_only_with_matching_arguments(servers: str, tmp_path: Path
     first = again()
     first.train()
     with pytest.raises(FailedPrecondition, match=r"older \(step 3\)"):
-        again().train(str(tmp_path / "again/checkpoint-3"))
+        again().train(str((tmp_path / "again/checkpoint-3").rename(tmp_path / "elsewhere")))
+    (tmp_path / "again/checkpoint-10/optimizer.pt").unlink()
     with pytest.raises(FailedPrecondition, match=r"newer \(step 10\)"):
         make(tmp_path / "again", given={"servers": servers, "name": "empty"}).train(True)
     with pytest.raises(FailedPrecondition, match="ends at step 4"):

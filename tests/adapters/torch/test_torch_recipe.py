@@ -236,17 +236,6 @@ def test_what_the_servers_cannot_run_is_named(servers, make, words):
         Job(servers).wrap(make(net.parameters()), net, update_on="servers")
 
 
-def test_moments_of_an_optimizer_that_has_made_steps_are_not_dropped_silently(servers):
-    net = Net()
-    used = torch.optim.Adam(net.parameters())
-    step_once(net, used, 0)
-    with pytest.raises(errors.InvalidArgument, match="moments"):
-        Job(servers).wrap(used, net)
-    with Job(servers).wrap(torch.optim.Adam(net.parameters()), net) as optimizer:
-        with pytest.raises(errors.InvalidArgument, match="moments"):
-            optimizer.load_state_dict(used.state_dict())
-
-
 @pytest.mark.parametrize("rate", [-0.1, math.nan, 1e300])
 def test_a_rate_that_is_not_valid_is_rejected_and_nothing_is_applied(servers, rate):
     net = Net()

@@ -9,6 +9,7 @@ import lightning.pytorch as pl
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 
+from paramserver.worker.adapters.pytorch.weights.loading import first_step
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound
 from paramserver.worker.types.consistency import LINEARIZABLE
@@ -73,20 +74,21 @@ def check_clipping(trainer: pl.Trainer, value: float, algorithm: Any) -> None:
         raise unsupported(f"clip_gradients(gradient_clip_val={value})", _CLIP)
 
 
-def check_checkpoint(client: Client, name: str, path: object, step: int) -> None:
-    """Raise FailedPrecondition unless the model on the servers is at the checkpoint's step.
+def check_checkpoint(client: Client, name: str, path: object, step: int, *, own: bool = False) -> bool:
+    """Return whether the run may have to start from the checkpoint. `own` is True if this run wrote it.
 
-    A model that does not exist counts as being at step 0, and is not created.
+    Raises FailedPrecondition if a trained model is behind the checkpoint, or belongs to another run.
     """
     try:
         with client.model(name) as reader:
             current = min(reader.pull(consistency=LINEARIZABLE).versions)
+            first = first_step(reader, None)
     except NotFound:
-        current = 0
-    if step != current:
+        return True
+    if current and step != current and not (step < current and (own or 0 < step == first)):
         raise FailedPrecondition(
             f"ckpt_path {str(path)!r} is from step {step}, which is {'older' if step < current else 'newer'} than "
             f"model {name!r} at step {current} on the servers",
-            "remove ckpt_path to resume from the servers; to start from the file's weights, use "
-            "load_from_checkpoint() and a new model name",
+            "remove ckpt_path to resume from the servers; to start from the file, use a new model name",
         )
+    return current == first

@@ -61,6 +61,8 @@ class DataPosition:
             generator.set_state(stored)
         set_random_state(state["iterator"])
         iter(fetcher)
+        fetcher.fetched += state.get("unfetched", 0)
+        batches -= state.get("unfetched", 0)
         for index in range(batches):
             if index == 0:
                 set_random_state(state["first"])

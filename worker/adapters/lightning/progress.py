@@ -46,6 +46,10 @@ class FitProgress:
         """Remember the state. `enter_epoch` and `enter_step` apply it later."""
         self._stored = state
 
+    @property
+    def resumes(self) -> bool:
+        return self._stored is not None
+
     def enter_epoch(self) -> None:
         """Make the Trainer begin the stored epoch. Do nothing if no state was loaded."""
         if self._stored is not None:

@@ -34,6 +34,8 @@ from paramserver.worker.adapters.lightning.progress import FitProgress
 from paramserver.worker.adapters.pytorch.embeddings import check_no_tables
 from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer
 from paramserver.worker.adapters.pytorch.run_facts import data_digest, plain_settings
+from paramserver.worker.adapters.pytorch.state.server_state import ServerState
+from paramserver.worker.adapters.pytorch.state_dicts import STAMP
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.run_identity import DATA, RunIdentity
 from paramserver.worker.device.arrays import bytes_of
@@ -58,6 +60,7 @@ class ParamServerStrategy(ParallelStrategy):
     """
 
     strategy_name = "paramserver"
+    _optimizers: list[Any]
     is_distributed = True
     """This flag makes Lightning add a DistributedSampler."""
 
@@ -89,6 +92,7 @@ class ParamServerStrategy(ParallelStrategy):
             hint = "Lightning's collective calls need all ranks at one step; use DistributedOptimizer in a plain loop"
             raise checks.unsupported(f"mode={mode}", hint)
         self._name, self._timeout, self._options = name, timeout, options
+        self._servers = servers
         self._rank, self._ranks = rank_from_environment(None, None)
         self._collectives = Collectives(name, servers, self._rank, self._ranks, timeout)
         self._closing = contextlib.ExitStack()
@@ -182,10 +186,13 @@ class ParamServerStrategy(ParallelStrategy):
     def _setup_fit(self, trainer: pl.Trainer, progress: FitProgress) -> None:
         # Reject embedding tables, because Lightning's checkpoints would not contain their rows.
         check_no_tables(self.lightning_module, "the Lightning strategy")
-        if checkpoint := trainer._checkpoint_connector._loaded_checkpoint:
-            checks.check_checkpoint(self._client, self._name, trainer.ckpt_path, checkpoint.get("global_step", 0))
-            # Ignore the checkpoint, because the servers' state is more complete.
-            trainer._checkpoint_connector._loaded_checkpoint = {}
+        connector, starts = trainer._checkpoint_connector, False
+        if checkpoint := connector._loaded_checkpoint:
+            states, saved = checkpoint.get("optimizer_states", []), checkpoint.get("global_step", 0)
+            own = any(one.get(STAMP, {}).get("model") == self._name for one in states)
+            starts = checks.check_checkpoint(self._client, self._name, trainer.ckpt_path, saved, own=own)
+            for one in states:
+                one.setdefault("step", saved)
         optimizer = DistributedOptimizer(
             self.optimizers[0],
             self.lightning_module,
@@ -200,9 +207,13 @@ class ParamServerStrategy(ParallelStrategy):
         self.distributed_optimizer = self._closing.enter_context(optimizer)
         schedulers = {f"scheduler{index}": one.scheduler for index, one in enumerate(self.lr_scheduler_configs)}
         optimizer.track(trainer=progress, scaler=getattr(self.precision_plugin, "scaler", None), **schedulers)
+        optimizer._participant.servers = self._servers
+        if starts and not progress.resumes:
+            connector.restore_training_state()
+        connector._loaded_checkpoint = {}  # In every other case, the servers' state is more complete.
         progress.enter_epoch()
         step, epoch = trainer.global_step, trainer.current_epoch
-        if step and (0 <= trainer.max_steps <= step or 0 <= trainer.max_epochs <= epoch):
+        if progress.resumes and step and (0 <= trainer.max_steps <= step or 0 <= trainer.max_epochs <= epoch):
             raise FailedPrecondition(
                 f"model {self._name!r} has begun step {step} in epoch {epoch}, which is beyond max_steps or max_epochs",
                 "raise the limit, or use a new model name",
@@ -232,7 +243,21 @@ class ParamServerStrategy(ParallelStrategy):
         self.distributed_optimizer = self._progress = self._begun = None
         self._closing.close()
         # Skip ParallelStrategy.teardown, because it removes WORLD_SIZE, which a later Trainer needs.
-        Strategy.teardown(self)
+        # It also moves each optimizer's state to the CPU, which would download the servers' state.
+        optimizers = self._optimizers
+        self._optimizers = [one for one in optimizers if not isinstance(one.state, ServerState)]
+        try:
+            Strategy.teardown(self)
+        finally:
+            self._optimizers = optimizers
+
+    def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
+        """Return the optimizer's state dict on rank 0, which writes the checkpoint. Other ranks download nothing."""
+        return super().optimizer_state(optimizer) if self.is_global_zero else {}
+
+    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
+        """Start the model from the checkpoint's optimizer state."""
+        self.optimizers[0].load_state_dict(checkpoint["optimizer_states"][0])
 
     # --- the training loop
 
@@ -246,7 +271,11 @@ class ParamServerStrategy(ParallelStrategy):
         assert self._progress is not None
         if self._begun is None:
             self._check_run(self._describe_run)
-        if self.lightning_module.trainer.current_epoch:
+        trainer = self.lightning_module.trainer
+        if trainer.fit_loop.is_resuming or trainer.fit_loop.epoch_loop.restarting:
+            # After `ckpt_path`, Lightning keeps its first iterator, and counts batches that it has not fetched.
+            self._progress.position.state["unfetched"] = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+        elif trainer.current_epoch:
             self._progress.position.before_iterator()
         start(fetcher)
 
@@ -269,12 +298,17 @@ class ParamServerStrategy(ParallelStrategy):
     def on_train_end(self) -> None:
         """Raise FailedPrecondition if a new experiment trained nothing because it reused the name of a finished run."""
         self._check_run(RunIdentity.check_finished)
+        assert self.distributed_optimizer is not None
+        self.distributed_optimizer.flush()
         super().on_train_end()
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
         optimizer, progress, trainer = self.distributed_optimizer, self._progress, self.lightning_module.trainer
         assert optimizer is not None
         assert progress is not None
+        if (loop := trainer.fit_loop.epoch_loop).restarting and loop._should_check_val_fx(fetcher):
+            advance(fetcher)  # After `ckpt_path`, this call trains nothing and leads to a pending validation.
+            return
         if self._begun is None:
             progress.enter_step(fetcher)
         if self._begun != trainer.global_step:

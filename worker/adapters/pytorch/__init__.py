@@ -3,6 +3,7 @@
 `DistributedOptimizer` trains a module through the servers. Its modules are, in reading order:
 
 - `optimizer`: The public class, which delegates to one participant.
+- `originals`, `state_dicts`: Share groups, state and checkpoints with the script's original optimizers.
 - `participant`: The base class of the participants. It holds the rules of a step, and resumes a run.
 - `single_process`: The base class for a rank that is one process.
 - `server_update`: The participant whose optimizer runs on the servers.

@@ -59,7 +59,6 @@ class Hyperparameters:
                 f"optimizer {type(optimizer).__module__}.{self._name} is not supported",
                 f"the servers run {supported} of torch.optim; {USE_ADAM if sparse else USE_WORKERS}",
             )
-        check_no_state(optimizer.state.values())
         if internals.step_hooks(optimizer):
             raise InvalidArgument(
                 f"optimizer {self._name} has step hooks, which would never run",
@@ -110,16 +109,6 @@ def check_not_wrapped(optimizer: object) -> None:
         raise InvalidArgument(
             f"optimizer {type(optimizer).__name__} is a wrapper around another optimizer",
             "create the DistributedOptimizer first, and pass it to accelerator.prepare()",
-        )
-
-
-def check_no_state(states: Iterable[Mapping[str, Any]]) -> None:
-    """Raise InvalidArgument if the optimizer has state from earlier steps, because the servers would ignore it."""
-    if any(state and float(state.get("step", 1)) for state in states):
-        raise InvalidArgument(
-            "the optimizer's state (momentum, moments) cannot be transferred to the servers",
-            "load only the module's weights, or pass update_on='workers'; to resume a run of paramserver, use "
-            "`paramserver model load`",
         )
 
 

@@ -5,8 +5,10 @@ A new PyTorch release may change any of them. `test_torch_internals.py` checks w
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
+from types import FrameType
 from typing import Any, TypeVar
 
 import torch
@@ -20,6 +22,24 @@ OPTIMIZER_FLAGS = ("_opt_called", "_warned_capturable_if_run_uncaptured")
 def uncompiled(function: F) -> F:
     """Like `torch.compiler.disable`, but import the compiler only in the first call."""
     return torch._disable_dynamo(function)
+
+
+def caller(module: str, function: str | None = None) -> FrameType | None:
+    """Return the innermost frame of the current call stack that belongs to this module and function, or None."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame and not (frame.f_globals.get("__name__") == module and function in (None, frame.f_code.co_name)):
+        frame = frame.f_back
+    return frame
+
+
+def in_distributed_checkpoint() -> bool:
+    """Return whether the caller runs inside `get_state_dict`, `set_state_dict` or a related function."""
+    return caller("torch.distributed.checkpoint.state_dict") is not None
+
+
+def in_accelerate_prepare() -> bool:
+    """Return whether Accelerate is saving and reloading a state dict, which it does only to move it to a device."""
+    return caller("accelerate.optimizer", "__init__") is not None
 
 
 class BackwardEnd:
@@ -39,6 +59,7 @@ class BackwardEnd:
             queue, ended = torch.autograd.Variable._execution_engine.queue_callback, partial(self._ended, backward)
             queue(partial(queue, ended) if self._last else ended)
 
+    @uncompiled
     def _ended(self, backward: int) -> None:
         self._queued.discard(backward)
         outer = torch._C._current_autograd_node()
@@ -133,6 +154,16 @@ def has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
 
 def step_hooks(optimizer: torch.optim.Optimizer) -> int:
     return len(optimizer._optimizer_step_pre_hooks) + len(optimizer._optimizer_step_post_hooks)
+
+
+def run_hooks(optimizer: torch.optim.Optimizer, kind: str, state: Any = None) -> Any:
+    """Run the hooks of `register_KIND_hook`. If they take a state dict, pass it and use the result."""
+    for hook in getattr(optimizer, f"_optimizer_{kind}_hooks").values():
+        if state is None:
+            hook(optimizer)
+        elif (result := hook(optimizer, state)) is not None:
+            state = result
+    return state
 
 
 def report_overflow(scaler: Any, optimizer: torch.optim.Optimizer) -> None:

@@ -24,12 +24,14 @@ from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.pytorch import collectives, internals
 from paramserver.worker.adapters.pytorch.gradients.collector import Scaling
 from paramserver.worker.adapters.pytorch.groups.multi_process import MultiProcess
-from paramserver.worker.adapters.pytorch.hyperparameters import check_no_state
 from paramserver.worker.adapters.pytorch.options import Options
+from paramserver.worker.adapters.pytorch.originals import Originals
 from paramserver.worker.adapters.pytorch.own_optimizers import OwnOptimizers, reason_for_workers
 from paramserver.worker.adapters.pytorch.participant import Participant
 from paramserver.worker.adapters.pytorch.process_group import ProcessGroup, is_distributed
 from paramserver.worker.adapters.pytorch.server_update import ServerUpdate
+from paramserver.worker.adapters.pytorch.state.server_state import ServerState
+from paramserver.worker.adapters.pytorch.state_dicts import StateDicts
 from paramserver.worker.adapters.pytorch.sync_batchnorm import SyncBatchNorms
 from paramserver.worker.adapters.pytorch.worker_update import WorkerUpdate
 from paramserver.worker.api.client import Client
@@ -152,24 +154,52 @@ class DistributedOptimizer(torch.optim.Optimizer):
         else:
             participant = ServerUpdate(self, given, named_parameters, chosen)
         settings = participant.settings
-        super().__init__(settings.parameters(), settings.defaults())
+        defaults = settings.defaults()
         self._stock = settings.optimizer if settings.grouped else None
-        if self._stock is not None:
-            # Share the list, so that a scheduler can be attached to either optimizer.
-            self.param_groups = self._stock.param_groups
-        if isinstance(self._stock, OwnOptimizers):
-            self.state = self._stock.state
+        members = settings.members or [torch.optim.Optimizer(settings.parameters(), defaults)]
+        # The base class assigns empty groups and state, so give it a throwaway original.
+        self._originals = Originals([torch.optim.Optimizer([{"params": []}], {})], None)
+        super().__init__([{"params": []}], defaults)
+        self._originals = Originals(members, None if reason is not None else ServerState(participant.read_state))
+        self._state_dicts = StateDicts(participant, self._originals)
         self._participant = participant
         self._timeout = timeout
         self._norms = SyncBatchNorms(named_parameters, self.param_groups, participant.processes)
         self._guard = None if self._stock is None else self._stock.register_step_pre_hook(_reject_step)
         try:
+            self._state_dicts.attach()
             participant.join()
         except BaseException:
             self.close()
             raise
 
     # --- what training loops call
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The original optimizer's parameter groups."""
+        return self._originals.groups()
+
+    @param_groups.setter
+    def param_groups(self, groups: list[dict[str, Any]]) -> None:
+        self._originals.groups()[:] = groups
+        self._originals.groups()
+
+    @property
+    def state(self) -> Any:
+        """The original optimizer's state. If the servers run the optimizer, it is downloaded and must not change."""
+        return self._originals.state
+
+    @state.setter
+    def state(self, state: Any) -> None:
+        self._originals.state = state
+
+    def __getattr__(self, name: str) -> Any:
+        """Provide `train()` and `eval()` if an original optimizer has them, as schedule-free optimizers do."""
+        members = self._originals.members if name in ("train", "eval") else ()
+        if not (methods := [getattr(one, name) for one in members if hasattr(one, name)]):
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return lambda *given, **named: [method(*given, **named) for method in methods][-1]
 
     @functools.cached_property
     def model(self) -> Model:
@@ -184,12 +214,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         return self.model.grad_norm
 
+    @internals.uncompiled
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None, *, timeout: float | None = None) -> Any:
         """Submit the gradients, wait until the servers have applied the step, and update the parameters in place.
 
         Args:
-            closure: A function that computes the loss and the gradients, as in PyTorch.
+            closure: A function that computes the loss and the gradients, as in PyTorch. An optimizer on the workers
+                may call it several times.
             timeout: The timeout in seconds. The default is the optimizer's timeout.
 
         Returns:
@@ -204,25 +236,54 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 again to continue waiting.
         """
         participant, loss, scaling = self._participant, None, None
+        if internals.in_distributed_checkpoint():
+            # PyTorch steps with a learning rate of 0 to create missing state. That is not a step of the run.
+            if isinstance(self._stock, OwnOptimizers):
+                self._stock.step(skip=False)
+            return None
         # In a process group, `check_run` is a collective call, so every process must make it. `_ignores_position()` may
         # differ between processes, so it is evaluated inside the call.
         if not participant.started:
             participant.check_run(lambda run: run.check_unaware() if self._ignores_position() else None)
-        try:
+            self._check_outdated()
+
+        def evaluate() -> Any:
+            nonlocal loss
+            result = None
             if closure is not None and not participant.waiting:
                 with torch.enable_grad():
-                    loss = closure()
+                    result = closure()
             self._norms.check()
+            self._originals.check(participant.model.step)
+            loss = result if loss is None else loss
+            return result
+
+        timeout = self._timeout if timeout is None else timeout
+        try:
             if hasattr(self, "found_inf"):
                 scaling = Scaling(getattr(self, "grad_scale", None), bool(self.found_inf))
-            if participant.step(scaling, self._timeout if timeout is None else timeout):
-                self._after_step()
+            if closure is not None and isinstance(participant, WorkerUpdate):
+                participant.step_with(evaluate, scaling, timeout)
+            else:
+                evaluate()
+                if not participant.step(scaling, timeout):
+                    return loss
+            self._after_step()
         except BaseException:
             # A GradScaler removes these attributes only if `step` returns normally.
             for attribute in ("grad_scale", "found_inf"):
                 self.__dict__.pop(attribute, None)
             raise
         return loss
+
+    def _check_outdated(self) -> None:
+        tracker = self._participant.tracker
+        if self._participant.outdated and "model" not in vars(self) and not (tracker and tracker.state.loaders):
+            raise FailedPrecondition(
+                f"the loaded checkpoint is older than model {self._participant.model.name!r}, but the loop does not "
+                "read the servers' step, so it would train the steps after the checkpoint twice",
+                "call track(), and loop over optimizer.model.steps() or optimizer.epochs()",
+            )
 
     def _ignores_position(self) -> bool:
         """Return whether the script ignores the run's progress: it has not called `track` or read `model`."""
@@ -241,6 +302,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 internals.report_overflow(scaler, self)
             tracker.after_step()
 
+    @internals.uncompiled
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients as in PyTorch, including any that this step has already sent. Raises nothing."""
         super().zero_grad(set_to_none)
@@ -325,33 +387,31 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._participant.flush()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the hyperparameters and the step, plus the optimizer state if the optimizer runs on the workers.
+        """Return PyTorch's state dict, which plain PyTorch can resume from, with the model's name and step.
 
-        If the optimizer runs on the servers, its state stays there, and `model.save` includes it. Raises nothing.
-        """
-        if isinstance(self._stock, OwnOptimizers):
-            return self._stock.state_dict() | {"step": self.model.step}
-        return super().state_dict() | ({} if self._stock is None else {"step": self.model.step})
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore the hyperparameters, plus the optimizer state if the optimizer runs on the workers.
+        If the optimizer runs on the servers, this downloads its state. One rank may call it alone.
 
         Raises:
-            FailedPrecondition: The state dict was saved at a step other than the model's current step.
-            InvalidArgument: The state dict contains optimizer state, but the optimizer runs on the servers.
+            DeadlineExceeded: The state did not arrive in time.
         """
-        if isinstance(self._stock, OwnOptimizers):
-            self._participant.accept_checkpoint(state_dict.get("step", 0))
-            self._stock.load_state_dict(state_dict)
-            self.param_groups, self.state = self._stock.param_groups, self._stock.state
-            return
-        check_no_state(state_dict.get("state", {}).values())
-        self._participant.accept_checkpoint(state_dict.get("step", self.model.step))
-        groups = self.param_groups
-        super().load_state_dict(state_dict)
-        for group, loaded in zip(groups, self.param_groups, strict=True):
-            group.update(loaded)
-        self.param_groups = groups
+        if len(self._originals.members) > 1 and internals.in_distributed_checkpoint():
+            raise FailedPrecondition("this DistributedOptimizer wraps a list", "pass that list to get_state_dict()")
+        internals.run_hooks(self, "state_dict_pre")
+        return internals.run_hooks(self, "state_dict_post", self._state_dicts.save())
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state dict of this class or of the original optimizer. Every rank must call this.
+
+        A model that has made no step continues from the state dict, at the step under its key "step". In a restarted
+        script, an earlier checkpoint of the same run is ignored, because the servers have a later state.
+
+        Raises:
+            FailedPrecondition: The state dict is newer than the model, belongs to another run, or would change the
+                servers' moments during training.
+            InvalidArgument: The state does not fit the model.
+        """
+        self._state_dicts.load(internals.run_hooks(self, "load_state_dict_pre", dict(state_dict)))
+        internals.run_hooks(self, "load_state_dict_post")
 
     def broadcast_parameters(self) -> None:
         """Set the module to the model's current weights, as the constructor does. This undoes any local change.
@@ -398,6 +458,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             FailedPrecondition: The call is made in a callback of the client.
         """
         self._participant.leave()
+        self._state_dicts.close()
         if self._guard is not None:
             self._guard.remove()
         self._participant.close()

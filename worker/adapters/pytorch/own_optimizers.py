@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections import ChainMap, Counter, defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any
 
@@ -18,7 +18,9 @@ from paramserver.numerics.optimizers import Replace
 from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.connection import once_free
 from paramserver.worker.adapters.pytorch.hyperparameters import check_not_wrapped, lacked_by_servers
+from paramserver.worker.adapters.pytorch.originals import FixedGroups
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings, other_place
+from paramserver.worker.adapters.pytorch.state.server_state import ServerState
 from paramserver.worker.adapters.pytorch.state.shared_state import needing_new_servers
 from paramserver.worker.adapters.pytorch.state.snapshot import NO_LIMIT, Snapshot, difference, leaves, mapped, placed
 from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
@@ -58,6 +60,8 @@ class OwnOptimizers:
             )
         for one in self.members:
             _check_usable(one)
+            if isinstance(one.state, ServerState):  # It belongs to an earlier wrapper.
+                one.state = defaultdict(dict)
         parameters = [id(one) for group in self.param_groups for one in group["params"]]
         if len(set(parameters)) < len(parameters):
             raise InvalidArgument(
@@ -65,6 +69,7 @@ class OwnOptimizers:
             )
         self.name = " and ".join(type(one).__name__ for one in self.members)
         self._stepping = False
+        self._fixed = FixedGroups(self.param_groups)
         self._opaque = [{key for key in group if _is_opaque(key, group[key])} for group in self.param_groups]
         """For each group, the keys whose values cannot be stored, such as a function or a dtype.
 
@@ -88,20 +93,22 @@ class OwnOptimizers:
         groups = self.param_groups
         return {key: value for key, value in self.members[0].defaults.items() if all(key in one for one in groups)}
 
-    @property
-    def state(self) -> Any:
-        return ChainMap(*(one.state for one in self.members)) if len(self.members) > 1 else self.members[0].state
-
     def storable_groups(self) -> list[Any]:
         return [_StorableGroup(self, at, hidden) for at, hidden in enumerate(self._opaque)]
 
-    def step(self, *, skip: bool) -> None:
+    @property
+    def takes_closure(self) -> bool:
+        """Whether the optimizer decides when and how often a step's closure runs."""
+        return len(self.members) == 1 and _takes_closure(self.members[0])
+
+    def step(self, *, skip: bool, closure: Callable[[], Callable[[], Any]] | None = None) -> None:
+        """Run each optimizer's step. `closure` creates the closure for one optimizer."""
         self._stepping = True
         try:
             for one in self.members:
                 internals.mark_stepped(one)
                 if not skip:
-                    one.step()
+                    one.step(**{"closure": closure()} if closure and _takes_closure(one) else {})
         finally:
             self._stepping = False
 
@@ -109,21 +116,10 @@ class OwnOptimizers:
         """Register a hook that runs only when the script calls `step()` directly on a wrapped optimizer."""
 
         def outside(*arguments: Any) -> None:
-            if not self._stepping:
+            if not self._stepping and not internals.in_distributed_checkpoint():
                 hook(*arguments)
 
         return _Hooks(one.register_step_pre_hook(outside) for one in self.members)
-
-    # --- PyTorch's state dict, for the script's own checkpoints
-
-    def state_dict(self) -> dict[str, Any]:
-        states = [one.state_dict() for one in self.members]
-        return {"optimizers": states} if len(states) > 1 else dict(states[0])
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        states = state["optimizers"] if len(self.members) > 1 else [{k: v for k, v in state.items() if k != "step"}]
-        for one, own in zip(self.members, states, strict=True):
-            _load(one, own)
 
     # --- the state that the servers store
 
@@ -133,9 +129,10 @@ class OwnOptimizers:
         Raises:
             InvalidArgument: An optimizer has state that cannot be stored.
         """
+        self._fixed.check(self.param_groups)
         states = []
         for one, initial in zip(self.members, self._attributes, strict=True):
-            state, own = dict(one.state_dict()), _names_in(one, names)
+            state, own = dict(type(one).state_dict(one)), _names_in(one, names)
             state.pop("param_groups", None)
             if isinstance(state.get("state"), Mapping):
                 by_name = ((own.get(key, key), value) for key, value in state["state"].items())
@@ -166,8 +163,8 @@ class OwnOptimizers:
             if isinstance(state.get("state"), Mapping):
                 positions = {name: key for key, name in _names_in(one, names).items()}
                 state["state"] = {positions.get(key, key): value for key, value in state["state"].items()}
-            current = one.state_dict()
-            _load(one, state | {key: current[key] for key in ("param_groups",) if key in current})
+            current = type(one).state_dict(one)
+            load_exactly(one, state | {key: current[key] for key in ("param_groups",) if key in current})
         self.restore_groups(stored)
         # Compare on the CPU, because a tensor's digest depends on its device type.
         loaded = Snapshot({"optimizers": placed(self.capture(names)["optimizers"], None, "cpu")})
@@ -223,6 +220,11 @@ def _check_usable(optimizer: torch.optim.Optimizer) -> None:
             f"optimizer {name} is not supported, because it needs a closure, whose loss differs between ranks",
             "use an optimizer whose step() needs only the gradients",
         )
+
+
+def _takes_closure(optimizer: torch.optim.Optimizer) -> bool:
+    parameters = inspect.signature(type(optimizer).step).parameters.values()
+    return any(one.name == "closure" or one.kind is one.VAR_KEYWORD for one in parameters)
 
 
 def _encoded(value: Any) -> bytes:
@@ -314,10 +316,10 @@ def _set_attribute(optimizer: torch.optim.Optimizer, name: str, stored: Any) -> 
         setattr(optimizer, name, value)
 
 
-def _load(optimizer: torch.optim.Optimizer, state: Mapping[str, Any]) -> None:
+def load_exactly(optimizer: torch.optim.Optimizer, state: Mapping[str, Any]) -> None:
     """Load a state dict and keep the dtypes of its tensors. PyTorch would cast them to the parameters' dtypes."""
     groups, parameters = optimizer.param_groups, [one for group in optimizer.param_groups for one in group["params"]]
-    optimizer.load_state_dict(dict(state))
+    type(optimizer).load_state_dict(optimizer, dict(state))
     if type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict:
         for group, loaded in zip(groups, optimizer.param_groups, strict=True):
             group.update(loaded)
@@ -346,6 +348,10 @@ class OwnSettings(OptimizerSettings):
     @property
     def grouped(self) -> bool:
         return True
+
+    @property
+    def members(self) -> list[torch.optim.Optimizer]:
+        return self.optimizer.members
 
     def open_model(self, client: Client, open_with: Callable[..., Model], weights: ModuleWeights) -> Model:
         groups: Sequence[Replace] = [Replace()] * len(self.optimizer.param_groups)

@@ -14,25 +14,30 @@ import contextlib
 import logging
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 
-from paramserver.worker.adapters.pytorch import internals
+from paramserver.model.spec import ModelSpec
+from paramserver.worker.adapters.pytorch import internals, run_facts
+from paramserver.worker.adapters.pytorch.connection import OptimizerClient
 from paramserver.worker.adapters.pytorch.gradients.all_reduce import AllReduce
 from paramserver.worker.adapters.pytorch.gradients.collector import GradientCollector, Scaling
 from paramserver.worker.adapters.pytorch.gradients.final_gradients import FinalGradients
 from paramserver.worker.adapters.pytorch.options import Options
+from paramserver.worker.adapters.pytorch.process_group import is_sharded, sharded_like
 from paramserver.worker.adapters.pytorch.run_facts import data_digest
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
+from paramserver.worker.adapters.pytorch.state import moments
 from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.weights import loading
+from paramserver.worker.api.client import Client
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.run_identity import DATA, RunIdentity
-from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError
 
 log = logging.getLogger("paramserver")
 
@@ -49,15 +54,23 @@ class Participant(abc.ABC):
     _run: RunIdentity
     """The identity of the run. Only the first process of a group has it."""
     _opened_at: int
+    _spec: ModelSpec
+    _had_current_weights: bool
 
     def __init__(self, settings: OptimizerSettings, options: Options, group: WorkerGroup) -> None:
         self.settings, self.options, self._group, self._timeout = settings, options, group, options.timeout
         self.restored = False
         """Whether the script has restored its own state without `track`."""
+        self.servers = options.servers
+        """Where to read the optimizer state after `close`."""
+        self.outdated = False
+        """Whether the script has loaded an earlier checkpoint of this run, which the servers' state replaces."""
+        self._imported: tuple[int, Mapping[Any, Any]] | None = None
+        """The step and the state of the checkpoint from which this process started the model, until its first step."""
         self.tracker: Tracker | SecondaryOptimizer | None = None
         self.started = False
         """Whether this process has finished a step."""
-        self._checked = self._warned = self._left = False
+        self._checked = self._warned = self._overrides_weights = self._left = False
 
     def join(self) -> None:
         """Register this participant with its thread, once the model is open.
@@ -106,7 +119,7 @@ class Participant(abc.ABC):
         self.check_run(lambda run: _check_tracked(run, given))
         tracker = self._new_tracker(given)
         try:
-            step, state = tracker.find() or (model.step, None)
+            step, state = (None if self._imported else tracker.find()) or (model.step, None)
             if step < model.step:
                 self.rewind()
             tracker.start(state)
@@ -165,7 +178,7 @@ class Participant(abc.ABC):
         return buffers
 
     def _stepped(self, *, identical: bool) -> None:
-        self.started = True
+        self.started, self._imported = True, None
         if self._group.leads:
             self._warn_if_identical(identical)
             self._run.stepped()
@@ -213,18 +226,110 @@ class Participant(abc.ABC):
             )
         self.rewind()
 
-    def accept_checkpoint(self, step: int) -> None:
-        """Note that the script restores its own checkpoint. Raises FailedPrecondition if the model's step differs."""
-        self._group.decide(lambda: self._check_step(step))
-        self.restored = True
+    # --- the script's own checkpoints
 
-    def _check_step(self, step: int) -> None:
-        if step not in (self.model.step, self.model.step + self.gradients.replaying):
-            raise FailedPrecondition(
-                f"the checkpoint of step {step} is {'older' if step < self.model.step else 'newer'} than model "
-                f"{self.model.name!r}, which is at step {self.model.step} on the servers",
-                "resume from the servers with track(), or restore them from a file with `paramserver model load`",
+    def _hyperparameters(self) -> dict[str, object]:
+        """Return the initial hyperparameters. They are unknown if the script has loaded a checkpoint."""
+        optimizer = self.settings.optimizer
+        if not self.settings.grouped or any(moments.was_used(one.state) for one in self.settings.members):
+            return {}
+        return run_facts.hyperparameters(optimizer.param_groups)
+
+    @property
+    def fresh(self) -> bool:
+        """Whether the model has made no step."""
+        return self._imported is not None or not (self.started or self._opened_at)
+
+    @property
+    def has_moments(self) -> bool:
+        return any(moments.keys_of(self._spec, group) for group in self.settings.param_groups)
+
+    @property
+    @abc.abstractmethod
+    def _own_client(self) -> Client | None: ...
+
+    def read_state(self) -> dict[Any, Any] | None:
+        """Download the servers' optimizer state by parameter, or warn and return None. It makes no collective call."""
+        model, parameters, checkpoint, missing = self.model, self._weights.parameters, None, False
+        try:
+            if model.step and self.has_moments and parameters:
+                servers = (None if self._left else self._own_client) or self.servers
+                with contextlib.closing(OptimizerClient(servers, self._timeout, self.settings.TIMEOUT_S)) as connection:
+                    checkpoint = connection.client._read_dense(model.name, model.step, self._timeout)
+        except ParameterServerError as error:
+            # A restarted rank may be repeating a step that the servers have left. An error would end every restart.
+            if not (self._left or isinstance(error, FailedPrecondition)):
+                raise
+            message = (
+                "the optimizer state of step %d is unavailable (%s), so a state_dict() saved now lacks the moments"
             )
+            log.warning(message, model.step, error.cause)
+            if not internals.in_distributed_checkpoint():
+                return None
+            missing = True  # Loading needs tensors to write into. NaN keeps them from passing for real moments.
+        found, groups = {}, self.settings.param_groups
+        for name, entry in moments.entries(self._spec, checkpoint, groups, lambda name: parameters[name].requires_grad):
+            for key in entry.keys() - {"step"} if missing else ():
+                entry[key].fill_(torch.nan)
+            # Keep the copy out of GPU memory, unless the original optimizer may now step with it.
+            if is_sharded(parameters[name]) or self._left:
+                entry |= {key: sharded_like(parameters[name], one) for key, one in entry.items() if key != "step"}
+            found[parameters[name]] = entry
+        return found
+
+    def start_from(self, step: int, state: Mapping[Any, Any]) -> None:
+        """Make a model that has made no step continue at `step`, from the module's weights and this state."""
+        if not (self._replaceable and self.settings.grouped):
+            raise InvalidArgument(
+                "a checkpoint's step and moments cannot be loaded into a model that has tables, is asynchronous, or "
+                "has no parameter groups",
+                "load only the module's weights, or use `paramserver model load`",
+            )
+        if self.tracker is not None:
+            self.tracker.wait()
+        self._import(step, {name: state[one] for name, one in self._weights.parameters.items() if one in state})
+        self._imported, self.restored = (step, state), True
+        if self.tracker is not None:
+            self.tracker.store_again()
+
+    @abc.abstractmethod
+    def _import(self, step: int, state: Mapping[str, Any]) -> None: ...
+
+    def first_step(self) -> int:
+        """Return the step of the checkpoint from which the run started, or 0."""
+        return self._group.decide(lambda: loading.first_step(getattr(self.model, "real", self.model), self._timeout))
+
+    def accept_checkpoint(self, step: int, *, own: bool) -> bool:
+        """Return whether to load a checkpoint of `step`, or to ignore it. `own` is True if this run wrote it.
+
+        Raises:
+            FailedPrecondition: The checkpoint is newer than the model, or belongs to another run.
+        """
+        current = self.model.step
+        if step == current and not self.gradients.replaying:
+            self.restored = True
+            return True
+        if (
+            step > current + self.gradients.replaying
+            or self.started
+            or not (own or step >= current or step == self.first_step())
+        ):
+            raise FailedPrecondition(
+                f"the checkpoint of step {step} is {'older' if step < current else 'newer'} than model "
+                f"{self.model.name!r}, which is at step {current} on the servers",
+                "to start from the checkpoint, use a new model name; to resume from the servers, do not load it",
+            )
+        self._overrides_weights = own or step >= current
+        self.outdated, self._checked = True, False
+        log.warning("model %r resumes from the servers, not from the loaded checkpoint", self.model.name)
+        return False
+
+    def accept_earlier_load(self, updates: int) -> None:
+        """Handle a checkpoint that the script loaded before it wrapped the optimizer, which has no stamp any more."""
+        if self._had_current_weights:
+            self.restored = True
+        else:
+            self.accept_checkpoint(updates, own=True)
 
     def _check_resumed(self) -> None:
         """Raise an error or log a warning if the script resumes a run without having restored its own state."""
@@ -253,12 +358,15 @@ class Participant(abc.ABC):
         parameters, buffers = self._weights.changed()
         if not parameters:
             return buffers
+        if self._imported is not None:
+            self.start_from(*self._imported)
+            return buffers
         if self._replaceable:
             self._make_initial(parameters)
             if self.tracker is not None:
                 self.tracker.store_again()
             return buffers
-        if may_restore and self._were_loaded_before(parameters):
+        if may_restore and (self._overrides_weights or self._were_loaded_before(parameters)):
             self._reset_weights()
             return []
         raise loading.changed_error(parameters, self.model.step)
@@ -266,7 +374,7 @@ class Participant(abc.ABC):
     @property
     def _replaceable(self) -> bool:
         """Whether replacing the model loses no step. In asynchronous training, other ranks may have made steps."""
-        return not (self.started or self._opened_at or self.options.asynchronous)
+        return self.fresh and not self.options.asynchronous
 
     @abc.abstractmethod
     def _make_initial(self, parameters: list[str]) -> None:

@@ -267,6 +267,12 @@ def assembled(tensor: torch.Tensor) -> torch.Tensor:
     return (tensor if local_part(tensor).device.type == kind else tensor.to(kind)).full_tensor()
 
 
+def sharded_like(tensor: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
+    """Return the complete `values` with the same device, dtype and sharding as `tensor`, without communication."""
+    set_local_part(result := torch.empty_like(tensor), values)
+    return result
+
+
 def set_local_part(tensor: torch.Tensor, values: torch.Tensor) -> None:
     """Copy this process's shard of the complete `values` into the tensor."""
     if is_sharded(tensor):

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -25,6 +26,7 @@ from paramserver.worker.adapters.pytorch.options import Options
 from paramserver.worker.adapters.pytorch.process_group import wrappers_around
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.single_process import SingleProcess, reusable
+from paramserver.worker.adapters.pytorch.state import moments
 from paramserver.worker.adapters.pytorch.ungrouped import Ungrouped
 from paramserver.worker.adapters.pytorch.weights.module_weights import named_groups
 from paramserver.worker.concurrency.futures import Future
@@ -145,6 +147,9 @@ class ServerUpdate(SingleProcess):
         return rows
 
     # --- resuming
+
+    def _import(self, step: int, state: Mapping[str, Any]) -> None:
+        self._start_at(step, lambda checkpoint: moments.fill(checkpoint, state))
 
     def rewind(self) -> None:
         self.rewind_to(self.model.step - 1)

@@ -57,6 +57,11 @@ class OptimizerSettings:
         return self.hyperparameters is not None
 
     @property
+    def members(self) -> list[torch.optim.Optimizer]:
+        """The script's original optimizers. A model without parameter groups has none."""
+        return [self.optimizer] if self.grouped else []
+
+    @property
     def param_groups(self) -> list[dict[str, Any]]:
         groups: list[dict[str, Any]] = self.owner.param_groups
         return groups

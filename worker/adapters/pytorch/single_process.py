@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import abc
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -28,9 +28,11 @@ from paramserver.worker.adapters.pytorch.tables import ModuleTables
 from paramserver.worker.adapters.pytorch.weights import frozen, loading
 from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.weights.transfer import WeightTransfer
+from paramserver.worker.api.client import Client
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.run_identity import RunIdentity
+from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import InvalidArgument, ParameterServerError
 
@@ -71,7 +73,8 @@ class SingleProcess(Participant):
             self.transfer = WeightTransfer(self.model, self._weights, stored, timeout)
             self._opened_at = self.model.step
             current = initial == run_facts.weights_digest(self._weights.parameters.values())
-            facts = run_facts.hyperparameters(groups or ())
+            self._spec, self._had_current_weights = self.model.spec, current
+            facts = self._hyperparameters()
             self._run = RunIdentity(self.client, self.model, facts, initial, lambda: current, timeout)
             self.gradients = self._new_gradients(undo)
             self._closing = undo.pop_all()
@@ -143,6 +146,15 @@ class SingleProcess(Participant):
         loading.make_initial(self.client, self.model, self._weights, self._timeout)
         self._weights.changes.accept(parameters)
         self.transfer.plan()
+
+    @property
+    def _own_client(self) -> Client:
+        return self.client
+
+    def _start_at(self, step: int, with_state: Callable[[Checkpoint], Checkpoint]) -> None:
+        loading.start_at(self.client, self.model, step, self._weights.values(), with_state, self._timeout)
+        self.model.pull(out=self.transfer.out, timeout=self._timeout)
+        self.transfer.copy_all()
 
     def _were_loaded_before(self, parameters: list[str]) -> bool:
         return loading.were_loaded_before(self.model, self._weights, parameters, self._timeout)

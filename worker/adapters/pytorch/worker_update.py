@@ -22,7 +22,8 @@ import logging
 import math
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -38,6 +39,7 @@ from paramserver.worker.adapters.pytorch.own_optimizers import OwnOptimizers, Ow
 from paramserver.worker.adapters.pytorch.process_group import is_distributed, wrappers_around
 from paramserver.worker.adapters.pytorch.single_process import SingleProcess, reusable
 from paramserver.worker.adapters.pytorch.state.large_objects import OBJECTS, SharingTracker
+from paramserver.worker.adapters.pytorch.state.shared_state import as_record
 from paramserver.worker.adapters.pytorch.state.snapshot import Snapshot, digest_of
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.weights import loading
@@ -74,6 +76,24 @@ def _check_options(source: Any, options: Options, reason: str) -> None:
             raise unsupported(option, reason, ".grad holds the mean after backward(), so clip or check it there")
     if "weights_codec" in options.model:
         raise unsupported("weights_codec", reason, "remove it; a step downloads the mean gradient, in log_codec")
+
+
+class _Skipped(Exception):
+    """Leaves the optimizer's `step()` after its closure has produced a non-finite gradient."""
+
+
+def _only_once(loss: Any) -> Callable[[], Any]:
+    results = [loss]
+
+    def closure() -> Any:
+        if not results:
+            raise FailedPrecondition(
+                "an optimizer of the list calls the closure several times, which would replace the others' gradients",
+                "pass a single optimizer, or use paramserver.torch.Run",
+            )
+        return results.pop()
+
+    return closure
 
 
 class WorkerUpdate(SingleProcess):
@@ -213,6 +233,15 @@ class WorkerUpdate(SingleProcess):
         self.gradients.disconnect()
         self.gradients.position = 0
 
+    def _import(self, step: int, state: Mapping[str, Any]) -> None:
+        shared = self.optimizers.capture(self._names)
+        shared |= {OBJECTS: {}, "exchanges": [0, 0], "marks": False, "last step": [None, False]}
+        self.gradients.disconnect()
+        self.shared.close()
+        self._steps.on_worker = None
+        self._start_at(step, lambda one: replace(one, records=(*one.records, as_record(step, shared))))
+        self._resume()
+
     def broadcast_parameters(self) -> None:
         if self.started or self.gradients.waiting:
             raise FailedPrecondition(
@@ -255,7 +284,39 @@ class WorkerUpdate(SingleProcess):
             raise loading.changed_error(outside, self.model.step)
         return buffers
 
+    def step_with(self, closure: Callable[[], Any], scaling: Scaling | None, timeout: float | None) -> None:
+        """Make a step in which the optimizer calls the closure. Each call leaves the mean gradient in `.grad`."""
+        if scaling is not None or self.gradients.replaying or not self.optimizers.takes_closure:
+            loss = closure()
+            self._step(lambda: self._update(scaling, timeout, lambda: _only_once(loss)))
+            return
+        calls = 0
+
+        def averaged() -> Any:
+            nonlocal calls
+            loss, calls = closure(), calls + 1
+            if self._prepare(None, timeout):
+                raise _Skipped
+            return loss
+
+        def update() -> None:
+            if self.tracker is None or not self.tracker.state.loaders:
+                self._computing()  # The optimizer may change its state or the weights before it calls the closure.
+            with contextlib.suppress(_Skipped):
+                self.optimizers.step(skip=False, closure=lambda: averaged)
+            if not calls:
+                raise FailedPrecondition(
+                    f"{self.optimizers.name}.step() did not call its closure",
+                    "call the closure yourself, and then step()",
+                )
+
+        self._step(update)
+
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
+        self._step(lambda: self._update(scaling, timeout))
+        return True
+
+    def _step(self, update: Callable[[], None]) -> None:
         gradients, progress = self.gradients, self._progress
         self._steps.check()
         if gradients.detached and not gradients.replaying:
@@ -269,25 +330,30 @@ class WorkerUpdate(SingleProcess):
             self._committing()
             self._steps.seek(progress.step + 1)
         else:
-            overflow = scaling is not None and scaling.overflow
-            gradients.complete(overflow=overflow, timeout=timeout)
-            self._update(scaling, skip=overflow or gradients.skipped)
+            update()
             self._stored = None
         gradients.done()
         self._weights.changes.begin_step(self._weights.local)
         self._advance(progress.step + 1)
         self._stepped(identical=gradients.identical)
-        return True
 
-    def _update(self, scaling: Scaling | None, *, skip: bool) -> None:
+    def _update(self, scaling: Scaling | None, timeout: float | None, closure: Any = None) -> None:
+        self.optimizers.step(skip=self._prepare(scaling, timeout), closure=closure)
+
+    @torch.no_grad()
+    def _prepare(self, scaling: Scaling | None, timeout: float | None) -> bool:
+        """Leave the unscaled and clipped mean in `.grad`. Return whether the step must be skipped."""
+        overflow = scaling is not None and scaling.overflow
+        self.gradients.complete(overflow=overflow, timeout=timeout)
+        skip = overflow or self.gradients.skipped
         named, norm = self._weights.parameters, math.nan
         self.settings.check_missing([name for name, one in named.items() if one.grad is None and one.requires_grad])
         if not skip and scaling is not None:
             scaling.unscale(named.values())
         if not skip and self._max_norm is not None:
             norm = float(torch.nn.utils.clip_grad_norm_(list(named.values()), self._max_norm))
-        self.optimizers.step(skip=skip)
         self._progress.grad_norm, self._progress.skipped = None if self._max_norm is None else norm, skip
+        return skip
 
     # --- storing the state
 

@@ -29,7 +29,7 @@ _STATE_FIELDS = (
     "best_global_step",
     "best_model_checkpoint",
 )
-_COUNTERS = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos")
+_COUNTERS = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos", "_first_step")
 
 
 class TrainerProgress:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -117,6 +116,9 @@ class Trainer(transformers.Trainer):
         self._servers = servers
         self._distributed: DistributedOptimizer | None = None
         self._checkpoint: str | None = None
+        self._random_from: str | None = None
+        self._first_step = 0
+        """The step of the checkpoint from which the run started."""
         self._progress = TrainerProgress(self, 0)
         self._initial_attributes: dict[str, Any] | None = None
         with launcher_hidden():
@@ -133,8 +135,8 @@ class Trainer(transformers.Trainer):
         """Train the model, or resume training if the servers already have a model of this name.
 
         Args:
-            resume_from_checkpoint: Not needed for resuming. If it is given, the checkpoint's step must equal the
-                servers' step.
+            resume_from_checkpoint: A checkpoint from which a new model starts, such as one written under DDP. If the
+                servers already have the run, its checkpoints are ignored.
             trial: Not supported.
 
         Returns:
@@ -210,10 +212,10 @@ class Trainer(transformers.Trainer):
 
     # --- starting and resuming
 
-    def _init_training_state(self, max_steps: int, *more: Any, **keywords: Any) -> tuple[int, int]:
-        super()._init_training_state(max_steps, *more, **keywords)
+    def _init_training_state(self, max_steps: int, per_epoch: int, epochs: int, *more: Any) -> tuple[int, int]:
+        super()._init_training_state(max_steps, per_epoch, epochs, *more)
         optimizer = self._connect()
-        self._check_step(optimizer.model.step, max_steps)
+        first = self._check_step(optimizer.model.step, max_steps)
         optimizer._participant.check_run(lambda run: self._check_run(run, optimizer.model.step == max_steps))
         self._tr_loss = torch.tensor(0.0, device=self.args.device)
         self._total_loss_scalar, self._globalstep_last_logged = 0.0, 0
@@ -221,6 +223,10 @@ class Trainer(transformers.Trainer):
             self.lr_scheduler = None
         self.create_scheduler(num_training_steps=max_steps)
         optimizer.track(scheduler=self.lr_scheduler, trainer=self._progress)
+        if first and not self.state.global_step and not optimizer._participant.gradients.replaying:
+            position = super()._init_training_state(max_steps, per_epoch, epochs, self._checkpoint, None)
+            self._progress.epoch, self._progress.batches = position
+            self._start_from(Path(self._checkpoint or ""), first)
         if self.state.global_step != optimizer.model.step:
             raise FailedPrecondition(
                 f"model {self.name!r} is at step {optimizer.model.step}, but the servers have no Trainer state for it",
@@ -271,21 +277,36 @@ class Trainer(transformers.Trainer):
         if finished:
             run.check_finished()
 
-    def _check_step(self, step: int, max_steps: int) -> None:
+    def _check_step(self, step: int, max_steps: int) -> int:
+        """Return the checkpoint's step if the run may have to start from that checkpoint, and otherwise 0."""
         if step > max_steps:
             raise FailedPrecondition(
                 f"model {self.name!r} is at step {step} on the servers, but this run ends at step {max_steps}",
                 "train for more steps, or pass another name= to start a new run",
             )
         if self._checkpoint is None:
-            return
-        saved = transformers.TrainerState.load_from_json(os.path.join(self._checkpoint, "trainer_state.json"))
-        if saved.global_step != step:
+            return 0
+        directory = Path(self._checkpoint).resolve()
+        own = directory.parent == Path(self.args.output_dir).resolve()
+        if step and own and directory.is_dir() and not (directory / "trainer_state.json").exists():
+            return 0  # A worker was killed while it wrote this checkpoint.
+        saved = transformers.TrainerState.load_from_json(str(directory / "trainer_state.json")).global_step
+        if saved == step or (not step and (directory / "optimizer.pt").exists()):
+            return saved
+        if saved > step or not (own or saved == self._connected._participant.first_step()):
             raise FailedPrecondition(
-                f"resume_from_checkpoint: {self._checkpoint} is {'older' if saved.global_step < step else 'newer'} "
-                f"(step {saved.global_step}) than model {self.name!r} on the servers (step {step})",
-                "omit it to resume from the servers, or load it with from_pretrained() and pass another name=",
+                f"resume_from_checkpoint: {self._checkpoint} is {'older' if saved < step else 'newer'} "
+                f"(step {saved}) than model {self.name!r} on the servers (step {step})",
+                "omit it to resume from the servers; to start from it, it needs optimizer.pt and a new name=",
             )
+        return 0
+
+    def _start_from(self, directory: Path, step: int) -> None:
+        self._load_from_checkpoint(str(directory))
+        state = torch.load(directory / "optimizer.pt", map_location="cpu", weights_only=True)
+        self._connected.load_state_dict(state | {"step": step})
+        self.lr_scheduler.load_state_dict(torch.load(directory / "scheduler.pt", weights_only=True))
+        self._random_from, self._first_step = str(directory), step
 
     def _prepare_for_training(self, *positional: Any, **keywords: Any) -> Any:
         # Clear the flag, so that Transformers does not replace the scheduler that was passed to `optimizer.track`.
@@ -300,7 +321,7 @@ class Trainer(transformers.Trainer):
         if epoch != self._progress.epoch:
             self._progress.epoch, self._progress.batches = epoch, 0
         # Transformers skips completed batches only if it is given a checkpoint name. Any name works, because
-        # Transformers uses it only to call `_load_rng_state`, which does nothing here.
+        # Transformers uses it only to call `_load_rng_state`, which ignores it.
         keywords["resume_from_checkpoint"] = self.name
         self._all_ranks = AllRanks(self._local_accelerator, self.args, self._connected)
         with self._using(self._all_ranks):
@@ -315,12 +336,15 @@ class Trainer(transformers.Trainer):
             self.accelerator = before
 
     def _load_rng_state(self, checkpoint: str | None) -> None:
-        """Do nothing, because `DistributedOptimizer.begin_step` restores the random state."""
+        """Load the random state of the checkpoint that starts the run. After a restart, `begin_step` restores it."""
+        super()._load_rng_state(self._random_from)
+        self._random_from = None
 
     # --- the training step
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Begin a step, and return its batches and the total number of labels on all ranks. Raises DeadlineExceeded."""
+        self._load_rng_state(None)
         self._connected.begin_step()
         self._all_ranks.begin_step(self.state.global_step)
         batches, labels = super().get_batch_samples(epoch_iterator, num_batches, device)
@@ -387,25 +411,16 @@ class Trainer(transformers.Trainer):
         state = self.state
         state.best_model_checkpoint = self._gather(state.best_model_checkpoint, state.global_step - 1, "saved")[0]
 
-    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        """Do nothing, because the servers store the optimizer and the scheduler.
-
-        No optimizer file is written, because it would look complete while lacking state such as Adam's moments.
-        """
-
-    def _save_rng_state(self, output_dir: str) -> None:
-        """Do nothing, because the servers store the random state."""
-
     def _finalize_training(self, *positional: Any, **keywords: Any) -> Any:
         # `_init_training_state` calls `check_finished` only if the run has reached `max_steps`. A run with early
         # stopping can finish before `max_steps`, so call it here too.
         self._connected._participant.check_run(RunIdentity.check_finished)
         self._connected.flush()  # Finish the last step before Transformers loads the best model.
-        if steps := self.state.global_step:
+        if (steps := self.state.global_step) > self._first_step:
             self._combine_totals()
             # Transformers divides the total loss by the number of steps that this process ran. The total also includes
             # the steps before a restart, so scale it down to get the correct mean.
-            share = (steps - self._initial_global_step) / steps
+            share = (steps - self._initial_global_step) / (steps - self._first_step)
             self._total_loss_scalar = (self._total_loss_scalar + self._tr_loss.item()) * share
             self._tr_loss.zero_()
         return super()._finalize_training(*positional, **keywords)

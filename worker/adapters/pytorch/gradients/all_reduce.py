@@ -168,6 +168,7 @@ class AllReduce:
 
     # --- during the backward pass
 
+    @internals.uncompiled
     def note(self, name: str, _: torch.Tensor) -> None:
         """Handle a newly accumulated gradient. Autograd calls this hook, possibly on another thread."""
         with self._lock:

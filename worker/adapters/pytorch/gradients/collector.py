@@ -150,6 +150,7 @@ class GradientCollector:
 
     # --- during the backward pass
 
+    @internals.uncompiled
     def note(self, name: str, parameter: torch.Tensor) -> None:
         """Handle a newly accumulated gradient. Autograd calls this hook, possibly on another thread."""
         with self._lock:

@@ -34,6 +34,7 @@ class FinalGradients:
         self._hooks: dict[str, Any] = {}
         self.discard()
 
+    @internals.uncompiled
     def _hook(self, _: torch.Tensor) -> None:
         if self.tracker is not None:
             self.tracker.computing()

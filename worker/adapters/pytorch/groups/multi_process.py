@@ -11,9 +11,10 @@ broadcasts its result. `group.collect` runs a function in every process and gath
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 import numpy as np
@@ -36,6 +37,7 @@ from paramserver.worker.adapters.pytorch.options import Options
 from paramserver.worker.adapters.pytorch.participant import Participant
 from paramserver.worker.adapters.pytorch.process_group import TorchGroup, group_of, is_sharded, local_part
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
+from paramserver.worker.adapters.pytorch.state import moments
 from paramserver.worker.adapters.pytorch.weights import frozen, loading
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model, steps_of
@@ -68,7 +70,7 @@ def were_loaded_before(steps: SharedSteps, weights: GroupWeights, names: list[st
     digests = _digests(weights, names)
 
     def recorded() -> bool:
-        record, _ = steps_of(steps.model).get_record(0, loading.LOADED, 0, timeout)
+        record, _ = steps_of(steps.model).get_record(steps.model.step, loading.LOADED, 0, timeout)
         return record is not None and all(one in record.value for one in digests)
 
     return steps.group.decide(recorded)
@@ -143,6 +145,7 @@ class MultiProcess(Participant):
             self.model = self._shared  # type: ignore[assignment]
             self._opened_at = self._shared.step
             current = all(group.collect(lambda: initial == self._weights_digest()))
+            self._spec, self._had_current_weights = self._steps.share.layout.spec, current
             group.decide(lambda: self._identify(initial, current))
             # Changes to the gradients after backward() are allowed in two cases. With only one group, `.grad` already
             # holds the global mean. In asynchronous training, the gradients of different groups are not averaged.
@@ -186,7 +189,7 @@ class MultiProcess(Participant):
         return run_facts.weights_digest(local_part(one).detach().requires_grad_() for one in trained)
 
     def _identify(self, initial: bytes, current: bool) -> None:
-        client, facts = self._connections.client, run_facts.hyperparameters(self.settings.optimizer.param_groups)
+        client, facts = self._connections.client, self._hyperparameters()
         self._run = RunIdentity(client, self._shared.real, facts, initial, lambda: current, self._timeout)
 
     def _divide(self) -> None:
@@ -257,6 +260,27 @@ class MultiProcess(Participant):
     def _new_tracker(self, objects: dict[str, Any]) -> GroupTracker:
         arguments = self._weights, self.settings.param_groups, objects, self._timeout, self._check_before_first_step
         return GroupTracker(self._group, self._shared, *arguments)
+
+    @property
+    def _own_client(self) -> Client | None:
+        return self._connections.client if self._group.leads or self._steps.share.shards else None
+
+    def _import(self, step: int, state: Mapping[str, Any]) -> None:
+        group = self._group
+        wholes = ((one.name, self._weights.whole(one.name)) for one in self._spec.tensors)
+        values = {name: whole.float().numpy() for name, whole in wholes if whole is not None}
+        gathered = {
+            name: {key: group.gather(one) if torch.is_tensor(one) else one for key, one in sorted(entry.items())}
+            for name, entry in state.items()
+        }
+        fill = functools.partial(moments.fill, state=gathered)
+        self._shared.run(
+            lambda: loading.start_at(self._connections.client, self._shared.real, step, values, fill, self._timeout)
+        )
+        self._steps.close()
+        self._divide()
+        self._weights.resting = []
+        self.broadcast_parameters()
 
     def rewind(self) -> None:
         step = self._steps.step - 1

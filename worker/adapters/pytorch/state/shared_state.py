@@ -21,12 +21,13 @@ import numpy.typing as npt
 
 from paramserver.common.conditions import Condition
 from paramserver.model.companions import Companion, store_of
-from paramserver.wire.records import STATE_BYTES_MAX
+from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker.adapters.pytorch.connection import once_free
 from paramserver.worker.adapters.pytorch.state.snapshot import Snapshot, difference, restored
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.model_shares import Shares
+from paramserver.worker.checkpoint.shared_state import KEY
 from paramserver.worker.cluster.companions import TENSOR, companions_in, store_spec, stores_in
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, Gone, InvalidArgument, NotFound
 
@@ -58,6 +59,17 @@ def needing_new_servers(feature: str) -> Iterator[None]:
         raise FailedPrecondition(cause, "upgrade all servers") from None
 
 
+def _capacity(snapshot: Snapshot) -> int:
+    return (snapshot.size * 17 // 16 // _SPARE_BYTES + 2) * _SPARE_BYTES
+
+
+def as_record(step: int, state: Mapping[str, Any]) -> Record:
+    """Return the shared state of `step` in the form that a checkpoint holds."""
+    snapshot = Snapshot(state)
+    snapshot.copy_to(data := np.zeros(_capacity(snapshot), np.uint8), [slice(0, snapshot.size)])
+    return Record(KEY, 0, step, data.tobytes())
+
+
 class SharedState:
     """Uploads this rank's share of the shared state, and reads the complete state after a restart."""
 
@@ -78,6 +90,7 @@ class SharedState:
     def close(self) -> None:
         if self._shares is not None:
             self._shares.model.close()
+        self._store = self._shares = None
 
     # --- resuming
 
@@ -94,7 +107,6 @@ class SharedState:
                 if self._shares is not None and self._shares.version:
                     return
                 self.close()
-                self._store = self._shares = None
 
     def _stores(self) -> list[Companion]:
         return stores_in(self._client.models(timeout=self._timeout), steps_of(self._model).description)
@@ -141,7 +153,7 @@ class SharedState:
         capacity = 0 if self._shares is None else 4 * steps_of(self._shares.model).layout.elements
         self._moves = self.step is None or self.step < step - 1 or (self.step < step and snapshot.size > capacity)
         if self._moves:
-            capacity = (snapshot.size * 17 // 16 // _SPARE_BYTES + 2) * _SPARE_BYTES
+            capacity = _capacity(snapshot)
         if self._bytes.size != capacity:
             self._bytes = np.zeros(capacity, np.uint8)
         if self._moves:

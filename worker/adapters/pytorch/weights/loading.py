@@ -10,8 +10,9 @@ There are three cases:
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import numpy as np
@@ -23,9 +24,10 @@ from paramserver.wire.records import Record
 from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
+from paramserver.worker.api.model_gather import gather_once
+from paramserver.worker.checkpoint.contents import STEP_MAX, Checkpoint, initial_scalars
 from paramserver.worker.cluster.catalogue import Description
-from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.errors import FailedPrecondition, NotFound
 
 LOADED = "loaded"
 """The key of a record that the servers store with the model. The record holds the digests of the loaded weights."""
@@ -49,7 +51,7 @@ def were_loaded_before(model: Model, weights: ModuleWeights, names: list[str], t
     """
     if not (names := [name for name in names if not weights.was_converted(name)]):
         return True
-    record, _ = steps_of(model).get_record(0, LOADED, 0, timeout)
+    record, _ = steps_of(model).get_record(STEP_MAX, LOADED, 0, timeout)
     return record is not None and all(digest_of(*one) in record.value for one in weights.values(names).items())
 
 
@@ -65,7 +67,9 @@ def make_initial(client: Client, model: Model, weights: ModuleWeights, timeout: 
     Raises:
         FailedPrecondition: The ranks have loaded different weights.
     """
-    loader = replace_once(client, model, lambda: _load(model, weights, timeout), timeout)
+    loader = replace_once(
+        client, model, lambda: _load(model, _checkpoint(model, weights.values(), 0), timeout), timeout
+    )
     # Read through a separate handle, so that the weights arrive as float32 regardless of this rank's codec.
     with client.model(model.name, timeout=timeout) as reader:
         stored = reader.pull(version=0, timeout=timeout)
@@ -99,23 +103,49 @@ def different(cause: str) -> FailedPrecondition:
     return FailedPrecondition(cause, "load the same weights on every rank, or load them before creating the optimizer")
 
 
-def _load(model: Model, weights: ModuleWeights, timeout: float | None) -> Description:
+def first_step(model: Model, timeout: float | None) -> int:
+    """Return the step of the checkpoint from which the model started, or 0."""
+    record, _ = steps_of(model).get_record(STEP_MAX, LOADED, 0, timeout)
+    return 0 if record is None else record.step
+
+
+def start_at(
+    client: Client,
+    model: Model,
+    step: int,
+    values: Mapping[str, npt.NDArray[np.float32]],
+    with_state: Callable[[Checkpoint], Checkpoint],
+    timeout: float | None,
+) -> None:
+    """Replace a model that has made no step with the lowest rank's checkpoint. Every rank must call this."""
+    if model.spec.mode is Mode.FIXED:
+        # Wait until no rank is still opening the model. It may be replaced before this rank gets the response.
+        with contextlib.suppress(NotFound, FailedPrecondition):
+            gather_once(steps_of(model), None, model.step, "load_state_dict", timeout)
+    replace_once(client, model, lambda: _load(model, with_state(_checkpoint(model, values, step)), timeout), timeout)
+
+
+def _checkpoint(model: Model, values: Mapping[str, npt.NDArray[np.float32]], step: int) -> Checkpoint:
     steps = steps_of(model)
-    layout, values = steps.layout, weights.values()
-    checkpoint = Checkpoint(
+    layout = steps.layout
+    return Checkpoint(
         spec=model.spec,
-        step=0,
+        step=step,
         weights=layout.flatten(values),
         slots=model.spec.optimizer.first_state(layout.elements)[0],
         scalars=initial_scalars(layout),
         rates=tuple(sorted(dict(steps.description.rates).items())),
+        records=(Record(LOADED, 0, step, b"".join(digest_of(*one) for one in values.items())),),
     )
-    record = Record(LOADED, 0, 0, b"".join(digest_of(*one) for one in values.items()))
+
+
+def _load(model: Model, checkpoint: Checkpoint, timeout: float | None) -> Description:
+    steps = steps_of(model)
     try:
-        return steps.replace_model(replace(checkpoint, records=(record,)), timeout)
+        return steps.replace_model(checkpoint, timeout)
     except FailedPrecondition:
         if model.spec.param_groups:
             raise
         # Older servers do not support records. Retry without the record. The drawback is that a restarted script gets
         # an error if it loads these weights again.
-        return steps.replace_model(checkpoint, timeout)
+        return steps.replace_model(replace(checkpoint, records=()), timeout)

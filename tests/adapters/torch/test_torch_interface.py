@@ -1,0 +1,180 @@
+"""Every public member of `torch.optim.Optimizer` works as in PyTorch or raises, through either object."""
+
+import copy
+from collections import defaultdict
+
+import pytest
+import torch
+from torch._dynamo.utils import counters
+from torch.distributed.checkpoint.state_dict import get_state_dict
+
+from paramserver.errors import FailedPrecondition
+from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, groups_of, loss_of, step_once
+
+
+def last(optimizer):
+    return optimizer.param_groups[-1]["params"][-1]
+
+
+def slower(optimizer, *_):
+    optimizer.param_groups[0]["lr"] /= 2
+
+
+def reload(optimizer, **changes):
+    saved = copy.deepcopy(optimizer.state_dict())
+    saved["param_groups"][0]["lr"] = 0.03
+    optimizer.load_state_dict({"state": saved["state"], "param_groups": saved["param_groups"]} | changes)
+    slower(optimizer)
+
+
+def hooked(register):
+    def use(optimizer):
+        calls = []
+        getattr(optimizer, register)(lambda *given: calls.append(len(given)))
+        reload(optimizer)
+        return list(calls)
+
+    return use
+
+
+def add_group(optimizer):
+    optimizer.add_param_group({"params": [torch.zeros(1, requires_grad=True)]})
+
+
+SERVERS, ORIGINAL = {"servers wrapper", "servers original"}, {"servers original", "workers original"}
+ALWAYS = SERVERS | ORIGINAL | {"workers wrapper"}
+HOOKS = [f"register_{kind}state_dict_{when}_hook" for kind in ("", "load_") for when in ("pre", "post")]
+TABLE = {  # the member and its use: (a function of the optimizer, where it raises)
+    "defaults": (lambda one: one.defaults["lr"], ()),
+    "param_groups changed": (slower, ()),
+    "param_groups replaced": (
+        lambda one: setattr(one, "param_groups", [g | {"lr": 0.1} for g in one.param_groups]),
+        (),
+    ),
+    "param_groups shortened": (lambda one: one.param_groups[-1]["params"].pop(), ALWAYS),
+    "add_param_group": (add_group, ALWAYS),
+    "state read": (lambda one: copy.deepcopy(one.state[last(one)]), ()),
+    "state extended": (lambda one: one.state[last(one)].update(mine=1), ()),
+    "state cleared": (lambda one: one.state.clear(), SERVERS),
+    "state popped": (lambda one: one.state.pop(last(one)), SERVERS),
+    "state zeroed": (lambda one: len([entry["exp_avg"].data.zero_() for entry in one.state.values()]), SERVERS),
+    "state replaced": (lambda one: setattr(one, "state", defaultdict(dict)), SERVERS),
+    "state_dict": (lambda one: copy.deepcopy(one.state_dict()["state"]), ()),
+    "load_state_dict": (reload, ()),
+    "load_state_dict without state": (lambda one: reload(one, state={}), SERVERS),
+    "step": (lambda one: one.step(), ORIGINAL),
+    "zero_grad": (lambda one: (one.zero_grad(), last(one).grad), ()),
+    "profile_hook_step": (lambda one: one.profile_hook_step(lambda _: 7)(one), ORIGINAL),
+    "register_step_pre_hook": (lambda one: bool(one.register_step_pre_hook(slower)), {"servers original"}),
+    "register_step_post_hook": (lambda one: bool(one.register_step_post_hook(slower)), {"servers original"}),
+    **{name: (hooked(name), ()) for name in HOOKS},
+}
+
+
+def test_the_table_lists_every_public_member():
+    members = {name for name in dir(torch.optim.Optimizer([torch.zeros(1)], {})) if name[0].islower()}
+    assert members == {row.split()[0] for row in TABLE}
+
+
+def around(use, net, optimizer, target):
+    step_once(net, optimizer, 0)
+    result = use(target)
+    step_once(net, optimizer, 1)
+    step_once(net, optimizer, 2)
+    return result
+
+
+@pytest.mark.parametrize("where", sorted(ALWAYS))
+@pytest.mark.parametrize("row", TABLE)
+def test_a_member_works_or_raises(one_server, row, where):
+    (use, raises), net, expected = TABLE[row], Net(), Net()
+    original, plain = (torch.optim.AdamW(groups_of(one), 0.01) for one in (net, expected))
+    with Job(one_server).wrap(original, net, update_on=where.split()[0]) as optimizer:
+        target = original if where in ORIGINAL else optimizer
+        if where in raises:
+            with pytest.raises(FailedPrecondition, match=r"optimizer\.state|groups are fixed|original"):
+                around(use, net, optimizer, target)
+            assert optimizer.model.step == 1
+        else:
+            torch.testing.assert_close(around(use, net, optimizer, target), around(use, expected, plain, plain))
+            assert_close(net, expected)
+
+
+@pytest.mark.parametrize("row", [row for row in TABLE if row.startswith("state ")] + ["param_groups replaced"])
+def test_a_list_of_optimizers_acts_as_one(one_server, row):
+    net, expected = Net(), Net()
+    plain = torch.optim.AdamW(groups_of(expected), 0.01)
+    with Job(one_server).wrap([torch.optim.AdamW([group], 0.01) for group in groups_of(net)], net) as optimizer:
+        found = around(TABLE[row][0], net, optimizer, optimizer)
+    torch.testing.assert_close(found, around(TABLE[row][0], expected, plain, plain))
+    assert_equal(net, expected)
+
+
+@pytest.mark.parametrize("where", sorted(ALWAYS))
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam])
+def test_get_state_dict_makes_no_step(one_server, kind, where):
+    net, expected = Net(), Net()
+    original, plain = kind(net.parameters()), kind(expected.parameters())
+
+    def collect(module):
+        return lambda one: (one.zero_grad(), copy.deepcopy(get_state_dict(module, one)[1]["state"]))
+
+    with Job(one_server).wrap(original, net, update_on=where.split()[0]) as optimizer:
+        found = around(collect(net), net, optimizer, original if where in ORIGINAL else optimizer)
+        assert optimizer.model.step == 3
+    torch.testing.assert_close(found, around(collect(expected), expected, plain, plain))
+
+
+class SharpnessAware(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self, closure=None):
+        loss, weight = torch.enable_grad()(closure)(), last(self)
+        before = weight.clone()
+        weight += weight.grad.sign()
+        torch.enable_grad()(closure)()
+        weight.copy_(before)
+        super().step()
+        return loss
+
+    def eval(self):
+        self.param_groups[0]["evaluating"] = True
+
+
+def with_closure(net, optimizer, step):
+    def closure():
+        optimizer.zero_grad()
+        (loss := loss_of(net, step)).backward()
+        return loss
+
+    return optimizer.step(closure)
+
+
+def test_the_optimizer_receives_the_closure_and_keeps_its_modes(one_server):
+    net, expected = Net(), Net()
+    plain = SharpnessAware(expected.parameters(), 0.1)
+    with Job(one_server).wrap(SharpnessAware(net.parameters(), 0.1), net) as optimizer:
+        for step in range(3):
+            assert with_closure(net, optimizer, step) == with_closure(expected, plain, step)
+        optimizer.eval()
+        assert optimizer.param_groups[0]["evaluating"]
+        assert not hasattr(optimizer, "train")
+    assert_equal(net, expected)
+
+
+def test_a_list_cannot_repeat_the_closure(one_server):
+    net = Net()
+    with pytest.raises(FailedPrecondition, match="closure several times"):
+        with Job(one_server).wrap([SharpnessAware([group]) for group in groups_of(net)], net) as optimizer:
+            with_closure(net, optimizer, 0)
+
+
+@pytest.mark.parametrize("place", ["servers", "workers"])
+def test_the_compiler_leaves_the_client_alone(one_server, place):
+    net = Net()
+    torch.compiler.reset()
+    counters.clear()
+    with Job(one_server).wrap(torch.optim.AdamW(net.parameters()), net, update_on=place) as optimizer:
+        update = torch.compile(lambda loss: (optimizer.zero_grad(), loss.backward(), optimizer.step()), backend="eager")
+        for step in range(2):
+            update(loss_of(net, step))
+    assert counters["frames"]["total"] < 15
