@@ -5,7 +5,7 @@
 A *companion* is an internal model that stores data for a user's model, its *owner*, when the optimizer runs on the
 workers. There are two kinds:
 
-- `OWNER.means-ID` holds the mean gradients.
+- `OWNER.means-ID` holds the last two mean gradients. `OWNER.means-ID-N` keeps mean N while a restart may need it.
 - `OWNER.state-ID-FIRST-SIZE` is a *store*. It holds the state that all ranks share, such as optimizer state.
 
 `ID` is the owner's model id. A model gets a new id when it is recreated or loaded from a checkpoint, so it never uses
@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from paramserver.model.spec import Mode
 
-SUFFIX = re.compile(r"means-([0-9]+)|state-([0-9]+)-([0-9]+)-[0-9]+")
+SUFFIX = re.compile(r"means-([0-9]+)(?:-[0-9]+)?|state-([0-9]+)-([0-9]+)-[0-9]+")
 
 
 class Internal(NamedTuple):

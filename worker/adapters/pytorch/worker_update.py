@@ -38,6 +38,7 @@ from paramserver.worker.adapters.pytorch.options import Options
 from paramserver.worker.adapters.pytorch.own_optimizers import OwnOptimizers, OwnSettings
 from paramserver.worker.adapters.pytorch.process_group import is_distributed, wrappers_around
 from paramserver.worker.adapters.pytorch.single_process import SingleProcess, reusable
+from paramserver.worker.adapters.pytorch.state.boundary import Boundary
 from paramserver.worker.adapters.pytorch.state.large_objects import OBJECTS, SharingTracker
 from paramserver.worker.adapters.pytorch.state.shared_state import as_record
 from paramserver.worker.adapters.pytorch.state.snapshot import Snapshot, digest_of
@@ -134,7 +135,12 @@ class WorkerUpdate(SingleProcess):
         """
         self._marked = -1
         """The last step whose beginning the script has marked with `begin_step`."""
-        self._marks = self._committed = self._warned_behind = False
+        self._trailing = False
+        """Whether the last step was marked and this one is not yet. Backward passes then belong to the last step."""
+        self._boundary = Boundary(self._weights.parameters, self._after_step_state)
+        self._closing.callback(self._boundary.close)
+        self._optimizer_digest = ""
+        self._marks = self._late = self._committed = self._warned_behind = False
         try:
             self._resume()
         except BaseException:
@@ -191,10 +197,19 @@ class WorkerUpdate(SingleProcess):
         stored = self.shared.read(step)
         self.optimizers.restore(stored, self._names, model.name)
         self._digests = self._parameter_digests()
+        self._optimizer_digest = self._digest_optimizers()
         self.gradients.resume(*stored["exchanges"])
         self._position, self.gradients.detached = self.gradients.position, stored["marks"]
         progress.grad_norm, progress.skipped = stored["last step"]
         self._stored = {key: value for key, value in stored.items() if key != "optimizers"}
+
+    def _digest_optimizers(self) -> str:
+        return Snapshot({"": self.optimizers.capture(self._names)["optimizers"]}).digest
+
+    def _restore_optimizers(self) -> None:
+        """Undo the script's changes to the optimizer state since `_resume`."""
+        if self._digest_optimizers() != self._optimizer_digest:
+            self.optimizers.restore(self.shared.read(self._opened_at), self._names, self.model.name)
 
     def _advance(self, step: int) -> None:
         self._progress.step = self._steps.pushed = step
@@ -254,12 +269,17 @@ class WorkerUpdate(SingleProcess):
 
     def begin_step(self) -> None:
         self._marked, self.gradients.detached = self.model.step, False
+        self._trailing = False
         super().begin_step()
+        self._boundary.reached()
         if self.tracker is None:
             self._store_once()
 
     def _computing(self) -> None:
         """Start storing the step's initial state, because the backward pass has computed a gradient."""
+        if self._trailing:
+            return
+        self._boundary.reached()
         if not self._checked and not self.started:
             self._check_weights(may_restore=False)
             self._checked = True
@@ -274,11 +294,13 @@ class WorkerUpdate(SingleProcess):
                 raise unsupported("DistributedDataParallel", self._reason, "remove the wrapper")
             self._check_resumed()
             self._committed = True
-        if self.tracker is not None:
+        if self.tracker is not None and not self._trailing:
             self.tracker.before_step()
-        else:
+        elif self.tracker is None:
             self.upload()
             self.wait()
+        if not self._trailing:
+            self.gradients.kept.release(self._position)
         parameters, buffers = self._weights.changed()
         if outside := [name for name in parameters if name not in self._weights.parameters]:
             raise loading.changed_error(outside, self.model.step)
@@ -326,6 +348,14 @@ class WorkerUpdate(SingleProcess):
             )
             log.warning(message, progress.step)
         gradients.detached = False
+        if self._trailing:
+            # The script has stopped marking its steps, so the backward passes since the last step belong to this one.
+            self._trailing, self._late = False, True
+            self._computing()
+            self._committing()
+        elif gradients.discarded and self._marked != progress.step:
+            self._check_state_unchanged()
+        repeated = gradients.replaying
         if gradients.replaying:
             self._committing()
             self._steps.seek(progress.step + 1)
@@ -334,8 +364,20 @@ class WorkerUpdate(SingleProcess):
             self._stored = None
         gradients.done()
         self._weights.changes.begin_step(self._weights.local)
+        self._trailing, self._late = self._marked == progress.step, False
+        gradients.detached = repeated and self._trailing
         self._advance(progress.step + 1)
+        self._boundary.stepped()
         self._stepped(identical=gradients.identical)
+
+    def _check_state_unchanged(self) -> None:
+        if self.started and self.shared.differs("optimizers", self.optimizers.capture(self._names)["optimizers"]):
+            raise FailedPrecondition(
+                "an additional backward pass changed the optimizer's state, and a restart could not tell to which "
+                "iteration that pass belongs",
+                "loop over optimizer.model.steps(), call begin_step() first in each iteration, or use "
+                "paramserver.torch.Run",
+            )
 
     def _update(self, scaling: Scaling | None, timeout: float | None, closure: Any = None) -> None:
         self.optimizers.step(skip=self._prepare(scaling, timeout), closure=closure)
@@ -372,6 +414,7 @@ class WorkerUpdate(SingleProcess):
         """
         if self.started and self._stored is not None and self.tracker is not None:
             stored, self._stored = self._stored, None
+            self._restore_optimizers()
             self.optimizers.restore_groups(stored)
             self.tracker.set_objects(stored[OBJECTS])
             if weights:
@@ -386,7 +429,9 @@ class WorkerUpdate(SingleProcess):
         if step <= self._opened_at:
             return
         if step > self._captured:
-            self._position, self._marks = gradients.position, self._marked == step - early
+            self._marks = self._marked == step - early
+        if step > self._captured or (self.shared.pending and not early):
+            self._position = gradients.at_last_step if self._late else gradients.position
         digests, own = self._parameter_digests(), self.optimizers.capture(self._names)
         state = {key: own.pop(key) for key in ("the optimizer", "param_groups")} | {"parameters": digests} | own
         state |= {OBJECTS: objects, "exchanges": [gradients.identity, self._position], "marks": self._marks}
@@ -467,9 +512,27 @@ class WorkerUpdate(SingleProcess):
         if not hasattr(sys, "last_value"):  # Python sets `sys.last_value` after an uncaught exception.
             self._finish()
 
+    def _after_step_state(self) -> tuple[int, dict[str, Any]]:
+        large = {} if self.tracker is None else self.tracker.large_objects()
+        return self.gradients.position, {**large, "the groups": self.optimizers.storable_groups()}
+
     def _finish(self) -> None:
-        if not self._steps.closed and self._pid == os.getpid() and not self.gradients.waiting:
+        if self._steps.closed or self._pid != os.getpid() or self.gradients.waiting:
+            return
+        unstored = self._captured < self.model.step or self.shared.pending
+        if self._boundary.interrupted or (unstored and not self._boundary.complete):
+            if self.tracker is not None:
+                self.tracker.leaving = True
+            if unstored:
+                log.warning(
+                    "model %r: the script may have ended within an iteration, so the next run repeats step %d; to "
+                    "store the weights as they are, call optimizer.flush() on every rank",
+                    self.model.name,
+                    self.model.step - 1,
+                )
+        else:
             self.flush()
+            self.gradients.kept.release(self._position)
             if self.gradients.position > self._position:
                 self.gradients.report_unused()
 

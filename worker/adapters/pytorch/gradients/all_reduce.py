@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import threading
+import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -24,6 +25,7 @@ from paramserver.model.spec import TensorSpec
 from paramserver.numerics.optimizers import Replace
 from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.connection import once_free
+from paramserver.worker.adapters.pytorch.gradients.kept_means import TOO_MANY, KeptMeans
 from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.weights.staging import Upload
 from paramserver.worker.api.client import Client
@@ -81,6 +83,12 @@ class AllReduce:
         self._sending: list[str] = []
         self.position = 0
         """The number of exchanges that this rank has completed."""
+        self.at_last_step = 0
+        self.kept = KeptMeans(client, self._timeout)
+        self.discarded = False
+        """Whether the script has discarded or changed a mean since the last step."""
+        self._delivered: dict[str, tuple[weakref.ref[torch.Tensor], int]] = {}
+        """Each gradient and its version counter after the last exchange, until the next backward pass reaches it."""
         self.tracker: Any = None
         self.local = False
         """Whether the script is inside `no_sync()`."""
@@ -169,7 +177,7 @@ class AllReduce:
     # --- during the backward pass
 
     @internals.uncompiled
-    def note(self, name: str, _: torch.Tensor) -> None:
+    def note(self, name: str, parameter: Any) -> None:
         """Handle a newly accumulated gradient. Autograd calls this hook, possibly on another thread."""
         with self._lock:
             if self.waiting:
@@ -177,6 +185,7 @@ class AllReduce:
                     f"tensor {name!r}: received a gradient while the previous gradients are in flight",
                     "call step() to finish sending them before you compute the next gradients",
                 )
+            self._check_accumulates(name, parameter.grad)
             self._averaged = False
             self._irregular |= self._open is not None and name in self._sending
             if self.detached and not self.replaying:
@@ -190,6 +199,20 @@ class AllReduce:
                     self._put(self._begin(), name)
                 except NonFinite as error:
                     self._rejected, self._irregular = error, True
+
+    def _check_accumulates(self, name: str, gradient: torch.Tensor) -> None:
+        known = self._delivered.pop(name, None)
+        if known is not None and (known[0]() is not gradient or internals.version(gradient) != known[1] + 1):
+            if self._superseded:
+                cause = "a restart cannot repeat this step, because the mean of a discarded backward pass is gone"
+                raise FailedPrecondition(cause, TOO_MANY)
+            self.kept.needed.add(self.position)
+            self.discarded = True
+
+    def _advance(self) -> None:
+        self.position += 1
+        found = ((name, one.grad) for name, one in self._weights.parameters.items())
+        self._delivered = {name: (weakref.ref(one), internals.version(one)) for name, one in found if one is not None}
 
     def _begin(self) -> Handover:
         if self._open is None:
@@ -247,7 +270,9 @@ class AllReduce:
                 self._exchange(timeout, overflow=True)
 
     def done(self) -> None:
-        self._averaged = self.skipped = self.replaying = False
+        self._averaged = self.skipped = self.replaying = self.discarded = False
+        self.at_last_step, self._delivered = self.position, {}
+        self.kept.needed.add(self.position)
         self._register()
 
     # --- an exchange
@@ -272,7 +297,7 @@ class AllReduce:
                 raise
             raise FailedPrecondition(f"the ranks are at different steps ({error.cause})", ALL_RANKS) from None
         self._deliver()
-        self.position += 1
+        self._advance()
         self.waiting, self._averaged, self._superseded = False, True, False
 
     def _read_stored(self, model: Model, timeout: float | None) -> bool:
@@ -285,8 +310,10 @@ class AllReduce:
         try:
             model.pull(version=self.position + 1, out=self._out, timeout=timeout)
         except Gone:
-            self.position, self._superseded = self.position + 1, True
-            return False
+            if not self.kept.read(model, self.position + 1, self._out):
+                self._advance()
+                self._superseded = True
+                return False
         self.changed_buffers.update(one.name for one in model.spec.tensors if one.buffer)
         return True
 
@@ -306,6 +333,7 @@ class AllReduce:
             self._rejected, self._irregular = error, True
             raise
         changed = self._committing()
+        self.kept.keep(model, self.position - 1)
         buffers = self._weights.values(changed) if model.rank == 0 else {}
         self.changed_buffers.update(buffers)
         sent = set(self._sending)

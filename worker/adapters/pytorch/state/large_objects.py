@@ -51,7 +51,7 @@ class SharingTracker(Tracker):
         """The large part of each large object, by name. It is filled only while a record is being captured."""
         self._stored_objects: Mapping[str, Any] = {}
         """The large part of each large object in the record that is being restored."""
-        self._leaving = False
+        self.leaving = False
         """Whether the script is exiting with an error. The other ranks may then never upload their blocks."""
         self._handled = sys.exception()
         self._fixed = model.spec.mode is Mode.FIXED
@@ -103,7 +103,7 @@ class SharingTracker(Tracker):
 
     def close(self) -> None:
         super().close()
-        self._leaving = sys.exception() is not self._handled
+        self.leaving |= sys.exception() is not self._handled
 
     # --- resuming
 
@@ -154,7 +154,7 @@ class SharingTracker(Tracker):
 
     def wait(self) -> None:
         super().wait()
-        if not self._leaving:
+        if not self.leaving:
             self._wait_for_shared()
 
     def _wait_for_shared(self) -> None:

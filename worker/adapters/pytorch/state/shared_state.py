@@ -24,6 +24,7 @@ from paramserver.model.companions import Companion, store_of
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker.adapters.pytorch.connection import once_free
 from paramserver.worker.adapters.pytorch.state.snapshot import Snapshot, difference, restored
+from paramserver.worker.api import plain_data
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.model_shares import Shares
@@ -162,6 +163,13 @@ class SharedState:
             snapshot.copy_to(self._bytes, self._places(snapshot).values())
         self._captured = step, snapshot
         return snapshot
+
+    def differs(self, key: str, value: Any) -> bool:
+        """Return whether `value` differs from this part of the state that was uploaded last."""
+        if self._uploaded is None:
+            return False
+        stored = Snapshot({key: plain_data.loads(self._uploaded[1].header)[key]})
+        return difference(stored.header, Snapshot({key: value}).header) is not None
 
     def _places(self, snapshot: Snapshot) -> dict[int, slice]:
         """Return the byte range of each block that belongs to this rank and contains part of the snapshot."""

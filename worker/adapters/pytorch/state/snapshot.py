@@ -16,7 +16,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -24,7 +24,8 @@ import numpy.typing as npt
 import torch
 
 from paramserver.common.checksum import digest
-from paramserver.worker.adapters.pytorch.weights.fingerprint import fingerprint
+from paramserver.worker.adapters.pytorch.weights.fingerprint import fingerprint, fingerprints
+from paramserver.worker.adapters.pytorch.weights.staging import to_host
 from paramserver.worker.api import plain_data
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import InvalidArgument
@@ -42,8 +43,17 @@ def digest_of(tensor: torch.Tensor) -> str:
     The digest depends on the device type. Scalars are always hashed on the CPU, because `load_state_dict` may move them
     to a different device.
     """
-    found = fingerprint(tensor.cpu() if tensor.numel() == 1 else tensor) if tensor.numel() else b""
-    return (found if isinstance(found, bytes) else digest([found.cpu().numpy().data])).hex()
+    return digests_of([tensor])[0]
+
+
+def digests_of(tensors: Sequence[torch.Tensor]) -> list[str]:
+    """Return `digest_of` for each tensor, synchronizing once with each device."""
+    named = {str(at): one for at, one in enumerate(tensors)}
+    scalars = {at: one for at, one in named.items() if one.numel() == 1}
+    found: dict[str, Any] = fingerprints({at: one for at, one in named.items() if one.numel() > 1})
+    for at, one in to_host(scalars | {at: one for at, one in found.items() if torch.is_tensor(one)}).items():
+        found[at] = fingerprint(one)
+    return [found.get(at, b"").hex() for at in named]
 
 
 def mapped(value: Any, change: Callable[[Any, str], Any], path: str = "") -> Any:

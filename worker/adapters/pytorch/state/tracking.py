@@ -108,6 +108,8 @@ class Tracker:
         - `_primed`: The script fetches a step's batch before it marks that step.
         - `_counted`: The batches of the current step have been counted.
         """
+        self._was_explicit = False
+        """Whether the script marked the beginning of the previous step."""
         self._ahead: bytes | None = None
         """The state from just before this step's batch was fetched. It is set only if the script fetched the batch
         before it marked the step.
@@ -272,6 +274,7 @@ class Tracker:
             yield self._epoch
             self._epoch += 1
         self._begin(ended=True)
+        self.wait()
         collectives.report(self.model, "end", count)
 
     def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:
@@ -352,7 +355,8 @@ class Tracker:
 
     def computing(self) -> None:
         """Note that a gradient was computed, and start storing the record while the backward pass continues."""
-        if self._computing:
+        # In a loop that marks its steps, a backward pass before the next mark still belongs to the last iteration.
+        if self._computing or (self._was_explicit and not self._explicit and not self.followers):
             return
         for loader in self._loaders:
             loader.check_iterator()
@@ -439,6 +443,7 @@ class Tracker:
     def after_step(self) -> None:
         self._previous = None if self._explicit or self._fetched else self._sources()
         self._early = self._early or set()
+        self._was_explicit = self._explicit
         self._reset()
 
     def _reset(self) -> None:

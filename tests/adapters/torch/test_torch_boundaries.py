@@ -1,0 +1,154 @@
+"""An optimizer on the workers stores only complete iterations, and a restart repeats every backward pass of one."""
+
+import contextlib
+import copy
+import subprocess
+import sys
+
+import pytest
+import torch
+
+import paramserver
+from paramserver.errors import FailedPrecondition
+from paramserver.worker.adapters.pytorch.gradients import kept_means
+from tests.adapters.torch.own import Average, Killed, assert_same
+from tests.adapters.torch.ranks import Job, Net, loss_of, step_once
+
+
+def run(servers, body, stop=None, *, error=Killed, ranks=1, marks=True):
+    """Run `body` for four steps. `stop` is (rank, step, point), where `error` interrupts the rank once."""
+    job, stops = Job(servers, ranks), [stop]
+
+    def process(rank):
+        net = Net()
+        with job.wrap(torch.optim.NAdam(net.parameters(), 0.01), net, rank) as optimizer:
+            optimizer.track(average=(average := Average(net)))
+
+            def reach(point):
+                if (rank, step, point) in stops:
+                    stops.clear()
+                    raise error
+
+            with contextlib.suppress(KeyboardInterrupt):
+                for step in optimizer.model.steps(4) if marks else range(optimizer.model.step, 4):
+                    body(net, optimizer, step, rank, reach)
+                    reach("average")
+                    average.update()
+                return net.state_dict(), average.values
+
+    def restarting(rank):
+        with contextlib.suppress(Killed):
+            return process(rank) or process(rank)
+        return process(rank)
+
+    result = job.run(restarting)
+    assert not any(stops)
+    return result
+
+
+def validating(net, optimizer, step, rank, reach):
+    step_once(net, optimizer, step, rank)
+    trained = copy.deepcopy(net.state_dict())
+    for one in net.parameters():
+        one.data.mul_(0.5)
+    reach("inside")
+    net.load_state_dict(trained)
+
+
+def clamping(net, optimizer, step, rank, reach):
+    step_once(net, optimizer, step, rank)
+    reach("inside")
+    net.branch.bias.detach().clamp_(-0.1, 0.1)
+
+
+@pytest.mark.parametrize("marks", [True, False])
+@pytest.mark.parametrize(("body", "point"), [(validating, "inside"), (clamping, "inside"), (clamping, "average")])
+def test_a_caught_ctrl_c_stores_no_half_iteration(one_server, caplog, body, point, marks):
+    expected = run(one_server, body, marks=marks)
+    assert "within an iteration" not in caplog.text
+    assert_same(run(one_server, body, (0, 2, point), error=KeyboardInterrupt, marks=marks), expected)
+
+
+def backward(net, step, rank):
+    net.zero_grad(set_to_none=step % 2 == 0)
+    loss_of(net, step, rank).backward()
+
+
+def estimating(net, optimizer, step, rank, reach):
+    reach("before")
+    step_once(net, optimizer, step, rank)
+    for extra in (10, 11):
+        backward(net, step + extra, rank)
+        optimizer.state[net.last.bias]["exp_avg_sq"] += net.last.bias.grad.square()
+    reach("inside")
+
+
+def skipping(net, optimizer, step, rank, reach):
+    total = 0
+    for batch in range(4):
+        backward(net, step + batch, rank)
+        total += net.last.bias.grad
+    net.last.bias.grad = total
+    reach("inside")
+    optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("body", "stop"),
+    [
+        (estimating, (1, 2, "before")),
+        (estimating, (0, 2, "inside")),
+        (skipping, (0, 0, "inside")),
+        (skipping, (1, 2, "inside")),
+    ],
+)
+def test_a_restart_sees_the_mean_of_every_backward_pass(one_server, body, stop):
+    assert_same(run(one_server, body, stop, ranks=2), run(one_server, body, ranks=2))
+    with paramserver.connect(one_server) as client:
+        assert not [one.name for one in client.models() if "-" in one.name.partition(".means-")[2]]
+
+
+def test_loops_that_cannot_be_repeated_are_named(one_server, monkeypatch, caplog):
+    monkeypatch.setattr(kept_means, "KEPT_MAX", 0)
+    with pytest.raises(FailedPrecondition, match=r"additional backward pass.*Run"):
+        run(one_server, estimating, marks=False)
+    with pytest.raises(FailedPrecondition, match="discarded backward pass is gone"):
+        run(one_server, skipping, (0, 1, "inside"))
+    assert "a restart in this step would fail" in caplog.text
+
+
+def test_ranks_with_different_backward_passes_are_told(one_server):
+    def uneven(net, optimizer, step, rank, _):
+        if rank:
+            backward(net, step, rank)
+        optimizer.zero_grad()
+        loss_of(net, step, rank).backward()
+        optimizer.step()
+        backward(net, step, rank)
+
+    with pytest.raises(FailedPrecondition, match="ranks are at different steps"):
+        run(one_server, uneven, ranks=2)
+
+
+SCRIPT = """
+import sys, torch, paramserver.torch
+
+def train(name):
+    net = torch.nn.Linear(2, 1)
+    nadam = torch.optim.NAdam(net.parameters())
+    optimizer = paramserver.torch.DistributedOptimizer(nadam, net, name=name, servers=sys.argv[1])
+    for step in range(3):
+        net(torch.ones(2)).sum().backward()
+        optimizer.step()
+        if (name, step) == ("exits", 2):
+            sys.exit(3)
+
+train("returns")
+train("exits")
+"""
+
+
+def test_sys_exit_stores_nothing_unless_the_training_function_has_returned(one_server):
+    assert subprocess.run([sys.executable, "-c", SCRIPT, one_server]).returncode == 3
+    with paramserver.connect(one_server) as client:
+        assert [min(client.model(name).pull().versions) for name in ("returns", "exits")] == [3, 2]
