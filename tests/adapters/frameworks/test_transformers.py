@@ -12,6 +12,7 @@ import runpy
 import signal
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -142,6 +143,22 @@ def test_a_job_moves_from_the_stock_trainer_and_back(servers: str, tmp_path: Pat
             train(optim, f"stock/checkpoint-{first}", step)
     torch.testing.assert_close(train(optim, f"{optim}/checkpoint-6"), expected)
     torch.testing.assert_close(train("back", f"{optim}/checkpoint-7"), expected)
+
+
+def test_the_main_process_runs_first(servers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def prepare(args: Any) -> None:
+        with args.main_process_first():
+            order.append(args.process_index)
+
+    order, ranks = [], []
+    for name, value in {"PARAMSERVER_SERVERS": servers, "PARAMSERVER_LAUNCH": "first.1", "WORLD_SIZE": "2"}.items():
+        monkeypatch.setenv(name, value)
+    for rank in "10":
+        monkeypatch.setenv("RANK", rank)
+        ranks.append(TrainingArguments(str(tmp_path), use_cpu=True))
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(prepare, ranks))
+    assert order == [0, 1]
 
 
 def test_a_run_resumes_only_with_matching_arguments(servers: str, tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.nn import all_gather
 from torch.nn.parallel import DistributedDataParallel
 from torch.testing._internal.distributed.multi_threaded_pg import ThreadLocalWorld
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -163,7 +164,7 @@ def sharded(net):
         ("send", lambda x: dist.send(x, 1)),
         ("recv", lambda x: dist.recv(x)),
         ("send", lambda x: dist.batch_isend_irecv([dist.P2POp(dist.isend, x, 1)])),
-        ("all_to_all", lambda x: dist.all_to_all_single(x, x.clone())),
+        ("all_to_all_single", lambda x: dist.all_to_all_single(x, x.clone())),
         ("a group of only some ranks", lambda x: dist.barrier(dist.new_group([0]))),
         ("another backend", lambda x: dist.barrier(dist.new_group(backend="gloo"))),
         ("DistributedDataParallel", lambda x: DistributedDataParallel(torch.nn.Linear(2, 2))),
@@ -438,3 +439,36 @@ def test_sync_batchnorm_is_allowed_where_it_has_nothing_to_synchronize(servers):
     assert train_with_sync_batchnorm(Job(servers), 0) == 1
     job = Job(servers, 2)
     assert job.run(lambda rank: train_with_sync_batchnorm(job, rank, training=False)) == [1, 1]
+
+
+@pytest.mark.parametrize("second", ["other", "a longer value"])
+def test_a_restarted_source_gets_the_objects_that_it_broadcast(launch, second):
+    values = [second, "first"]
+
+    def script(rank):
+        dist.broadcast_object_list(shared := [None, None] if rank else [values.pop(), 7])
+        if values and not rank:
+            raise Crash
+        return shared
+
+    assert launch.start(script) == [["first", 7]] * 2
+
+
+def test_a_differentiable_all_gather_sums_the_gradients(launch):
+    def script(rank):
+        features = torch.ones(1, requires_grad=True)
+        (torch.cat(all_gather(features)) @ torch.tensor([1.0, 10.0]) * (rank + 1)).backward()
+        return features.grad.item()
+
+    assert launch.start(script) == [3, 30]
+
+
+def test_calls_and_groups_have_their_own_timeouts(launch):
+    def script(rank):
+        short = timedelta(seconds=0.2)
+        assert dist.all_reduce(torch.ones(1), async_op=True).wait(short)
+        for options in () if rank else ({"timeout": short}, {"group": dist.new_group(timeout=short)}):
+            with pytest.raises(DeadlineExceeded, match=r"0\.2 s"):
+                dist.barrier(**options)
+
+    assert launch.start(script) == [None, None]

@@ -180,5 +180,13 @@ def device_types(group: Any) -> set[str]:
     return {device.type for device in group._device_types}
 
 
-def work_of(future: Any) -> Any:
-    return torch._C._distributed_c10d._create_work_from_future(future)
+def broadcast_objects(tensor: torch.Tensor) -> tuple[list[Any], list[int]] | None:
+    """If `broadcast_object_list` is sending its pickles in `tensor`, return its list and the broadcast sizes."""
+    frame = caller("torch.distributed.distributed_c10d", "broadcast_object_list")
+    if frame is None or frame.f_locals.get("object_tensor") is not tensor:
+        return None
+    return frame.f_locals["object_list"], frame.f_locals["object_sizes_tensor"].tolist()
+
+
+def unpickled(tensor: torch.Tensor, group: Any) -> Any:
+    return torch.distributed.distributed_c10d._tensor_to_object(tensor, len(tensor), group)

@@ -246,6 +246,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if not participant.started:
             participant.check_run(lambda run: run.check_unaware() if self._ignores_position() else None)
             self._check_outdated()
+            participant.announce()
 
         def evaluate() -> Any:
             nonlocal loss
@@ -335,7 +336,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         Args:
             **objects: Random number generators, or objects with `state_dict` and `load_state_dict`, such as a
-                scheduler, a GradScaler or a `StatefulDataLoader`. None is ignored. All ranks must use the same names.
+                scheduler, a GradScaler or a `StatefulDataLoader`. A dict, a list or a SimpleNamespace of plain values
+                is restored in place. None is ignored. All ranks must use the same names.
 
         Raises:
             InvalidArgument: An object has no state, or its state is too large or not plain data.

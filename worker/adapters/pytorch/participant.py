@@ -12,6 +12,7 @@ from __future__ import annotations
 import abc
 import contextlib
 import logging
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping
@@ -31,6 +32,7 @@ from paramserver.worker.adapters.pytorch.run_facts import data_digest
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.state import moments
 from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
+from paramserver.worker.adapters.pytorch.state.plain_values import with_state
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.weights import loading
 from paramserver.worker.api.client import Client
@@ -70,7 +72,7 @@ class Participant(abc.ABC):
         self.tracker: Tracker | SecondaryOptimizer | None = None
         self.started = False
         """Whether this process has finished a step."""
-        self._checked = self._warned = self._overrides_weights = self._left = False
+        self._checked = self._warned = self._announced = self._overrides_weights = self._left = False
 
     def join(self) -> None:
         """Register this participant with its thread, once the model is open.
@@ -109,7 +111,7 @@ class Participant(abc.ABC):
         self._checked = False
 
     def track(self, objects: dict[str, Any]) -> None:
-        given = {name: one for name, one in objects.items() if one is not None}
+        given = {name: with_state(name, one) for name, one in objects.items() if one is not None}
         if isinstance(self.tracker, SecondaryOptimizer) and self.tracker.track(given):
             return
         if self.tracker is not None or self.started:
@@ -134,6 +136,14 @@ class Participant(abc.ABC):
         self.tracker, self._checked = tracker, False
         self.gradients.tracker = tracker
         tracker.announce()
+        self.announce()
+
+    def announce(self) -> None:
+        """Print the step at which a restarted worker resumes, once."""
+        if self._opened_at and not self._announced and self._group.leads:
+            model = self.model
+            print(f"paramserver: rank {model.rank} resumes {model.name!r} at step {model.step}", file=sys.stderr)
+        self._announced = True
 
     def flush(self) -> None:
         """Wait until the servers have the result of the last step."""
@@ -142,6 +152,7 @@ class Participant(abc.ABC):
 
     def begin_step(self) -> None:
         if self.tracker is None:
+            self.announce()
             self._check_before_first_step()
         else:
             self.tracker.begin()

@@ -215,8 +215,18 @@ class WorkerUpdate(SingleProcess):
         self._progress.step = self._steps.pushed = step
 
     def _new_tracker(self, objects: dict[str, Any]) -> Tracker:
-        groups, beginning = self.optimizers.storable_groups(), self._check_before_first_step
+        groups, beginning = self.optimizers.storable_groups(), self._beginning
         return _WorkerTracker(self, self.shared, self.model, self._weights, groups, objects, self._timeout, beginning)
+
+    def _beginning(self) -> None:
+        """Undo what a restarted script has changed since `track()`, because the stored state includes that change."""
+        if self._stored is not None and self.tracker is not None and self.tracker.resumes and not self.started:
+            self._restore_optimizers()
+            if changed := self._weights.changed()[0]:
+                message = "%r resumes within its loop, so the change to %r since track() is undone"
+                log.warning(message, self.model.name, changed[0])
+                self._reset_weights()
+        self._check_before_first_step()
 
     def _follow(self, *_: Any) -> None:
         raise FailedPrecondition(

@@ -18,6 +18,7 @@ import torch
 import transformers
 from accelerate.utils import DistributedType
 
+from paramserver.worker.adapters.pytorch.collectives.backend import exchange_of
 from paramserver.worker.environment import local_rank_from_environment, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
@@ -63,18 +64,23 @@ class TrainingArguments(transformers.TrainingArguments):
             _ = self.device  # reading this property creates Accelerate's state
         assign_rank(self)
 
-    def main_process_first(self, local: bool = True, desc: str = "work") -> contextlib.AbstractContextManager[None]:
-        """Do nothing if there is one rank, and raise FailedPrecondition if there are several.
+    @contextlib.contextmanager
+    def main_process_first(self, local: bool = True, desc: str = "work") -> Iterator[None]:
+        """Run the block on the main process first. A restarted rank does not wait again.
 
-        Making the main process run first is not supported, because it needs a barrier. A rank that restarts alone would
-        wait at that barrier forever.
+        Raises:
+            FailedPrecondition: There are several ranks, and `paramserver launch` did not start them.
         """
-        if self.world_size > 1:
-            raise FailedPrecondition(
-                f"main_process_first() cannot order the ranks for {desc}, because there are no barriers",
-                "prepare the data before the launch, or protect it with a file lock",
-            )
-        return contextlib.nullcontext()
+        if self.world_size == 1:
+            yield
+            return
+        exchange = exchange_of(self.process_index, self.world_size, "main_process_first()")
+        if first := (self.local_process_index if local else self.process_index) == 0:
+            yield
+        with contextlib.closing(exchange):
+            exchange.all_gather("barrier", [], self.ddp_timeout)
+        if not first:
+            yield
 
 
 def settings_of(args: transformers.TrainingArguments) -> dict[str, Any]:

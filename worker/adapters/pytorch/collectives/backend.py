@@ -54,9 +54,25 @@ def _deliver(outputs: Sequence[Tensor], values: Sequence[Tensor]) -> dist.Work:
         raise InvalidArgument(f"the output of a collective call is {_described(outputs)}, not {_described(values)}")
     for output, value in zip(outputs, values, strict=True):
         output.detach().copy_(value.reshape(output.shape))
-    future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
-    future.set_result(list(outputs))
-    return internals.work_of(future)
+    return _Completed(list(outputs))
+
+
+class _Completed(dist.Work):
+    def __init__(self, outputs: list[Tensor]) -> None:
+        super().__init__()
+        self._future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
+        self._future.set_result(outputs)
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        return True
+
+    is_completed = is_success = wait
+
+    def get_future(self) -> torch.futures.Future[list[Tensor]]:
+        return self._future
+
+    def result(self) -> list[Tensor]:
+        return self._future.value()
 
 
 def _rejects(what: str) -> Callable[..., NoReturn]:
@@ -72,10 +88,10 @@ class ServerGroup(dist.ProcessGroup):
     `torch.distributed` dictates the method names. Every call is synchronous.
     """
 
-    def __init__(self, rank: int, size: int, exchange: CollectiveExchange | None) -> None:
+    def __init__(self, rank: int, size: int, exchange: CollectiveExchange | None, timeout: float | None = None) -> None:
         """Create the group. `exchange` is None for a subgroup, which does not support collective calls."""
         super().__init__(rank, size)
-        self.exchange = exchange
+        self.exchange, self._timeout = exchange, timeout
         self._name = self._description = ""
 
     def getBackendName(self) -> str:
@@ -101,22 +117,23 @@ class ServerGroup(dist.ProcessGroup):
 
     supports_splitting = supports_coalescing = False
 
-    def _all(self, operation: str, tensors: Sequence[Tensor]) -> list[list[Tensor]]:
+    def _all(self, operation: str, tensors: Sequence[Tensor], options: Any) -> list[list[Tensor]]:
         if self.exchange is None:
             raise unsupported("a group of only some ranks")
-        return self.exchange.all_gather(operation, list(tensors))
+        own = 0 if options is None else options.timeout.total_seconds()  # It is negative if the call sets none.
+        return self.exchange.all_gather(operation, list(tensors), own if own > 0 else self._timeout)
 
     def _reduced(self, operation: str, tensors: Sequence[Tensor], options: Any) -> list[Tensor]:
         op = dist.ReduceOp(dist.ReduceOp.SUM) if options is None else options.reduceOp
         name = next((one for one in _REDUCTIONS if op == getattr(dist.ReduceOp, one)), None)
         if name is None:
             raise unsupported("ReduceOp.PREMUL_SUM")
-        found = self._all(f"{operation}({name}) of {_described(tensors)}", tensors)
+        found = self._all(f"{operation}({name}) of {_described(tensors)}", tensors, options)
         results = [functools.reduce(_REDUCTIONS[name], values) for values in zip(*found, strict=True)]
         return [(one / len(found)).to(one.dtype) for one in results] if name == "AVG" else results
 
     def barrier(self, opts: Any = None) -> dist.Work:
-        self._all("barrier", [])
+        self._all("barrier", [], opts)
         return _deliver([], [])
 
     def allreduce(self, tensors: list[Tensor], opts: Any = None) -> dist.Work:
@@ -129,25 +146,45 @@ class ServerGroup(dist.ProcessGroup):
         return _deliver(tensors, results) if self.rank() == opts.rootRank else _deliver([], [])
 
     def broadcast(self, tensors: list[Tensor], opts: Any) -> dist.Work:
+        if self.rank() == opts.rootRank and (found := internals.broadcast_objects(tensors[0])):
+            return self._broadcast_objects(tensors[0], *found, opts)
         operation = f"broadcast of {_described(tensors)} from rank {opts.rootRank}"
         check_size(operation, tensors)
-        return _deliver(tensors, self._all(operation, tensors if self.rank() == opts.rootRank else [])[opts.rootRank])
+        return _deliver(
+            tensors, self._all(operation, tensors if self.rank() == opts.rootRank else [], opts)[opts.rootRank]
+        )
+
+    def _broadcast_objects(self, own: Tensor, objects: list[Any], sizes: list[int], opts: Any) -> dist.Work:
+        """Give a restarted source rank the objects that it sent before. PyTorch would leave its list unchanged."""
+        operation = f"broadcast of uint8[{sum(sizes)}] from rank {opts.rootRank}"
+        (stored,) = self._all(operation, [own], opts)[opts.rootRank]
+        if len(stored) != sum(sizes):
+            raise FailedPrecondition(
+                f"rank {self.rank()} was restarted during broadcast_object_list, and its objects changed",
+                "launch the job again",
+            )
+        if not torch.equal(stored, own.cpu()):
+            objects[:] = [internals.unpickled(one, self) for one in stored.split(sizes)]
+        return _deliver([], [])
+
+    def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> dist.Work:
+        return _deliver(outputs, [sent[self.rank()] for sent in self._all("all_to_all", inputs, opts)])
 
     def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> dist.Work:
-        return _deliver(outputs[0], [one for (one,) in self._all("all_gather", inputs)])
+        return _deliver(outputs[0], [one for (one,) in self._all("all_gather", inputs, opts)])
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
-        found = self._all(f"all_gather of {_described([tensor])}", [tensor])
+        found = self._all(f"all_gather of {_described([tensor])}", [tensor], opts)
         return _deliver([output], [torch.stack([one for (one,) in found])])
 
     def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> dist.Work:
-        found = self._all(f"gather of {_described(inputs)} to rank {opts.rootRank}", inputs)
+        found = self._all(f"gather of {_described(inputs)} to rank {opts.rootRank}", inputs, opts)
         return _deliver(outputs[0], [one for (one,) in found]) if self.rank() == opts.rootRank else _deliver([], [])
 
     def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> dist.Work:
         operation = f"scatter of {_described(outputs)} from rank {opts.rootRank}"
         check_size(operation, outputs * self.size())
-        found = self._all(operation, inputs[0] if self.rank() == opts.rootRank else [])
+        found = self._all(operation, inputs[0] if self.rank() == opts.rootRank else [], opts)
         return _deliver(outputs, [found[opts.rootRank][self.rank()]])
 
     def reduce_scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any = None) -> dist.Work:
@@ -162,7 +199,7 @@ class ServerGroup(dist.ProcessGroup):
 
     send = _rejects("send")
     recv = recv_anysource = _rejects("recv")
-    alltoall = alltoall_base = all_to_all_single = _rejects("all_to_all")
+    alltoall_base = all_to_all_single = _rejects("all_to_all_single")
     allgather_coalesced = allgather_into_tensor_coalesced = _rejects("all_gather_coalesced")
     all_gather_single_coalesced = _rejects("a functional or coalesced all_gather")
     reduce_scatter_single_coalesced = _rejects("a functional or coalesced reduce_scatter")
@@ -188,21 +225,25 @@ _STORE = _NoStore()
 
 def _create(options: Any, _: Any) -> ServerGroup:
     rank, size = options.group_rank, options.group_size
+    timeout = None if options.timeout == dist.constants.default_pg_timeout else options.timeout.total_seconds()
     if dist.is_initialized():  # The caller is new_group(), because the default group already exists.
         world = dist.group.WORLD
         whole = isinstance(world, ServerGroup) and (rank, size) == (world.rank(), world.size())
-        return ServerGroup(rank, size, world.exchange if whole else None)
-    if not (launch := os.environ.get(LAUNCH)):
-        raise FailedPrecondition(
-            f'the "{NAME}" backend of torch.distributed needs {LAUNCH}, which is not set',
-            "start the script with `paramserver launch`, and without --process-group",
-        )
-    exchange = _exchanges.setdefault((launch, rank), CollectiveExchange(launch, rank, size))
-    default = options.timeout == dist.constants.default_pg_timeout
-    exchange.timeout = RESTART_TIMEOUT_S if default else options.timeout / timedelta(seconds=1)
+        return ServerGroup(rank, size, world.exchange if whole else None, timeout)
+    exchange = exchange_of(rank, size, f'the "{NAME}" backend of torch.distributed')
+    exchange.timeout = timeout or RESTART_TIMEOUT_S
     if _observe not in model_steps.observers:
         model_steps.observers.append(_observe)
     return ServerGroup(rank, size, exchange)
+
+
+def exchange_of(rank: int, size: int, feature: str) -> CollectiveExchange:
+    if not (launch := os.environ.get(LAUNCH)):
+        raise FailedPrecondition(
+            f"{feature} needs {LAUNCH}, which is not set",
+            "start the script with `paramserver launch`, and without --process-group",
+        )
+    return _exchanges.setdefault((launch, rank), CollectiveExchange(launch, rank, size))
 
 
 def _observe(event: str, steps: model_steps.ModelSteps, number: int) -> None:

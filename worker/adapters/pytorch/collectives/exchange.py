@@ -141,10 +141,12 @@ class CollectiveExchange:
                 gather_once(steps, None, number, "dist/end", self.timeout)
             self._places.observe(event, steps, number)
 
-    def all_gather(self, operation: str, tensors: list[torch.Tensor]) -> list[list[torch.Tensor]]:
+    def all_gather(
+        self, operation: str, tensors: list[torch.Tensor], timeout: float | None = None
+    ) -> list[list[torch.Tensor]]:
         """Return the tensors of every rank, on the CPU.
 
-        `operation` describes the call, and must be the same on all ranks.
+        `operation` describes the call, and must be the same on all ranks. `timeout` replaces the default timeout.
 
         Raises:
             InvalidArgument: The tensors are too large or not dense.
@@ -156,10 +158,10 @@ class CollectiveExchange:
         data = plain_data.dumps(tensors, f"the input of {operation}", 2 * BYTES_MAX)
         with self._lock:
             place, own = self._next(operation, site["site"]), self._entry(site, operation, data)
-            entries = self._gather(place, 0, own, operation)
+            entries = self._gather(place, 0, own, operation, timeout)
             if self._is_outdated(own, entries):
                 place = replace(place, key=f"{place.key}/{_digest(self._launch.encode())[:8]}")
-                entries = self._gather(place, 0, own, operation)
+                entries = self._gather(place, 0, own, operation, timeout)
             self._check(place, site["site"], operation, entries)
             pieces = [[entry["data"] for entry in entries]]
             for start in range(self._piece, max(entry["size"] for entry in entries), self._piece):
@@ -167,7 +169,7 @@ class CollectiveExchange:
                     # This rank stored the first piece of a different value before it restarted. Pieces of the two
                     # values must not be mixed.
                     data = b""
-                pieces.append(self._gather(place, start, data[start : start + self._piece], operation))
+                pieces.append(self._gather(place, start, data[start : start + self._piece], operation, timeout))
         found = [b"".join(own) for own in zip(*pieces, strict=True)]
         for rank, entry in enumerate(entries):
             if len(found[rank]) != entry["size"]:
@@ -213,10 +215,10 @@ class CollectiveExchange:
                     _SAME_CALLS,
                 )
 
-    def _gather(self, place: Place, start: int, value: Any, operation: str) -> list[Any]:
+    def _gather(self, place: Place, start: int, value: Any, operation: str, timeout: float | None = None) -> list[Any]:
         steps = place.steps or steps_of(self._model(place.model))
         try:
-            values = gather_once(steps, value, place.step, f"{place.key}/{start}", self.timeout)
+            values = gather_once(steps, value, place.step, f"{place.key}/{start}", timeout or self.timeout)
         except DeadlineExceeded as error:
             raise DeadlineExceeded(f"{operation}, {place.description}: {error.cause}", _SAME_CALLS) from None
         if absent := sorted(set(range(self._ranks)) - set(values.ranks)):

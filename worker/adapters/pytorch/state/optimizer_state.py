@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from paramserver.wire.records import STATE_BYTES_MAX
+from paramserver.worker.adapters.pytorch.state.peeks import PeekableLoader
 from paramserver.worker.adapters.pytorch.state.stateful import Tracked, TrackedLoader
 from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api import plain_data
@@ -26,7 +27,7 @@ class OptimizerState:
         self._weights = weights
         self._groups = groups
         self.objects: dict[str, Tracked] = {}
-        self.loaders: list[TrackedLoader] = []
+        self.loaders: list[PeekableLoader] = []
 
     def track(self, objects: Mapping[str, Any], fetch: Callable[[TrackedLoader, Iterator[Any]], Any]) -> None:
         """Start tracking these objects. `fetch` is called to get each batch from a data loader (see `TrackedLoader`).
@@ -39,7 +40,7 @@ class OptimizerState:
         for name, one in tracked.items():
             if name not in loaders:
                 plain_data.dumps(one.get(), f"the state of {name}", STATE_BYTES_MAX)
-        self.loaders = [TrackedLoader(name, objects[name], fetch) for name in loaders]
+        self.loaders = [PeekableLoader(name, objects[name], fetch) for name in loaders]
         self.objects = tracked | {loader.name: loader for loader in self.loaders}
 
     def close(self) -> None:

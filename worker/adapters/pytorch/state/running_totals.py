@@ -1,4 +1,4 @@
-"""Warns about running totals that miss the batches from before a restart.
+"""Warns about running totals that miss the batches from before a restart, and about untracked best scores.
 
 Most scripts set `total = 0` before they loop over a data loader, and report the total afterwards. A worker that resumes
 in the middle of that loop adds up only the remaining batches. This module finds such variables by checking which ones
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 import sys
 from types import FrameType
 from typing import Any
@@ -44,6 +45,26 @@ class RunningTotals:
                 self._skipped,
                 ", ".join(grown),
             )
+
+
+class BestScores:
+    """Warns in the first run about variables that start from infinity and then change, as a best score does."""
+
+    def __init__(self) -> None:
+        self._infinite: set[str] | None = None
+
+    def check(self) -> None:
+        """Call this at the beginning of each step."""
+        if self._infinite == set():
+            return
+        variables = _loop_variables()
+        infinite = {name for name, value in variables.items() if type(value) is float and math.isinf(value)}
+        if self._infinite is None:
+            self._infinite = infinite
+        if changed := self._infinite.intersection(variables) - infinite:
+            self._infinite -= changed
+            message = "a restart would reset %s to infinity; keep a best score in a dict that you pass to track()"
+            log.warning(message, ", ".join(sorted(changed)))
 
 
 def _loop_variables() -> dict[str, Any]:

@@ -30,7 +30,9 @@ from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker.adapters.pytorch import collectives
 from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.state.optimizer_state import OptimizerState
+from paramserver.worker.adapters.pytorch.state.peeks import PeekableLoader
 from paramserver.worker.adapters.pytorch.state.random_state import exists, moves_between, random_state, set_random_state
+from paramserver.worker.adapters.pytorch.state.running_totals import BestScores
 from paramserver.worker.adapters.pytorch.state.stateful import TrackedLoader
 from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api import plain_data
@@ -88,6 +90,9 @@ class Tracker:
         """
         self._epoch = 0
         self._counts_epochs = False
+        self._epoch_begins = False
+        """Whether `epochs` has yielded since the last step."""
+        self._scores = BestScores()
         self._record: bytes | None = None
         """The encoded state at the beginning of the current step."""
         self._storing: Future[None] | None = None
@@ -129,12 +134,17 @@ class Tracker:
         return [self.state, *(one.state for one in self.followers)]
 
     @property
-    def _loaders(self) -> list[TrackedLoader]:
+    def _loaders(self) -> list[PeekableLoader]:
         return [loader for state in self._states for loader in state.loaders]
 
     @property
     def epoch(self) -> int:
         return self._epoch
+
+    @property
+    def resumes(self) -> bool:
+        """Whether a record was restored, and its step has not been computed yet."""
+        return self._resumed is not None
 
     def announce(self) -> None:
         """Send the names of the tracked objects with every step, so that the servers reject ranks that disagree."""
@@ -236,6 +246,8 @@ class Tracker:
                 follower.state.check_names(part, follower.model.name)
 
     def _restore(self) -> None:
+        for loader in self._loaders:
+            loader.on_peek = self._peeked
         if (state := self._resumed) is not None:
             self._load(state, sources=True)
             if state["previous"] is not None:
@@ -271,7 +283,10 @@ class Tracker:
             self._resumed = None
         while self._epoch < count:
             collectives.report(self.model, "epoch", self._epoch)
+            self._epoch_begins = True
             yield self._epoch
+            for loader in self._loaders:
+                loader.unused = False
             self._epoch += 1
         self._begin(ended=True)
         self.wait()
@@ -306,6 +321,7 @@ class Tracker:
             self._check_names(self.followers)
         self.begun, self._followed = True, {}
         self.beginning()
+        self._scores.check()
         for follower in self.followers:
             follower.beginning()
         if resumed is not None:
@@ -333,11 +349,17 @@ class Tracker:
         collectives.report(self.model, "fetch")
         return batch
 
+    def _peeked(self) -> bool:
+        """Forget a step's beginning that was only a look at a batch, and return True if it was one."""
+        if peeked := self._epoch_begins and not (self._explicit or self._computing or self._stored):
+            self._record, self._fetched = None, False
+        return peeked
+
     def _warn_about_draws(self) -> None:
         """Warn if a restarted script has drawn its first batch before the loop, as nanoGPT does."""
         modules = (type(one.target).__module__ for one in self.state.objects.values())
         # Our framework integrations restore their own batches.
-        integration = any(name.startswith("paramserver.") for name in modules)
+        integration = any(name.startswith("paramserver.") and ".pytorch." not in name for name in modules)
         if self._restored is not None and not integration and not self._loaders and self._restored != self._digest():
             log.warning(
                 "the script drew a batch or random numbers between track() and the loop, so step %d may use a "
@@ -443,7 +465,7 @@ class Tracker:
     def after_step(self) -> None:
         self._previous = None if self._explicit or self._fetched else self._sources()
         self._early = self._early or set()
-        self._was_explicit = self._explicit
+        self._was_explicit, self._epoch_begins = self._explicit, False
         self._reset()
 
     def _reset(self) -> None:

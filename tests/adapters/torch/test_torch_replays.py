@@ -1,0 +1,74 @@
+"""A restart is exact although the script runs the code at the beginning of an epoch again."""
+
+import math
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from paramserver.errors import InvalidArgument
+from tests.adapters.torch.own import Killed, assert_same
+from tests.adapters.torch.ranks import Job, Net, step_once
+
+
+def peek(loader, **_):
+    next(iter(loader))
+
+
+def scan(loader, **_):
+    list(loader)
+
+
+def shrink(net, optimizer, **_):
+    if optimizer.model.step:
+        net.weight.data.mul_(0.5)
+        optimizer.state.clear()
+
+
+def train(job, before_epoch, place, shuffles, stops):
+    torch.manual_seed(0)
+    net, data = torch.nn.Linear(4, 1), torch.randn(12, 4)
+    sampler = torch.utils.data.DistributedSampler(data, num_replicas=1, rank=0)
+    loader = StatefulDataLoader(data, 4, shuffle=shuffles, sampler=None if shuffles else sampler)
+    losses, best, counts = [], {"loss": math.inf}, SimpleNamespace(batches=0)
+    with job.wrap(torch.optim.Adam(net.parameters(), 0.1), net, update_on=place) as optimizer:
+        optimizer.track(loader=loader, losses=losses, best=best, counts=counts)
+        for epoch in optimizer.epochs(3):
+            before_epoch(net=net, optimizer=optimizer, loader=loader)
+            sampler.set_epoch(epoch)
+            for inputs in loader:
+                counts.batches += 1
+                optimizer.zero_grad()
+                (loss := (net(inputs) - torch.rand(1)).square().mean()).backward()
+                optimizer.step()
+                losses.append(loss.item())
+                best["loss"] = min(best["loss"], loss.item())
+                if optimizer.model.step == stops:
+                    raise Killed
+    return net.state_dict(), losses, best, vars(counts)
+
+
+@pytest.mark.parametrize("shuffles", [False, True])
+@pytest.mark.parametrize(
+    ("code", "place"), [(peek, "servers"), (peek, "workers"), (scan, "servers"), (shrink, "workers")]
+)
+def test_code_at_the_beginning_of_an_epoch(one_server, capsys, code, place, shuffles):
+    job = Job(one_server)
+    for step in (2, 4, 6):
+        with pytest.raises(Killed):
+            train(job, code, place, shuffles, step)
+    assert_same(*(train(one, code, place, shuffles, None) for one in (job, Job(one_server))))
+    assert f"rank 0 resumes {job.name!r} at step 5" in capsys.readouterr().err
+
+
+def test_an_untracked_best_score_is_named_in_the_first_run(one_server, caplog):
+    net, lowest = Net(), math.inf
+    with Job(one_server).wrap(torch.optim.SGD(net.parameters()), net) as optimizer:
+        with pytest.raises(InvalidArgument, match="keep it in a dict"):
+            optimizer.track(lowest=lowest)
+        optimizer.track()
+        for step in optimizer.model.steps(3):
+            step_once(net, optimizer, step)
+            lowest = min(lowest, step)
+    assert caplog.text.count("reset lowest to infinity") == 1
