@@ -219,15 +219,17 @@ def test_an_older_ckpt_path_must_belong_to_the_run(servers, tmp_path):
 
 @pytest.mark.parametrize(("file", "step"), [("epoch=0-step=5", 5), ("step=5", 5), ("step=7", 7)])
 def test_a_job_moves_from_plain_lightning_and_back(servers, tmp_path, file, step):
-    plain, moved = (Run(one, tmp_path, use_distributed_sampler=False) for one in (None, servers))
+    plain, calm, moved = (Run(one, tmp_path, use_distributed_sampler=False) for one in (None, servers, servers))
     plain.fit(ModelCheckpoint(plain.directory, "{step}", every_n_train_steps=1, save_top_k=-1), max_epochs=2)
     path = plain.directory / f"{file}.ckpt"
-    expected = plain.fit(ckpt_path=path)["weights"]
+    stock, expected = (one.fit(ckpt_path=path)["weights"] for one in (plain, calm))
+    for name in ("net.0.weight", "net.1.weight"):  # Adam amplifies rounding errors in the bias before the BatchNorm.
+        torch.testing.assert_close(expected[name], stock[name], rtol=1e-3, atol=1e-4)
     kill = Kill(moved.directory, [f"on_after_backward:0:{at}" for at in (step, step + 2)], interrupt)
     for _ in kill.points:
         with pytest.raises(Interrupted):
             moved.fit(kill, ckpt_path=path)
-    torch.testing.assert_close(moved.fit(ckpt_path=path)["weights"], expected, rtol=1e-3, atol=1e-4)
+    assert_identical(moved.fit(ckpt_path=path)["weights"], expected)
     ours, theirs = (torch.load(one.directory / "epoch=2-step=15.ckpt")["optimizer_states"][0] for one in (moved, plain))
     torch.testing.assert_close(ours["state"], theirs["state"], rtol=1e-3, atol=1e-4)
 

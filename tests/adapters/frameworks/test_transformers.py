@@ -137,7 +137,8 @@ def test_a_job_moves_from_the_stock_trainer_and_back(servers: str, tmp_path: Pat
         trainer.train(checkpoint and str(tmp_path / checkpoint))
         return trainer.model.lm_head.weight
 
-    expected = train("stock", None)
+    train("stock", None)
+    expected = train("resumed", f"stock/checkpoint-{first}")
     for step in (first, 7, 8):
         with pytest.raises(InterruptedError):
             train(optim, f"stock/checkpoint-{first}", step)

@@ -89,15 +89,16 @@ def around(use, net, optimizer, target):
 def test_a_member_works_or_raises(one_server, row, where):
     (use, raises), net, expected = TABLE[row], Net(), Net()
     original, plain = (torch.optim.AdamW(groups_of(one), 0.01) for one in (net, expected))
-    with Job(one_server).wrap(original, net, update_on=where.split()[0]) as optimizer:
-        target = original if where in ORIGINAL else optimizer
-        if where in raises:
-            with pytest.raises(FailedPrecondition, match=r"optimizer\.state|groups are fixed|original"):
-                around(use, net, optimizer, target)
-            assert optimizer.model.step == 1
-        else:
+    optimizer = Job(one_server).wrap(original, net, update_on=where.split()[0])
+    target = original if where in ORIGINAL else optimizer
+    if where in raises:
+        with pytest.raises(FailedPrecondition, match=r"optimizer\.state|groups are fixed|original"), optimizer:
+            around(use, net, optimizer, target)
+        assert optimizer.model.step == 1
+    else:
+        with optimizer:
             torch.testing.assert_close(around(use, net, optimizer, target), around(use, expected, plain, plain))
-            assert_close(net, expected)
+        assert_close(net, expected)
 
 
 @pytest.mark.parametrize("row", [row for row in TABLE if row.startswith("state ")] + ["param_groups replaced"])
