@@ -61,3 +61,18 @@ def test_a_group_trains_and_publishes(processes, servers, case):
     processes.run(use, case=case, servers=servers)
     with paramserver.connect(servers) as client:
         torch.testing.assert_close(paramserver.Subscriber(client, case).pull().torch(), net.state_dict())
+
+
+def change_offloaded_gradient(servers):
+    net = fully_shard(linear(), offload_policy=CPUOffloadPolicy(pin_memory=False))
+    sgd = torch.optim.SGD(net.parameters())
+    with DistributedOptimizer(sgd, net, name="hooks", servers=servers, rank=0, ranks=2, timeout=60) as optimizer:
+        assert not net.weight._post_accumulate_grad_hooks, "such a hook makes FSDP2's copies block"
+        net(torch.ones(2, 60, device=devices.own())).sum().backward()
+        net.weight.grad.mul_(2)
+        optimizer.step()
+
+
+def test_offloaded_gradients_are_watched_without_parameter_hooks(processes, servers):
+    for error in processes.errors(change_offloaded_gradient, servers=servers):
+        assert "its gradient was changed" in error

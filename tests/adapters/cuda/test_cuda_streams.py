@@ -83,6 +83,12 @@ def test_each_bucket_is_one_page_locked_copy_on_the_copy_stream(servers, monkeyp
     assert torch.cuda.default_stream(DEVICE) not in recorder.copy_streams
 
 
+def test_an_optimizer_on_the_workers_does_not_wait_per_tensor(servers, monkeypatch):
+    few, many = (record(servers, monkeypatch, layers(count), update_on="workers")[0] for count in (2, 9))
+    assert few.faults == many.faults == []
+    assert few.counts["waits"] == many.counts["waits"]
+
+
 def test_frozen_layers_are_not_copied(servers, monkeypatch):
     monkeypatch.setattr(changes, "FULL_CHECK_BYTES", LAYER_BYTES)
     waits = []

@@ -74,3 +74,11 @@ def test_other_accelerators_use_the_device_of_the_local_rank(tmp_path, monkeypat
     monkeypatch.setattr(torch.xpu, "set_device", chosen.append)
     monkeypatch.setenv("LOCAL_RANK", "2")
     assert paramserver.transformers.TrainingArguments(str(tmp_path)).device == chosen[-1] == torch.device("xpu:2")
+
+
+def test_a_rank_selects_only_its_own_gpu(tmp_path, monkeypatch):
+    selected = []
+    monkeypatch.setattr(torch._C, "_cuda_setDevice", selected.append)
+    monkeypatch.setenv("LOCAL_RANK", str(COUNT - 1))
+    paramserver.transformers.TrainingArguments(str(tmp_path))
+    assert set(selected) == {COUNT - 1}

@@ -122,6 +122,10 @@ def copy_each(targets: list[Any], values: list[Any]) -> None:
     torch._foreach_copy_(targets, values)
 
 
+def tree_leaves(value: Any) -> list[Any]:
+    return torch.utils._pytree.tree_leaves(value)
+
+
 def local_shard(tensor: Any) -> torch.Tensor:
     return tensor._local_tensor
 

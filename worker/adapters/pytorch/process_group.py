@@ -70,9 +70,16 @@ def reshard(module: torch.nn.Module) -> None:
 
     After a forward pass without a backward pass, an FSDP2 module exposes the unsharded parameters instead.
     """
-    for one in module.modules():
-        if any(kind.__name__ == "FSDPModule" for kind in type(one).__mro__):
-            one.reshard()
+    for one in sharded_modules(module):
+        one.reshard()
+
+
+def sharded_modules(module: torch.nn.Module) -> list[Any]:
+    return [one for one in module.modules() if any(kind.__name__ == "FSDPModule" for kind in type(one).__mro__)]
+
+
+def is_offloaded(tensor: torch.Tensor) -> bool:
+    return is_sharded(tensor) and local_part(tensor).device.type != tensor.device_mesh.device_type
 
 
 def wrappers_around(parameters: Iterable[torch.Tensor]) -> list[DistributedDataParallel]:

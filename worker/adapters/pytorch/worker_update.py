@@ -41,9 +41,10 @@ from paramserver.worker.adapters.pytorch.single_process import SingleProcess, re
 from paramserver.worker.adapters.pytorch.state.boundary import Boundary
 from paramserver.worker.adapters.pytorch.state.large_objects import OBJECTS, SharingTracker
 from paramserver.worker.adapters.pytorch.state.shared_state import as_record
-from paramserver.worker.adapters.pytorch.state.snapshot import Snapshot, digest_of
+from paramserver.worker.adapters.pytorch.state.snapshot import Snapshot, digests_of
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.weights import loading
+from paramserver.worker.adapters.pytorch.weights.staging import copy_to_host
 from paramserver.worker.api.model_shares import Shares
 from paramserver.worker.api.model_steps import WorkerSteps
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
@@ -415,7 +416,8 @@ class WorkerUpdate(SingleProcess):
         self.upload()
 
     def _parameter_digests(self) -> dict[str, bytes]:
-        return {name: bytes.fromhex(digest_of(one)) for name, one in self._weights.parameters.items()}
+        named = self._weights.parameters
+        return dict(zip(named, map(bytes.fromhex, digests_of(list(named.values()))), strict=True))
 
     def after_repeated_step(self, *, weights: bool) -> None:
         """If a restart has made the script repeat a step, undo the changes that the script made after that `step()`.
@@ -456,6 +458,7 @@ class WorkerUpdate(SingleProcess):
         """Copy this rank's changed blocks into the upload buffer, and return their numbers."""
         layout, values, blocks = self._steps.layout, torch.from_numpy(self._values), []
         flat: tuple[int, torch.Tensor] | None = None
+        pairs = []
         for block in self._shares.own_blocks():
             names = {at: layout.spec.tensors[at].name for at in layout.tensors_in(block)}
             if all(digests[name] == self._digests.get(name) for name in names.values()):
@@ -466,7 +469,8 @@ class WorkerUpdate(SingleProcess):
                     flat = at, self._weights.parameters[name].detach().reshape(-1)
                 place, bounds = layout.tensor_slice(at), layout.block_slice(block)
                 low, high = max(place.start, bounds.start), min(place.stop, bounds.stop)
-                values[low:high].copy_(flat[1][low - place.start : high - place.start])
+                pairs.append((values[low:high], flat[1][low - place.start : high - place.start]))
+        copy_to_host(pairs)
         return blocks
 
     def upload(self) -> None:

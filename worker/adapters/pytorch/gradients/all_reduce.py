@@ -26,6 +26,7 @@ from paramserver.numerics.optimizers import Replace
 from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.connection import once_free
 from paramserver.worker.adapters.pytorch.gradients.kept_means import TOO_MANY, KeptMeans
+from paramserver.worker.adapters.pytorch.weights import staging
 from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.weights.staging import Upload
 from paramserver.worker.api.client import Client
@@ -81,6 +82,11 @@ class AllReduce:
         self._model: Model | None = None
         self._open: Handover | None = None
         self._sending: list[str] = []
+        self._copier = staging.HostCopier()
+        self._bucket: dict[str, torch.Tensor] = {}
+        """The gradients on accelerators whose copy to the host has not started."""
+        self._bucket_bytes = 0
+        self._producers: set[Any] = set()
         self.position = 0
         """The number of exchanges that this rank has completed."""
         self.at_last_step = 0
@@ -118,6 +124,7 @@ class AllReduce:
     def close(self) -> None:
         while self._hooks:
             self._hooks.popitem()[1].remove()
+        self._copier.close()
 
     def disconnect(self) -> None:
         if self._model is not None:
@@ -232,9 +239,30 @@ class AllReduce:
             raise InvalidArgument(
                 f"tensor {name!r}: expected a dense gradient", "for a torch.nn.Embedding, pass sparse=False"
             )
+        if gradient.is_cpu:
+            self._take(opened, name, gradient)
+        else:
+            self._bucket[name] = gradient
+            self._bucket_bytes += gradient.nbytes
+            self._producers.add(staging.current_stream(gradient.device))
+            if self._bucket_bytes >= staging.BUCKET_BYTES:
+                self._flush(opened)
+        self._sending.append(name)
+
+    def _take(self, opened: Handover, name: str, gradient: torch.Tensor) -> None:
         self._views[name].copy_(gradient.detach())
         opened.put(name)
-        self._sending.append(name)
+
+    def _flush(self, opened: Handover) -> None:
+        for stream in self._producers - {None}:
+            if (current := staging.current_stream(stream.device)) != stream:
+                current.wait_stream(stream)
+        self._copier.start(self._bucket, functools.partial(self._take, opened))
+        self._bucket, self._bucket_bytes, self._producers = {}, 0, set()
+
+    def _drop_copies(self) -> None:
+        self._bucket, self._bucket_bytes = {}, 0
+        self._copier.wait(quiet=True)
 
     def _ended(self) -> None:
         with self._lock:
@@ -321,14 +349,20 @@ class AllReduce:
         parameters, steps = self._weights.parameters, steps_of(model)
         if self._open is not None and not overflow:
             if self._irregular or any(parameters[name].grad is None for name in self._sending):
+                self._drop_copies()
                 steps.withdraw(timeout)
                 self._open, self._streams = None, self._streams and self._rejected is not None
         self._irregular, self._rejected = False, None
         opened = self._begin()
+        if overflow:
+            self._drop_copies()
         try:
-            for name in () if overflow else opened.missing:
-                if name != FLAGS:
+            started = {FLAGS, *self._sending}
+            for name in () if overflow else self._names:
+                if name not in started:
                     self._put(opened, name)
+            self._flush(opened)
+            self._copier.wait()
         except NonFinite as error:
             self._rejected, self._irregular = error, True
             raise

@@ -13,7 +13,7 @@ import torch
 
 from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.gradients.collector import CHANGED
-from paramserver.worker.adapters.pytorch.process_group import local_part
+from paramserver.worker.adapters.pytorch.process_group import is_offloaded, local_part, sharded_modules
 from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.weights.fingerprint import Fingerprint, differing, fingerprints
@@ -23,7 +23,7 @@ from paramserver.worker.errors import FailedPrecondition
 class FinalGradients:
     """Remembers the gradients at the end of each backward pass, so that `step()` can detect changes."""
 
-    def __init__(self, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool) -> None:
+    def __init__(self, module: torch.nn.Module, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool) -> None:
         """Register the gradient hooks. If `watch` is False, changes to the gradients are allowed."""
         self._parameters, self._watch = parameters, watch
         self.tracker: Tracker | SecondaryOptimizer | None = None
@@ -31,8 +31,17 @@ class FinalGradients:
         """These flags have the same meaning as in `GradientCollector`."""
         self._seen: dict[str, tuple[int, Fingerprint]] = {}
         self._end = internals.BackwardEnd(self._remember, nested=True, last=True)
-        self._hooks: dict[str, Any] = {}
+        self._hooks: dict[Any, Any] = {}
+        # A hook on an offloaded parameter makes FSDP2 copy its gradient synchronously, so watch the outputs instead.
+        for one in sharded_modules(module) if any(map(is_offloaded, parameters.values())) else ():
+            self._hooks[one] = one.register_forward_hook(self._watch_outputs)
         self.discard()
+
+    @internals.uncompiled
+    def _watch_outputs(self, _module: torch.nn.Module, _inputs: Any, outputs: Any) -> None:
+        for one in internals.tree_leaves(outputs):
+            if torch.is_tensor(one) and one.grad_fn is not None:
+                one.register_hook(self._hook)
 
     @internals.uncompiled
     def _hook(self, _: torch.Tensor) -> None:
@@ -69,7 +78,7 @@ class FinalGradients:
     def discard(self) -> None:
         self._seen = {}
         for name, parameter in self._parameters.items():
-            if parameter.requires_grad and name not in self._hooks:
+            if parameter.requires_grad and name not in self._hooks and not is_offloaded(parameter):
                 self._hooks[name] = parameter.register_post_accumulate_grad_hook(self._hook)
 
     def close(self) -> None:

@@ -150,7 +150,7 @@ class MultiProcess(Participant):
             # Changes to the gradients after backward() are allowed in two cases. With only one group, `.grad` already
             # holds the global mean. In asynchronous training, the gradients of different groups are not averaged.
             watch = options.overlap and self._shared.ranks > 1 and not self.options.asynchronous
-            self.gradients = FinalGradients(self._weights.parameters, watch=watch)
+            self.gradients = FinalGradients(module, self._weights.parameters, watch=watch)
             undo.callback(self.gradients.close)
             self._closing = undo.pop_all()
 

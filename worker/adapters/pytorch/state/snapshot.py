@@ -25,7 +25,7 @@ import torch
 
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.weights.fingerprint import fingerprint, fingerprints
-from paramserver.worker.adapters.pytorch.weights.staging import to_host
+from paramserver.worker.adapters.pytorch.weights.staging import copy_to_host, to_host
 from paramserver.worker.api import plain_data
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import InvalidArgument
@@ -100,7 +100,10 @@ class Snapshot:
         self._tensors: list[torch.Tensor] = []
         self._offsets: list[int] = []
         self._end = 0
+        self._entries: list[list[Any]] = []
         described = mapped(state, self._describe)
+        for entry, found in zip(self._entries, digests_of(self._tensors), strict=True):
+            entry[3] = found
         try:
             self.header = plain_data.dumps(described, "the shared state", NO_LIMIT)
         except InvalidArgument:
@@ -121,12 +124,14 @@ class Snapshot:
         # Keep the strides, because the memory layout determines the order in which a norm sums the elements.
         strides = None if item.is_contiguous() else list(torch.empty_like(item, device="meta").stride())
         kind = str(item.dtype).removeprefix("torch.")
-        return {TENSOR: [kind, list(item.shape), strides, digest_of(item), offset]}
+        self._entries.append([kind, list(item.shape), strides, None, offset])
+        return {TENSOR: self._entries[-1]}
 
     def copy_to(self, out: npt.NDArray[np.uint8], places: Iterable[slice]) -> None:
         """Write the byte ranges `places` of the snapshot to the same ranges of `out`. Padding is not written."""
         head = np.frombuffer(_LENGTH.pack(len(self.header)) + self.header, np.uint8)
         target, flat = torch.from_numpy(out)[self._start :], _Flattened(self._tensors)
+        pairs = []
         for place in places:
             part = head[place]
             out[place][: part.size] = part
@@ -135,7 +140,8 @@ class Snapshot:
                 offset = self._offsets[at]
                 low, high = max(start, offset), min(stop, offset + self._tensors[at].nbytes)
                 if low < high:
-                    target[low:high].copy_(flat(at).view(torch.uint8)[low - offset : high - offset])
+                    pairs.append((target[low:high], flat(at).view(torch.uint8)[low - offset : high - offset]))
+        copy_to_host(pairs)
         self._tensors = []
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from dataclasses import dataclass, field
 from typing import Any
@@ -107,6 +107,19 @@ def to_host(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     for download in last.values():
         download.wait()
     return found
+
+
+def copy_to_host(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    """Copy each (host target, values) pair, synchronizing once with each device."""
+    targets, on_devices = list[torch.Tensor](), {}
+    for target, values in pairs:
+        if values.is_cpu:
+            target.copy_(values)
+        else:
+            on_devices[str(len(targets))] = values
+            targets.append(target)
+    for target, values in zip(targets, to_host(on_devices).values(), strict=True):
+        target.copy_(values)
 
 
 class HostCopier:
