@@ -86,6 +86,7 @@ class Run:
     def fit(self, *callbacks, module=Module, ckpt_path=None, local_update=False, **settings):
         L.seed_everything(1, verbose=False)
         net, history = module(), History()
+        L.seed_everything(1, verbose=False)  # DDP and our strategy do this, but the default strategy does not.
         self.trainer = L.Trainer(
             **{"max_epochs": 3, "logger": False, "enable_progress_bar": False} | self.settings | settings,
             strategy=ParamServerStrategy(name=self.name, servers=self.servers, local_update=local_update)

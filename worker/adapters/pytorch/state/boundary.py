@@ -8,6 +8,7 @@ Storing nothing is always safe, because the next run then repeats the last step 
 from __future__ import annotations
 
 import dis
+import operator
 import sys
 import traceback
 from collections.abc import Callable, Mapping
@@ -84,10 +85,14 @@ class Boundary:
         if self._after_step is None:
             return True
         (edited, writes, exchanges), changed = self._since_step(self._after_step)
-        if not changed >= (self._always or set()):
+        if self._always is None:
+            # There is no earlier iteration. Accept a change to some tensors, but not a swap of all weights.
+            before, now = self._after_step.parts[""], self._look().parts[""]
+            return not edited or any(map(operator.eq, before, now))
+        if not changed >= self._always:
             return False
         if not edited and not any(one[0] or one[2] for one in self._edits):
-            return writes >= min((one[1] for one in self._edits), default=0)
+            return writes >= min(one[1] for one in self._edits)
         return {one[1:] for one in self._edits} == {(writes, exchanges)} and (edited, writes, exchanges) in self._edits
 
     def close(self) -> None:
