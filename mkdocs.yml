@@ -98,6 +98,7 @@ nav:
           - guide/pytorch.md
           - guide/collectives.md
           - guide/optimizers.md
+          - guide/optimizer-state.md
           - guide/slow-links.md
           - guide/recipes.md
           - guide/transformers.md
