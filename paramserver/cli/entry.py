@@ -27,7 +27,7 @@ OF_PATHS = (
 """The OS errors that a bad path from the user can cause. They are not reported as bugs."""
 LINUX_ONLY = (
     "server", "demo", "launch", "chaos run", "chaos soak", "sim run", "sim replay", "wal verify", "wal dump",
-    "wal accept-loss", "snapshot verify", "check-gpu",
+    "wal accept-loss", "snapshot verify", "check-gpu", "rehearse",
 )  # fmt: skip
 """Commands that use the server's storage code or Linux process supervision."""
 PROBLEMS_MAX = 10
@@ -53,6 +53,7 @@ COMMANDS = (
     Command("server", "run one server of a cluster", "paramserver.cli.server"),
     Command("worker", "train a bundled network as one rank", "paramserver.cli.worker"),
     Command("launch", "run N copies of a training script and restart those that fail", "paramserver.cli.launch"),
+    Command("rehearse", "check that a PyTorch script resumes exactly after kills", "paramserver.cli.rehearse"),
     Command("check-gpu", "check that PyTorch trains correctly on this machine's GPU", "paramserver.cli.check_gpu"),
     Command("certs create", "create a CA and certificates for mutual TLS", "paramserver.cli.certs"),
     Command("status", "show nodes, groups, models and load", "paramserver.cli.status"),

@@ -19,6 +19,7 @@ The other features are:
 - `run`: `Run`, which stores an unchanged DDP or FSDP2 job in the background.
 - `diloco`, `diloco_replica`: DiLoCo training.
 - `embeddings`, `embedding_collections`, `sparse_features`, `tables`: Embedding modules with rows on the servers.
+- `probe`: The workers' part of `paramserver rehearse`.
 - `collectives`: A `torch.distributed` backend that communicates through the servers.
 
 The helper modules are `connection`, `internals`, `module_tensors`, `options`, `process_group`, `run_facts` and

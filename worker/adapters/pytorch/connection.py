@@ -15,9 +15,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from paramserver.common import rehearsal
 from paramserver.worker.api.client import Client, connect
 from paramserver.worker.environment import SERVERS, SESSION
-from paramserver.worker.errors import RankTaken
+from paramserver.worker.errors import FailedPrecondition, RankTaken
 from paramserver.worker.transport.retry import TIMEOUT_S
 
 log = logging.getLogger("paramserver")
@@ -46,6 +47,8 @@ class OptimizerClient:
             self.client = servers
             return
         key = os.getpid(), os.environ.get(SERVERS, ""), os.environ.get(SESSION, "")
+        if os.environ.get(rehearsal.VARIABLE) and servers not in (None, key[1], key[1].split(",")):
+            raise FailedPrecondition("a rehearsal must not train on the servers that the script names", "omit servers=")
         shares = servers is None and bool(key[2])
         with _lock:
             client = _shared.get(key) if shares else None

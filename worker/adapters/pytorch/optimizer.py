@@ -28,6 +28,7 @@ from paramserver.worker.adapters.pytorch.options import Options
 from paramserver.worker.adapters.pytorch.originals import Originals
 from paramserver.worker.adapters.pytorch.own_optimizers import OwnOptimizers, reason_for_workers
 from paramserver.worker.adapters.pytorch.participant import Participant
+from paramserver.worker.adapters.pytorch.probe import Probe
 from paramserver.worker.adapters.pytorch.process_group import ProcessGroup, is_distributed
 from paramserver.worker.adapters.pytorch.server_update import ServerUpdate
 from paramserver.worker.adapters.pytorch.state.server_state import ServerState
@@ -164,6 +165,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._state_dicts = StateDicts(participant, self._originals)
         self._participant = participant
         self._timeout = timeout
+        self._probe = Probe.if_rehearsing(name)
         self._norms = SyncBatchNorms(named_parameters, self.param_groups, participant.processes)
         self._guard = None if self._stock is None else self._stock.register_step_pre_hook(_reject_step)
         try:
@@ -256,6 +258,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     result = closure()
             self._norms.check()
             self._originals.check(participant.model.step)
+            if self._probe is not None:
+                self._probe.reach(participant.model.step + 1, before_update=True)
             loss = result if loss is None else loss
             return result
 
@@ -302,6 +306,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 # As under DDP, an overflow on any rank lowers the scale on all ranks.
                 internals.report_overflow(scaler, self)
             tracker.after_step()
+        if self._probe is not None:
+            step, tracked = self._participant.model.step, {} if tracker is None else tracker.state.objects
+            objects = {"the optimizer": self, **{name: one.target for name, one in tracked.items()}}
+            self._probe.record(step, 0 if tracker is None else tracker.epoch, objects, self._participant.tensors())
+            self._probe.reach(step)
 
     @internals.uncompiled
     def zero_grad(self, set_to_none: bool = True) -> None:

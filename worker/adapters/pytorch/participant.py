@@ -145,6 +145,9 @@ class Participant(abc.ABC):
             print(f"paramserver: rank {model.rank} resumes {model.name!r} at step {model.step}", file=sys.stderr)
         self._announced = True
 
+    def tensors(self) -> dict[str, torch.Tensor]:
+        return {one.name: self._weights.tensor(one.name) for one in self._spec.tensors}
+
     def flush(self) -> None:
         """Wait until the servers have the result of the last step."""
         if self.tracker is not None:

@@ -1,0 +1,141 @@
+"""Implements `paramserver rehearse`, which checks that a training script resumes exactly."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from paramserver.cli import codes, flags
+from paramserver.cli.codes import CommandError
+from paramserver.cli.flags import Flag
+from paramserver.common import rehearsal
+from paramserver.common.listing import listed
+from paramserver.common.rehearsal import Observation, Plan
+
+DESCRIPTION = """\
+Run the first steps of a script that uses DistributedOptimizer or Run three times on temporary servers: twice without
+faults, and once with kills. Report the first step at which the runs differ, and the likely cause. The script writes its
+usual files, so give it a scratch output directory."""
+COMMAND = "paramserver rehearse -n 2 -- python train.py"
+EPILOG = f"example:\n  {COMMAND}\n"
+FLAGS = (
+    Flag("--workers", "number of workers", flags.integer(1, 64), 1, "N", short="-n"),
+    Flag("--steps", "stop each run after this many steps", flags.integer(4, 10_000), 12, "N"),
+    Flag("--restart-together", "as for launch; needed for Run with several workers"),
+    Flag("--process-group", "as for launch"),
+)
+
+Trace = dict[tuple[int, int, str], Observation]
+Items = set[tuple[str, str]]
+
+_HINTS = (rehearsal.RANDOM, rehearsal.VALUE)
+"""These kinds may explain a difference, but may also differ harmlessly, as the number of the first step does."""
+_CAUSES = {
+    rehearsal.UNTRACKED: "{} started from the beginning; pass it to track() or Run",
+    rehearsal.HYPERPARAMETERS: "the learning rate or another setting depends on state that is not tracked",
+    rehearsal.RANDOM: "the random state of {} is not restored; call track(), and draw each batch within its step",
+    rehearsal.TENSOR: "the batch or the loss depends on state that is not tracked, such as an iterator or a counter",
+    rehearsal.TRACKED: "the state of {} is restored incompletely, or is computed from an untracked value",
+}
+_LOG_LINES = 30
+
+
+def run(values: flags.Values, problems: list[str]) -> int:
+    flags.raise_problems(problems, "rehearse")
+    print("warning: the script runs three times, and writes its usual checkpoints and logs", file=sys.stderr)
+    first = _launch(values, "run 1 of 3, without faults", [])
+    kills = _kills(first, values["workers"])
+    second = _launch(values, "run 2 of 3, without faults", [])
+    if first.keys() != second.keys():
+        raise CommandError(
+            "two runs without faults made different steps", "keep the script from loading an earlier run's checkpoint"
+        )
+    unsteady: Items = set()
+    for key, items in _differences(first, second):
+        if tensors := {one for one in items if one[0] == rehearsal.TENSOR}:
+            print(f"The script is not deterministic: two runs without faults differ {_where(key, tensors)}")
+            print("Likely cause: a generator has no seed, or torch.use_deterministic_algorithms(True) is needed")
+            return codes.CHECK_FAILED
+        unsteady |= items
+    if ignored := {one for one in unsteady if one[0] not in _HINTS}:
+        print(f"Not compared, because they differ even without faults: {_named(ignored)}")
+    title = f"run 3 of 3, with kills at steps {', '.join(str(one[0]) for one in kills)}"
+    return _report(first, _launch(values, title, kills), unsteady)
+
+
+def _launch(values: flags.Values, title: str, kills: list[tuple[int, int, bool]]) -> Trace:
+    print(title, flush=True)
+    with tempfile.TemporaryDirectory(prefix="paramserver-rehearsal-") as directory, tempfile.TemporaryFile() as log:
+        command = [sys.executable, "-m", "paramserver", "launch", "-n", str(values["workers"]), "--cold-restarts"]
+        command += ["--local-servers", f"{directory}/servers", "--max-restarts", str(len(kills))]
+        command += [flag.name for flag in FLAGS[2:] if values[flag.key]]
+        environment = os.environ | {rehearsal.VARIABLE: json.dumps(Plan(directory, values["steps"], kills))}
+        with subprocess.Popen([*command, "--", *values.command], env=environment, stdout=log, stderr=log) as job:
+            try:
+                job.wait()
+            finally:
+                job.terminate()
+                job.wait()
+        if job.returncode:
+            log.seek(0)
+            print(*log.read().decode(errors="replace").splitlines()[-_LOG_LINES:], sep="\n", file=sys.stderr)
+            when = "after a restart" if kills else "without any fault"
+            raise CommandError(f"the script fails {when}, with exit code {job.returncode}", "see its output above")
+        found = (Observation(*json.loads(file.read_text())) for file in Path(directory).glob("*.json"))
+        return {one[:3]: one for one in found}
+
+
+def _kills(trace: Trace, workers: int) -> list[tuple[int, int, bool]]:
+    """Kill the last rank after an update, rank 0 before an update, and rank 0 at the start of the second epoch."""
+    epochs = {key[0]: trace[key].epoch for key in sorted(trace)}
+    if len(steps := list(epochs)) < 4:
+        raise CommandError(
+            f"the script made {len(steps)} steps with DistributedOptimizer or Run", "a rehearsal needs at least 4"
+        )
+    later = [step for step in steps[:-1] if epochs[step] > epochs[steps[0]]]
+    kills = dict.fromkeys(later[:1], (0, False))
+    kills |= {steps[len(steps) // 4]: (workers - 1, False), steps[len(steps) * 2 // 3]: (0, True)}
+    return [(step, *kills[step]) for step in sorted(kills)]
+
+
+def _differences(one: Trace, other: Trace) -> list[tuple[tuple[int, int, str], Items]]:
+    def items(left: Observation, right: Observation) -> Items:
+        found = ((kind, name, value) for kind, named in left.digests.items() for name, value in named.items())
+        return {(kind, name) for kind, name, value in found if right.digests[kind].get(name, value) != value}
+
+    return [(key, items(one[key], other[key])) for key in sorted(one.keys() & other.keys())]
+
+
+def _report(expected: Trace, found: Trace, unsteady: Items) -> int:
+    variables: Items = set()
+    for key, items in _differences(expected, found):
+        items -= unsteady
+        variables |= {one for one in items if one[0] == rehearsal.VALUE}
+        if wrong := {one for one in items if one[0] not in _HINTS}:
+            kind = next(kind for kind in _CAUSES if kind in dict(items))
+            print(f"The script resumes wrongly: the run with kills differs {_where(key, wrong)}")
+            print("Likely cause:", _CAUSES[kind].format(", ".join(sorted(one[1] for one in items if one[0] == kind))))
+            if variables:
+                print(f"These differ too: {_named(variables)}")
+            return codes.CHECK_FAILED
+    # A rank can be killed after the servers have applied a step that it has not recorded, so compare only the ends.
+    if (last := max(found, default=(0,))[0]) != max(expected)[0]:
+        print(f"The script resumes wrongly: the run with kills ends at step {last}, not {max(expected)[0]}")
+        print("Likely cause: the loop does not start at the restored step; use steps() or epochs()")
+        return codes.CHECK_FAILED
+    print(f"The runs agree up to step {last}.")
+    if variables:
+        print(f"These differ after a restart, so track them if they matter later: {_named(variables)}")
+    return codes.OK
+
+
+def _where(key: tuple[int, int, str], items: Items) -> str:
+    return f"after {key[0]} steps of {key[2]!r} on rank {key[1]}, in {_named(items)}"
+
+
+def _named(items: Items) -> str:
+    return listed((" ".join(one) for one in sorted(items, key=lambda one: (one[0] == rehearsal.TENSOR, one))), ", ")

@@ -1,0 +1,69 @@
+"""`paramserver rehearse` passes an example, and finds omissions that are planted in it."""
+
+import contextlib
+import json
+import os
+import sys
+import tempfile
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from paramserver.cli import entry, rehearse
+from paramserver.common.rehearsal import VARIABLE, Observation, Plan
+from paramserver.worker.adapters.pytorch import probe
+from paramserver.worker.api import run_identity
+from tests.adapters.torch.own import Killed
+
+EXAMPLES = Path(__file__).parents[3] / "examples"
+LOOP, BATCH = "        for step in optimizer", "data[torch.randint(len(data), (BATCH,))]"
+OMISSIONS = {
+    "The runs agree up to step 6": {},
+    "average started from the beginning": {", average=average": ""},
+    "scheduler started from the beginning": {"scheduler=scheduler, ": ""},
+    "draw started from the beginning": {
+        LOOP: f"        draw = torch.Generator()\n{LOOP}",
+        "(BATCH,))": "(BATCH,), generator=draw)",
+    },
+    "such as an iterator": {LOOP: f"        batches = iter(data.split(BATCH))\n{LOOP}", BATCH: "next(batches)"},
+    "variable seen": {LOOP: f"        seen = 0\n{LOOP}", BATCH: "data[seen : (seen := seen + BATCH)]"},
+    "not deterministic": {"torch.manual_seed(0)": "torch.seed()"},
+}
+
+
+def test_the_command_passes_an_example(capfd):
+    assert entry.main(["rehearse", "--steps", "4", "--", sys.executable, str(EXAMPLES / "embed_torch.py")]) == 0
+    out, err = capfd.readouterr()
+    assert "kills at steps 2, 3\nThe runs agree up to step 4" in out
+    assert "writes its usual" in err
+
+
+@pytest.mark.parametrize("expected", OMISSIONS)
+def test_an_omission_is_found(one_server, monkeypatch, capsys, tmp_path, expected):
+    """The script runs in this process, so that PyTorch loads only once."""
+    source = (EXAMPLES / "nanogpt_muon.py").read_text()
+    for old, new in {"128, 4, 2, 64, 8": "8, 2, 1, 8, 2", **OMISSIONS[expected]}.items():
+        assert old in source
+        source = source.replace(old, new)
+
+    def kill(*_):
+        raise Killed
+
+    def launch(_values, _title, kills):
+        directory = Path(tempfile.mkdtemp(dir=tmp_path))
+        monkeypatch.setenv(VARIABLE, json.dumps(Plan(str(directory), 100, kills)))
+        monkeypatch.setattr(sys, "argv", ["train.py", "--steps", "6", "--name", directory.name])
+        for attempt in range(len(kills), -1, -1):
+            run_identity._openings.first.clear()
+            with pytest.raises(Killed) if attempt else contextlib.nullcontext():
+                exec(source, {"__name__": "__main__"})
+        found = (Observation(*json.loads(file.read_text())) for file in directory.glob("*.json"))
+        return {one[:3]: one for one in found}
+
+    monkeypatch.setenv("PARAMSERVER_SERVERS", one_server)
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setattr(probe, "os", SimpleNamespace(environ=os.environ, getpid=os.getpid, kill=kill))
+    monkeypatch.setattr(rehearse, "_launch", launch)
+    assert entry.main(["rehearse", "--", "train.py"]) == bool(OMISSIONS[expected])
+    assert expected in capsys.readouterr().out
