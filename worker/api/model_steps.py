@@ -11,6 +11,7 @@ checks, such as `reject_norm`, need the complete gradient. If such a check is en
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import math
@@ -95,6 +96,8 @@ class WorkerSteps:
     """A callback that waits for the optimizer's current upload. Its argument is the version that the script is about to
     read, or None for the newest version.
     """
+    iteration: Callable[[], contextlib.AbstractContextManager[None]]
+    """Returns a context for one iteration of the script's loop, which notices if an exception ends the loop."""
     grad_norm: float | None = None
     skipped: bool = False
 
@@ -212,7 +215,11 @@ class ModelSteps:
                 self.settle()
                 return
             self.report("step")
-            yield step
+            with self.iteration():
+                yield step
+
+    def iteration(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext() if self.on_worker is None else self.on_worker.iteration()
 
     def report(self, event: str, number: int = 0) -> None:
         for observer in observers:

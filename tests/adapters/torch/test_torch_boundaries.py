@@ -1,7 +1,12 @@
-"""An optimizer on the workers stores only complete iterations, and a restart repeats every backward pass of one."""
+"""An optimizer on the workers stores only complete iterations, and a restart repeats every backward pass of one.
+
+This checks S22 step-boundary.
+"""
 
 import contextlib
 import copy
+import itertools
+import signal
 import subprocess
 import sys
 
@@ -13,6 +18,13 @@ from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.gradients import kept_means
 from tests.adapters.torch.own import Average, Killed, assert_same
 from tests.adapters.torch.ranks import Job, Net, loss_of, step_once
+
+
+@pytest.fixture(autouse=True)
+def default_ctrl_c():
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
 
 
 def run(servers, body, stop=None, *, error=Killed, ranks=1, marks=True):
@@ -27,6 +39,8 @@ def run(servers, body, stop=None, *, error=Killed, ranks=1, marks=True):
             def reach(point):
                 if (rank, step, point) in stops:
                     stops.clear()
+                    if error is KeyboardInterrupt:
+                        signal.raise_signal(signal.SIGINT)
                     raise error
 
             with contextlib.suppress(KeyboardInterrupt):
@@ -41,7 +55,7 @@ def run(servers, body, stop=None, *, error=Killed, ranks=1, marks=True):
             return process(rank) or process(rank)
         return process(rank)
 
-    result = job.run(restarting)
+    result = job.run(restarting) if ranks > 1 else restarting(0)
     assert not any(stops)
     return result
 
@@ -65,8 +79,30 @@ def clamping(net, optimizer, step, rank, reach):
 @pytest.mark.parametrize(("body", "point"), [(validating, "inside"), (clamping, "inside"), (clamping, "average")])
 def test_a_caught_ctrl_c_stores_no_half_iteration(one_server, caplog, body, point, marks):
     expected = run(one_server, body, marks=marks)
-    assert "within an iteration" not in caplog.text
+    assert "interrupted iteration" not in caplog.text
     assert_same(run(one_server, body, (0, 2, point), error=KeyboardInterrupt, marks=marks), expected)
+
+
+@pytest.mark.parametrize("ending", ["range", "break", "islice", "returning handler", "flushing handler", "error"])
+def test_weights_that_are_changed_after_the_loop_are_stored_unless_it_was_interrupted(one_server, ending):
+    job, net = Job(one_server), Net()
+    signal.signal(signal.SIGINT, handler := lambda *_: ending == "flushing handler" and sys.exit(optimizer.flush()))
+    with job.wrap(torch.optim.NAdam(net.parameters()), net) as optimizer:
+        loops = {"range": lambda: range(3), "islice": lambda: itertools.islice(optimizer.model.steps(9), 3)}
+        with contextlib.suppress(Killed, SystemExit):
+            for step in loops.get(ending, lambda: optimizer.model.steps(9))():
+                step_once(net, optimizer, step)
+                if step == 2 and ending not in loops:
+                    if ending == "error":
+                        raise Killed
+                    if "handler" in ending:
+                        signal.raise_signal(signal.SIGINT)
+                    break
+        net.load_state_dict(Net(seed=1).state_dict())
+    assert signal.getsignal(signal.SIGINT) is handler
+    with paramserver.connect(one_server) as client:
+        stored = torch.tensor(client.model(job.name).pull()["last.bias"])
+    assert torch.equal(stored, net.last.bias) == (ending not in ("flushing handler", "error"))
 
 
 def backward(net, step, rank):
@@ -137,18 +173,28 @@ def train(name):
     net = torch.nn.Linear(2, 1)
     nadam = torch.optim.NAdam(net.parameters())
     optimizer = paramserver.torch.DistributedOptimizer(nadam, net, name=name, servers=sys.argv[1])
-    for step in range(3):
-        net(torch.ones(2)).sum().backward()
-        optimizer.step()
-        if (name, step) == ("exits", 2):
-            sys.exit(3)
+    try:
+        for step in range(3):
+            net(torch.ones(2)).sum().backward()
+            optimizer.step()
+            if (name, step) == ("inside", 2):
+                sys.exit(3)
+            assert (name, step) != ("handler", 2)
+    except AssertionError:
+        sys.exit(1)
+    if name == "after":
+        sys.exit(0)
 
-train("returns")
-train("exits")
+for name in sys.argv[2:]:
+    try:
+        train(name)
+    except SystemExit:
+        pass
 """
 
 
-def test_sys_exit_stores_nothing_unless_the_training_function_has_returned(one_server):
-    assert subprocess.run([sys.executable, "-c", SCRIPT, one_server]).returncode == 3
+def test_sys_exit_stores_nothing_unless_the_loop_has_ended(one_server):
+    expected = {"returns": 3, "after": 3, "inside": 2, "handler": 2}
+    subprocess.run([sys.executable, "-c", SCRIPT, one_server, *expected], check=True)
     with paramserver.connect(one_server) as client:
-        assert [min(client.model(name).pull().versions) for name in ("returns", "exits")] == [3, 2]
+        assert {name: min(client.model(name).pull().versions) for name in expected} == expected

@@ -121,7 +121,9 @@ class WorkerUpdate(SingleProcess):
         super().__init__(OwnSettings(owner, self.optimizers, options.unused), source, options, stored)
         self._names = {id(one): name for name, one in (self._weights.parameters | self._weights.local).items()}
         self._shares = Shares(self.model, self._timeout)
-        self._progress = WorkerSteps(self.model.step, self._settle)
+        self._boundary = Boundary()
+        self._closing.callback(self._boundary.close)
+        self._progress = WorkerSteps(self.model.step, self._settle, self._boundary.iteration)
         self._values = np.empty(self._steps.layout.elements, np.float32)
         self._digests: dict[str, bytes] = {}
         """The digest of each parameter in the newest uploaded version."""
@@ -138,8 +140,6 @@ class WorkerUpdate(SingleProcess):
         """The last step whose beginning the script has marked with `begin_step`."""
         self._trailing = False
         """Whether the last step was marked and this one is not yet. Backward passes then belong to the last step."""
-        self._boundary = Boundary(self._weights.parameters, self._after_step_state)
-        self._closing.callback(self._boundary.close)
         self._optimizer_digest = ""
         self._marks = self._late = self._committed = self._warned_behind = False
         try:
@@ -493,8 +493,11 @@ class WorkerUpdate(SingleProcess):
         self.shared.wait()
 
     def flush(self) -> None:
+        if self._unstored and self._boundary.signaled:
+            self._warn_unstored()
+            return
         self.after_repeated_step(weights=True)
-        if self._captured < self.model.step or self.shared.pending:
+        if self._unstored:
             self.capture({} if self.tracker is None else self.tracker.large_objects(), early=True)
         if self.tracker is not None:
             self.tracker.wait()
@@ -526,24 +529,22 @@ class WorkerUpdate(SingleProcess):
         if not hasattr(sys, "last_value"):  # Python sets `sys.last_value` after an uncaught exception.
             self._finish()
 
-    def _after_step_state(self) -> tuple[int, dict[str, Any]]:
-        large = {} if self.tracker is None else self.tracker.large_objects()
-        return self.gradients.position, {**large, "the groups": self.optimizers.storable_groups()}
+    @property
+    def _unstored(self) -> bool:
+        return self._captured < self.model.step or self.shared.pending
+
+    def _warn_unstored(self) -> None:
+        message = "model %r does not store an interrupted iteration, so the next run repeats step %d"
+        log.warning(message, self.model.name, self.model.step - 1)
 
     def _finish(self) -> None:
         if self._steps.closed or self._pid != os.getpid() or self.gradients.waiting:
             return
-        unstored = self._captured < self.model.step or self.shared.pending
-        if self._boundary.interrupted or (unstored and not self._boundary.complete):
+        if self._boundary.interrupted:
             if self.tracker is not None:
                 self.tracker.leaving = True
-            if unstored:
-                log.warning(
-                    "model %r: the script may have ended within an iteration, so the next run repeats step %d; to "
-                    "store the weights as they are, call optimizer.flush() on every rank",
-                    self.model.name,
-                    self.model.step - 1,
-                )
+            if self._unstored:
+                self._warn_unstored()
         else:
             self.flush()
             self.gradients.kept.release(self._position)

@@ -10,5 +10,8 @@ The stored state of one rank at one step is called a record. The modules are, in
 - `large_objects`: Moves objects that are too large for a record into the shared state.
 - `shared_state`: Stores state that is equal on all ranks, with each rank uploading a part of it.
 - `snapshot`: Serializes the shared state.
+- `boundary`: Notices an interrupted iteration, which must not be stored.
+- `peeks`: Lets a script look at a batch before an epoch's loop.
+- `server_state`, `moments`: Present the servers' optimizer state as PyTorch's.
 - `running_totals`: Warns about untracked accumulators after a restart.
 """

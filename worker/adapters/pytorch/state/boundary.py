@@ -1,110 +1,132 @@
-"""Judges whether a script that exits between two steps has finished its last iteration (S22 step-boundary).
+"""Finds out whether the script was interrupted after its last step (S22 step-boundary).
 
-An optimizer on the workers stores its result when the next step begins. If no step follows, it stores the result when
-the script ends. But the script may have been interrupted, for example while its module holds an average for validation.
-Storing nothing is always safe, because the next run then repeats the last step from its stored mean gradient.
+An optimizer on the workers stores its result when the next step begins, or else when the script ends. The state cannot
+show whether that is safe: a module that holds an average may be in the middle of a validation, or may be the intended
+result. This module therefore looks at how the script left its loop. If nothing is stored, the next run repeats the last
+step from its stored mean gradient.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dis
-import operator
+import inspect
+import signal
 import sys
-import traceback
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import Iterator
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any
 
-import torch
-
-from paramserver.worker.adapters.pytorch import internals
-from paramserver.worker.adapters.pytorch.state.snapshot import digests_of, leaves
-from paramserver.worker.adapters.pytorch.weights.changes import sample
-
-_TENSORS = 4
-"""The number of tensors of each object whose values are sampled, to notice writes through `.data`."""
+_SIGNALS = [one for one in signal.Signals if one.name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")]
+_RETURNS = ("RETURN", "YIELD", "RESUME")
+_ENDS_LOOP = (*_RETURNS, "POP_TOP", "POP_ITER", "FOR_ITER", "END_FOR", "STORE", "DELETE")
+"""The instructions that drop an iterator without an exception, as `break` does."""
+_NO_SUCCESSOR = ("RETURN", "RAISE", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 
 
-class _Look(NamedTuple):
-    writes: int
-    exchanges: int
-    parts: dict[str, Any]
+class _Handler:
+    """Wraps a signal handler, to count the calls that are still running or have raised an exception."""
+
+    unfinished = 0
+
+    def __init__(self, original: Any) -> None:
+        self.original = original
+
+    def __call__(self, *arguments: Any) -> None:
+        _Handler.unfinished += 1
+        self.original(*arguments)
+        _Handler.unfinished -= 1
 
 
 class Boundary:
-    """Compares what the script has done since its last `step()` with what it did in earlier iterations."""
-
-    def __init__(
-        self, parameters: Mapping[str, torch.Tensor], others: Callable[[], tuple[int, dict[str, Any]]]
-    ) -> None:
-        """`others` returns the number of gradient exchanges, and the other shared state by name."""
-        self._parameters, self._others = parameters, others
-        self._frames = _stack()
-        """After the first step, only the innermost frame that contains both the constructor's call and the loop."""
-        self._after_step: _Look | None = None
-        self._edits: set[tuple[bool, int, int]] = set()
-        self._always: set[str] | None = None
-        """The parts of the state that every iteration has changed after its step."""
-
-    def _look(self) -> _Look:
-        exchanges, parts = self._others()
-        trained = [one for one in self._parameters.values() if one.requires_grad]
-        summaries = {name: _summary(value) for name, value in {**parts, "": trained}.items()}
-        return _Look(sum(map(internals.version, trained)), exchanges, summaries)
-
-    def _since_step(self, before: _Look) -> tuple[tuple[bool, int, int], set[str]]:
-        now = self._look()
-        changed = {name for name, value in now.parts.items() if value != before.parts.get(name)}
-        return ("" in changed, now.writes - before.writes, now.exchanges - before.exchanges), changed
-
-    def stepped(self) -> None:
-        if len(self._frames) > 1:
-            current = _stack()
-            self._frames = [one for one in self._frames if one in current][:1]
-        self._after_step = self._look()
+    def __init__(self) -> None:
+        self._creators = {(id(one), one.f_code) for one in _stack(sys._getframe(1))}
+        self._training: tuple[FrameType, int] | None = None
+        """The innermost function that has both created the optimizer and made the last step, and where it did that."""
+        self.reached()
 
     def reached(self) -> None:
-        """Note that the next step has begun, so the iteration is complete."""
-        if self._after_step is not None:
-            edit, changed = self._since_step(self._after_step)
-            self._edits.add(edit)
-            self._always = changed if self._always is None else self._always & changed
-        self._after_step = None
+        """Note that training continues, so earlier interruptions no longer matter."""
+        self._signals, self._abandoned = _Handler.unfinished, False
+
+    def stepped(self) -> None:
+        self.reached()
+        frames = (one for one in _stack(sys._getframe(1)) if (id(one), one.f_code) in self._creators)
+        self._training = next(((one, one.f_lasti) for one in frames), None)
+        for number, handler in _handlers():
+            if callable(handler) and not isinstance(handler, _Handler):
+                signal.signal(number, _Handler(handler))
+
+    @contextlib.contextmanager
+    def iteration(self) -> Iterator[None]:
+        """Surround a `yield` of `steps()` or `epochs()`. Python closes these generators when their loop is left."""
+        loop = getattr(_loop_frame(), "f_code", None)
+        try:
+            yield
+        except GeneratorExit:
+            if (frame := _loop_frame()) and frame.f_code is loop:
+                self._abandoned |= not _instruction(frame).startswith(_ENDS_LOOP)
+            raise
+
+    @property
+    def signaled(self) -> bool:
+        """Whether a signal handler is running, or has raised an exception such as KeyboardInterrupt."""
+        return _Handler.unfinished > self._signals
 
     @property
     def interrupted(self) -> bool:
-        """Whether an exception, such as SystemExit, has ended the function that contains the training."""
-        if self._after_step is None and not self._edits:
-            return False
-        running = {one for top in sys._current_frames().values() for one, _ in traceback.walk_stack(top)}
-        last = (dis.opname[one.f_code.co_code[one.f_lasti]] for one in self._frames if one not in running)
-        return any(not name.startswith(("RETURN", "YIELD", "RESUME")) for name in last)
-
-    @property
-    def complete(self) -> bool:
-        if self._after_step is None:
-            return True
-        (edited, writes, exchanges), changed = self._since_step(self._after_step)
-        if self._always is None:
-            # There is no earlier iteration. Accept a change to some tensors, but not a swap of all weights.
-            before, now = self._after_step.parts[""], self._look().parts[""]
-            return not edited or any(map(operator.eq, before, now))
-        if not changed >= self._always:
-            return False
-        if not edited and not any(one[0] or one[2] for one in self._edits):
-            return writes >= min(one[1] for one in self._edits)
-        return {one[1:] for one in self._edits} == {(writes, exchanges)} and (edited, writes, exchanges) in self._edits
+        """Whether a signal arrived, or an exception such as SystemExit ended the loop or the training function."""
+        if self.signaled or self._abandoned or self._training is None:
+            return self.signaled or self._abandoned
+        frame, step = self._training
+        running = any(frame in _stack(top) for top in sys._current_frames().values())
+        return not (running or _instruction(frame).startswith(_RETURNS) or _exited_after_loop(frame, step))
 
     def close(self) -> None:
-        self._frames = []
+        self._training = None
+        for number, handler in _handlers():
+            if isinstance(handler, _Handler):
+                signal.signal(number, handler.original)
 
 
-def _stack() -> list[FrameType]:
-    return [frame for frame, _ in traceback.walk_stack(sys._getframe(2))]
+def _handlers() -> list[tuple[int, Any]]:
+    return [(one, signal.getsignal(one)) for one in _SIGNALS if threading.current_thread() is threading.main_thread()]
 
 
-def _summary(state: Any) -> list[Any]:
-    found = leaves(state).values()
-    tensors = [one for one in found if torch.is_tensor(one)]
-    samples = [sample(one) for one in tensors[:: len(tensors) // _TENSORS + 1]]
-    return [one for one in found if isinstance(one, int | float)] + digests_of(samples)
+def _stack(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _loop_frame() -> FrameType | None:
+    """Return the frame of the script's loop, skipping the generators of libraries such as tqdm."""
+    for frame in _stack(sys._getframe(1)):
+        ours = str(frame.f_globals.get("__name__")).startswith(("paramserver.", "contextlib"))
+        if not ours and not (frame.f_code.co_flags & inspect.CO_GENERATOR and "-packages" in frame.f_code.co_filename):
+            return frame
+    return None
+
+
+def _instruction(frame: FrameType) -> str:
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]]
+
+
+def _exited_after_loop(frame: FrameType, step: int) -> bool:
+    """Return whether the function called `sys.exit()` itself, outside both its loop and its exception handlers."""
+    code = {one.offset: one for one in dis.get_instructions(frame.f_code)}
+
+    def reaches(start: int, goal: int) -> bool:
+        seen, pending = set(), [start]
+        while pending:
+            if (offset := pending.pop()) not in seen:
+                seen.add(offset)
+                one = code.get(offset)  # An offset without an instruction belongs to an inline cache.
+                pending += [one.argval] if one and one.opcode in dis.hasjrel else []
+                pending += [] if one and one.opname.startswith(_NO_SUCCESSOR) else [offset + 2]
+        return goal in seen
+
+    line = (one for one in code.values() if one.positions and one.positions.lineno == frame.f_lineno)
+    exits = any(one.argval in ("exit", "quit") for one in line)
+    return exits and reaches(step, frame.f_lasti) and not reaches(frame.f_lasti, step)

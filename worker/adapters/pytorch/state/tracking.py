@@ -284,7 +284,8 @@ class Tracker:
         while self._epoch < count:
             collectives.report(self.model, "epoch", self._epoch)
             self._epoch_begins = True
-            yield self._epoch
+            with self._steps.iteration():
+                yield self._epoch
             for loader in self._loaders:
                 loader.unused = False
             self._epoch += 1

@@ -115,13 +115,13 @@ class ChangeDetector:
         return {name: local_part(self._tensor(name)) for name in names}
 
     def _glances(self, names: Collection[str]) -> dict[str, _Glance]:
-        samples = fingerprints({name: sample(self._tensor(name)) for name in names})
+        samples = fingerprints({name: _sample(self._tensor(name)) for name in names})
         return {name: _Glance(_identity(self._tensor(name)), samples[name]) for name in names}
 
     def _looking_same(self, resting: Iterable[str]) -> set[str]:
         names = [name for name in resting if _identity(self._tensor(name)) == self._resting[name].identity]
         known = {name: self._resting[name].sample for name in names}
-        return known.keys() - differing(known, {name: sample(self._tensor(name)) for name in names})
+        return known.keys() - differing(known, {name: _sample(self._tensor(name)) for name in names})
 
 
 def _identity(tensor: torch.Tensor) -> tuple[object, ...]:
@@ -129,9 +129,9 @@ def _identity(tensor: torch.Tensor) -> tuple[object, ...]:
     return version, local.data_ptr(), local.dtype, local.shape, local.stride()
 
 
-def sample(tensor: torch.Tensor) -> torch.Tensor:
+def _sample(tensor: torch.Tensor) -> torch.Tensor:
     local = local_part(tensor).detach()
     span = 1 + sum((size - 1) * stride for size, stride in zip(local.shape, local.stride(), strict=True))
     stride = span // SAMPLE_ELEMENTS | 1  # An odd stride keeps the sample from hitting only a few columns.
-    values = local.as_strided((-(-span // stride),), (stride,)) if local.numel() else local
-    return values.clone(memory_format=torch.contiguous_format)
+    sample = local.as_strided((-(-span // stride),), (stride,)) if local.numel() else local
+    return sample.clone(memory_format=torch.contiguous_format)
