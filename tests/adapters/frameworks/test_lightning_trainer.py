@@ -235,6 +235,18 @@ def test_a_job_moves_from_plain_lightning_and_back(servers, tmp_path, file, step
     torch.testing.assert_close(ours["state"], theirs["state"], rtol=1e-3, atol=1e-4)
 
 
+def test_a_moved_job_with_loader_workers_resumes_in_the_same_order(servers, tmp_path):
+    def loader():
+        return DataLoader(Samples(20), batch_size=4, shuffle=True, num_workers=1)
+
+    plain, calm, moved = (Run(one, tmp_path, loader, max_epochs=2) for one in (None, servers, servers))
+    plain.fit(max_epochs=1)
+    (path,) = plain.directory.glob("*.ckpt")
+    with pytest.raises(Interrupted):
+        moved.fit(Kill(moved.directory, ["on_after_backward:0:7"], interrupt), ckpt_path=path)
+    assert_identical(*(one.fit(ckpt_path=path)["weights"] for one in (moved, calm)))
+
+
 def test_ckpt_path_is_not_compared_with_a_replica_that_is_behind():
     options = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "1", "--prefer-after-ms", "0"))
     weights = {"w": np.zeros(3, np.float32)}

@@ -48,6 +48,14 @@ class DataPosition:
         if fetcher.length is None:
             self.state["last"] = random_state()  # If the length is unknown, Lightning fetches one batch ahead.
 
+    def recreate_iterator(self, fetcher: Any) -> None:
+        """Create the iterator again from its recorded random state, now that Lightning has set the samplers' epoch."""
+        generators = _generators(self._trainer.fit_loop._combined_loader.flattened)
+        for generator, stored in zip(generators, self.state["generators"], strict=True):
+            generator.set_state(stored)
+        set_random_state(self.state["iterator"])
+        iter(fetcher)
+
     def restore(self, state: dict[str, Any], fetcher: Any, batches: int) -> None:
         """Restart the epoch from `state` and skip `batches` batches. This changes the global random state.
 
@@ -57,10 +65,7 @@ class DataPosition:
         if any(getattr(loader, "persistent_workers", False) for loader in loaders):
             log.warning("with persistent_workers=True, random augmentations differ after a restart")
         self.state = state
-        for generator, stored in zip(_generators(loaders), state["generators"], strict=True):
-            generator.set_state(stored)
-        set_random_state(state["iterator"])
-        iter(fetcher)
+        self.recreate_iterator(fetcher)
         fetcher.fetched += state.get("unfetched", 0)
         batches -= state.get("unfetched", 0)
         for index in range(batches):

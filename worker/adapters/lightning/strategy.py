@@ -274,6 +274,9 @@ class ParamServerStrategy(ParallelStrategy):
         trainer = self.lightning_module.trainer
         if trainer.fit_loop.is_resuming or trainer.fit_loop.epoch_loop.restarting:
             # After `ckpt_path`, Lightning keeps its first iterator, and counts batches that it has not fetched.
+            if any(getattr(one, "num_workers", 0) for one in trainer.fit_loop._combined_loader.flattened):
+                # The workers have already drawn the order of epoch 0, which a restart would not repeat.
+                self._progress.position.recreate_iterator(fetcher)
             self._progress.position.state["unfetched"] = trainer.fit_loop.epoch_loop.batch_progress.current.ready
         elif trainer.current_epoch:
             self._progress.position.before_iterator()
@@ -306,7 +309,9 @@ class ParamServerStrategy(ParallelStrategy):
         optimizer, progress, trainer = self.distributed_optimizer, self._progress, self.lightning_module.trainer
         assert optimizer is not None
         assert progress is not None
-        if (loop := trainer.fit_loop.epoch_loop).restarting and loop._should_check_val_fx(fetcher):
+        loop = trainer.fit_loop.epoch_loop
+        skips = loop.restarted_on_last or loop.val_loop.restarted_mid_evaluation
+        if skips and loop.restarting and loop._should_check_val_fx(fetcher):
             advance(fetcher)  # After `ckpt_path`, this call trains nothing and leads to a pending validation.
             return
         if self._begun is None:
