@@ -72,3 +72,18 @@ def test_an_untracked_best_score_is_named_in_the_first_run(one_server, caplog):
             step_once(net, optimizer, step)
             lowest = min(lowest, step)
     assert caplog.text.count("reset lowest to infinity") == 1
+
+
+@pytest.mark.parametrize("place", ["servers", "workers"])
+def test_an_unmarked_loop_tracks_a_data_position_and_the_optimizer_itself(one_server, place):
+    def run(job, until):
+        net, position = Net(), {"batch": 0}
+        with job.wrap(original := torch.optim.Adam(net.parameters()), net, update_on=place) as optimizer:
+            optimizer.track(position=position, optimizer=optimizer, original=original)
+            for _ in range(optimizer.model.step, until):
+                position["batch"] += 1
+                step_once(net, optimizer, position["batch"])
+        return net.state_dict(), position
+
+    run(job := Job(one_server), 2)
+    assert_same(run(job, 4), run(Job(one_server), 4))

@@ -9,6 +9,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.fsdp import fully_shard
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 from paramserver import asp
 from paramserver.errors import FailedPrecondition, InvalidArgument
@@ -93,6 +94,19 @@ def test_a_script_may_load_a_checkpoint_at_every_start(one_server, when, options
     net, _ = ported(job, 6, own, when, **options)
     assert_close(net, plain(range(6))[0])
     assert_equal(net, ported(Job(one_server, 2), 6, own, when, **options)[0])
+
+
+def test_a_moved_job_skips_its_finished_epochs(one_server, caplog):
+    job, saved = Job(one_server), plain(range(2))[1]
+    for epochs in (2, 3):
+        with job.wrap(ADAMW(groups_of(net := Net())), net) as optimizer:
+            load(net, optimizer, saved)
+            optimizer.track(loader=(loader := StatefulDataLoader(range(2))))
+            for epoch in optimizer.epochs(epochs):
+                if epoch >= 1:
+                    train(net, optimizer, (2 * epoch + int(index) for index in loader))
+    assert_close(net, plain(range(6))[0])
+    assert caplog.text.count("epochs() counts from 0") == 1
 
 
 def test_checkpoints_that_cannot_be_used_are_rejected(one_server):

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, Literal
@@ -365,6 +366,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise FailedPrecondition("epochs() cannot resume without track()", "call track(loader=...) first")
         if tracker.epoch >= count:
             self._participant.check_run(RunIdentity.check_finished)
+        if self._participant.fresh and (step := self._participant.model.step):
+            message = "the checkpoint is at step %d, but epochs() counts from 0; skip finished epochs with `continue`"
+            logging.getLogger("paramserver").warning(message, step)
         return tracker.epochs(count)
 
     def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:

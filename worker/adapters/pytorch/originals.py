@@ -106,4 +106,4 @@ class _JointState(ChainMap[Any, Any]):
         del self._owner(key)[key]
 
     # ChainMap's own versions of these methods change only the first mapping.
-    pop, popitem, clear = MutableMapping.pop, MutableMapping.popitem, MutableMapping.clear
+    pop, popitem, clear = MutableMapping.pop, MutableMapping.popitem, MutableMapping.clear  # type: ignore[assignment]

@@ -16,6 +16,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -32,7 +33,6 @@ from paramserver.worker.adapters.pytorch.run_facts import data_digest
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.state import moments
 from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
-from paramserver.worker.adapters.pytorch.state.plain_values import with_state
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.weights import loading
 from paramserver.worker.api.client import Client
@@ -43,6 +43,7 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument, Param
 
 log = logging.getLogger("paramserver")
 
+_STATELESS = SimpleNamespace(state_dict=dict, load_state_dict=lambda _: None)
 _threads = threading.local()
 """`_threads.open` lists weak references to the participants that the current thread has created, oldest first."""
 
@@ -111,7 +112,9 @@ class Participant(abc.ABC):
         self._checked = False
 
     def track(self, objects: dict[str, Any]) -> None:
-        given = {name: with_state(name, one) for name, one in objects.items() if one is not None}
+        # The optimizers are stored anyway, and their state dicts would download the moments in every step.
+        stored = {id(one) for own in (self, *self._neighbors()) for one in (own.settings.owner, *own.settings.members)}
+        given = {name: _STATELESS if id(one) in stored else one for name, one in objects.items() if one is not None}
         if isinstance(self.tracker, SecondaryOptimizer) and self.tracker.track(given):
             return
         if self.tracker is not None or self.started:

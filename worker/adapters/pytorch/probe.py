@@ -21,7 +21,6 @@ import torch
 from paramserver.common import rehearsal
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.process_group import local_part
-from paramserver.worker.adapters.pytorch.state.plain_values import with_state
 from paramserver.worker.adapters.pytorch.state.random_state import random_state
 from paramserver.worker.adapters.pytorch.state.snapshot import digests_of, leaves
 from paramserver.worker.adapters.pytorch.state.stateful import Tracked
@@ -115,13 +114,13 @@ def _state(target: Any) -> Any:
     if torch.is_tensor(target):
         return target
     module = type(target).__module__
-    ours = module.startswith("paramserver.") and module != with_state.__module__
+    ours = module.startswith("paramserver.")
     wrapped = isinstance(target, torch.optim.Optimizer) and "state_dict" in vars(target)
     if ours or wrapped or isinstance(target, type | ModuleType | Iterator | torch.utils.data.DataLoader):
         return None
     # An object may be unable to report its state at this point, such as a sharded optimizer.
     with contextlib.suppress(Exception):
-        return Tracked("", with_state("", target)).get()
+        return Tracked("", target).get()
     return None
 
 

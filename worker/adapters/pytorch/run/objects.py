@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
-import types
 from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
@@ -86,12 +84,8 @@ class PlainObject(RunObject):
     def __init__(self, name: str, target: Any) -> None:
         self._get: Callable[[], Any]
         self._set: Callable[[Any], object]
-        if isinstance(target, types.SimpleNamespace | argparse.Namespace) and not hasattr(target, "state_dict"):
-            target = vars(target)
         if isinstance(target, torch.Tensor):
             self._get, self._set = target.detach, lambda one: local_part(target.detach()).copy_(local_part(one))
-        elif isinstance(target, dict | list) and not hasattr(target, "state_dict"):
-            self._get, self._set = lambda: target, lambda values: _refill(target, values)
         else:
             try:
                 tracked = Tracked(name, target)
@@ -100,18 +94,14 @@ class PlainObject(RunObject):
                     f"Run({name}=...) cannot restore an object of type {type(target).__name__} in place",
                     "pass an object with state_dict() and load_state_dict(), or put plain values into a dict",
                 ) from None
-            self._get, self._set, self.per_rank = tracked.get, tracked.set, not hasattr(target, "state_dict")
+            self._get, self._set = tracked.get, tracked.set
+            self.per_rank = not (tracked.is_counters or hasattr(target, "state_dict"))
 
     def get(self) -> State:
         return State(self._get())
 
     def set(self, state: State) -> None:
         self._set(state.values)
-
-
-def _refill(target: Any, values: Any) -> None:
-    target.clear()
-    (target.extend if isinstance(target, list) else target.update)(values)
 
 
 class GlobalRandomState(RunObject):

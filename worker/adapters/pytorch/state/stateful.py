@@ -10,6 +10,7 @@ is changed, so a run has the same data augmentation with and without `track()`.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import inspect
 import logging
@@ -17,6 +18,7 @@ import random
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -79,10 +81,10 @@ def _generators() -> dict[str, bytes]:
 
 
 class Tracked:
-    """Provides `get` and `set` for the state of a random number generator or an object with a `state_dict`."""
+    """Provides `get` and `set` for a random number generator, a plain container or an object with a `state_dict`."""
 
     def __init__(self, name: str, target: Any) -> None:
-        """Wrap `target`. Raises InvalidArgument unless it is a generator or has `state_dict` and `load_state_dict`."""
+        """Wrap `target`. Raises InvalidArgument if its state cannot be restored in place."""
         self.name = name
         self.target = target
         self.get: Callable[[], Any]
@@ -94,7 +96,7 @@ class Tracked:
         step.
         """
         self.is_counters = isinstance(target, Mapping) and "loader" not in name
-        """Whether the object is a mapping, such as a dict of counters.
+        """Whether the object is a mapping or a plain container, such as a dict of counters.
 
         The script may update a mapping before or after the step. A mapping is therefore restored twice: once with the
         sources, and again with the other objects.
@@ -111,14 +113,22 @@ class Tracked:
             # A module such as Sequential is iterable, but it is not a source of batches.
             iterable = hasattr(target, "__iter__") and not isinstance(target, torch.nn.Module)
             self.is_source = "loader" in name or hasattr(target, "__next__") or iterable
+        elif isinstance(target, dict | list | SimpleNamespace | argparse.Namespace):
+            values = target if isinstance(target, dict | list) else vars(target)
+            self.get, self.set, self.is_counters = values.copy, lambda state: _refill(values, state), True
         else:
             loader = isinstance(target, torch.utils.data.DataLoader)
             raise InvalidArgument(
                 f"track({name}=...): a {type(target).__name__} has no state_dict() and load_state_dict()",
                 "use torchdata.stateful_dataloader.StatefulDataLoader, which takes the same arguments"
                 if loader
-                else "",
+                else "if it is a plain value, keep it in a dict, a list or a SimpleNamespace",
             )
+
+
+def _refill(target: Any, values: Any) -> None:
+    target.clear()
+    (target.extend if isinstance(target, list) else target.update)(values)
 
 
 class TrackedLoader(Tracked):
