@@ -10,7 +10,6 @@ The methods make collective calls, so all processes must call them in the same o
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -26,7 +25,7 @@ from paramserver.worker.adapters.pytorch.process_group import TorchGroup, local_
 from paramserver.worker.adapters.pytorch.weights import frozen
 from paramserver.worker.adapters.pytorch.weights.changes import ChangeDetector
 from paramserver.worker.adapters.pytorch.weights.module_weights import DTYPES, ModuleWeights, _as_float32
-from paramserver.worker.adapters.pytorch.weights.transfer import CODECS, MIXED_BYTES_MIN
+from paramserver.worker.adapters.pytorch.weights.transfer import codec_of, narrows, step_codec
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.shares.share import Share
 from paramserver.worker.shares.steps import SharedSteps
@@ -121,25 +120,16 @@ class GroupWeights:
         self._exchange = ShareExchange(self._group, self._tensors, share)
         self._gradients, self._weights = share.split(steps.gradient), share.split(steps.weights)
         self._names = [share.names_in(block) for block in range(share.layout.blocks)]
-        # With `clip_norm`, do not send gradients in half precision. Clipping produces float32 values, which would lose
-        # bits.
-        self._narrows = "codec" not in options and options.get("clip_norm") is None
+        self._narrows = narrows(options)
         self._own_blocks = [block for block in share.blocks if block < share.layout.trained_blocks]
         codecs = {block: self._codec_of(block) for block in range(share.layout.trained_blocks)}
-        sizes, still = Counter[Codec | None](), set(self.frozen())
-        for block, codec in codecs.items():
-            if not still.issuperset(self._names[block]):
-                sizes[codec] += share.layout.block_bytes(block)
-        chosen = max(sizes, key=sizes.__getitem__, default=None)
-        if "weights_codec" in options or (len(sizes) > 1 and sizes[chosen] // 2 < MIXED_BYTES_MIN):
-            chosen = None
+        chosen = step_codec(share.layout, codecs, self.frozen(), options)
         steps.select(chosen, [block for block, codec in codecs.items() if chosen is not None and codec is not chosen])
 
     def _codec_of(self, block: int) -> Codec | None:
         """Return the half-precision codec that matches all parameters and gradients in the block, or None."""
         parameters = [self.parameters[name] for name in self._names[block] if name in self.parameters]
-        types = {one.dtype for one in parameters} | {one.grad.dtype for one in parameters if one.grad is not None}
-        return CODECS.get(types.pop()) if len(types) == 1 else None
+        return codec_of([*parameters, *(one.grad for one in parameters)])
 
     # --- changes outside a step
 

@@ -23,6 +23,7 @@ import torch
 from paramserver.common.listing import listed
 from paramserver.model.spec import TensorSpec
 from paramserver.worker.adapters.pytorch import internals
+from paramserver.worker.adapters.pytorch.module_tensors import ModuleTensors, check_shapes
 from paramserver.worker.adapters.pytorch.process_group import is_sharded
 from paramserver.worker.adapters.pytorch.weights.changes import ChangeDetector
 from paramserver.worker.adapters.pytorch.weights.frozen import not_stored_error
@@ -102,20 +103,12 @@ class ModuleWeights:
 
     def _collect(self, module: torch.nn.Module, old_names: bool) -> dict[str, Any]:
         """Return the tensors of the module's state dict. A tied tensor appears only under its first name."""
-        first: dict[int, str] = {}
-        for prefix, owner in module.named_modules(remove_duplicate=False):
-            for attribute, tensor, is_parameter in internals.own_tensors(owner):
-                path = [part for part in (*prefix.split("."), attribute) if part not in ("", "_orig_mod")]
-                name = ".".join(part for part in path if old_names or part not in WRAPPERS)
-                if not WRAPPERS.isdisjoint(path):
-                    self.renamed[".".join(path)] = tensor
-                if torch.nn.parameter.is_lazy(tensor):
-                    raise InvalidArgument(f"tensor {name!r} is not initialized", "run one forward pass first")
-                check_plain(name, tensor)
-                if tensor.numel() or is_parameter:
-                    self._places[name] = owner, attribute
-                    self._aliases.setdefault(first.setdefault(id(tensor), name), []).append(name)
-        return {name: getattr(*self._places[name]) for name in self._aliases}
+        old = ModuleTensors(module, None, {"_orig_mod"})
+        names = ((name, old[first]) for first in old for name in (first, *old.aliases[first]))
+        self.renamed = {name: tensor for name, tensor in names if not WRAPPERS.isdisjoint(name.split("."))}
+        tensors = ModuleTensors(module, None) if self.renamed and not old_names else old
+        self._places, self._aliases = tensors.places, tensors.aliases
+        return {name: tensors[name] for name in tensors}
 
     def close(self) -> None:
         _open.discard(self)
@@ -143,7 +136,7 @@ class ModuleWeights:
             return False, -elements[tensor.dtype] if name in self.parameters else 0
 
         def spec(name: str, shape: Sequence[int], **role: Any) -> TensorSpec:
-            return TensorSpec(name, tuple(shape), aliases=tuple(self._aliases.get(name, ())[1:]), **role)
+            return TensorSpec(name, tuple(shape), aliases=tuple(self._aliases.get(name, ())), **role)
 
         order = list(reversed(self.parameters))
         if self._grouped:
@@ -267,11 +260,7 @@ class ModuleWeights:
                     f"parameter {name!r} was replaced or removed after the optimizer was created",
                     "change the module first, and then create the optimizer",
                 )
-        for name, shape in self._buffers.items():
-            if getattr(self.tensor(name), "shape", None) != shape:
-                raise FailedPrecondition(
-                    f"buffer {name!r} no longer has the shape {tuple(shape)}", "register it with persistent=False"
-                )
+        check_shapes(self._buffers, self.tensor)
 
 
 def _as_float32(name: str, tensor: torch.Tensor) -> npt.NDArray[np.float32]:
@@ -297,28 +286,26 @@ def named_groups(source: Any) -> tuple[list[dict[str, Any]], Any]:
     if isinstance(source, torch.nn.Module):
         return [{"params": list(source.parameters())}], source
     given = source if source and isinstance(source[0], dict) else [{"params": source}]
-    try:
-        named = [checked(group.get("params", ())) for group in given]
-    except InvalidArgument as error:
-        if error.hint != EXPECTED or given is not source:
-            raise
-        raise InvalidArgument(
-            "parameter groups without names", "create an optimizer of torch.optim from them, and pass it and the module"
-        ) from None
+    unnamed = InvalidArgument(
+        "parameter groups without names", "create an optimizer of torch.optim from them, and pass it and the module"
+    )
+    named = [checked(group.get("params", ()), unnamed if given is source else None) for group in given]
     groups = [{**group, "params": list(one.values())} for group, one in zip(given, named, strict=True)]
     return groups, [pair for one in named for pair in one.items()]
 
 
-def checked(named_parameters: Iterable[tuple[str, torch.nn.Parameter]]) -> dict[str, torch.nn.Parameter]:
+def checked(
+    named_parameters: Iterable[tuple[str, torch.nn.Parameter]], unnamed: InvalidArgument | None = None
+) -> dict[str, torch.nn.Parameter]:
     """Validate the parameters and return them by name. Raises InvalidArgument with a list of all problems."""
     try:
         found = [(name, parameter) for name, parameter in named_parameters]
     except (TypeError, ValueError):
-        raise InvalidArgument("named_parameters", EXPECTED) from None
+        raise unnamed or InvalidArgument("named_parameters", EXPECTED) from None
     problems = []
     for name, parameter in found:
         if not isinstance(name, str) or not torch.is_tensor(parameter):
-            raise InvalidArgument("named_parameters", EXPECTED)
+            raise unnamed or InvalidArgument("named_parameters", EXPECTED)
         where = f"tensor {name!r}: expected"
         if is_sharded(parameter):
             raise InvalidArgument(f"tensor {name!r} is a DTensor", "pass the FSDP2 module instead of its parameters")

@@ -12,12 +12,13 @@ bit-identical results:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 
 from paramserver.common.checksum import crc32c
+from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec
 from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api.model import Model, steps_of
@@ -33,6 +34,29 @@ pulled separately. The saving has to outweigh that extra round trip.
 """
 
 
+def narrows(options: Mapping[str, Any]) -> bool:
+    """Return whether half-precision gradients are sent in their own type. Clipping would produce float32 values."""
+    return "codec" not in options and options.get("clip_norm") is None
+
+
+def codec_of(tensors: Iterable[torch.Tensor | None]) -> Codec | None:
+    """Return the half-precision codec that matches all of these tensors, or None."""
+    types = {one.dtype for one in tensors if one is not None}
+    return CODECS.get(types.pop()) if len(types) == 1 else None
+
+
+def step_codec(
+    layout: Layout, codecs: Mapping[int, Codec | None], frozen: Iterable[str], options: Mapping[str, Any]
+) -> Codec | None:
+    """Return the half-precision codec in which a step receives its weights, or None. `codecs` has each block's."""
+    sizes, resting = Counter[Codec | None](), set(frozen)
+    for block in () if "weights_codec" in options else range(layout.trained_blocks):
+        if any(layout.spec.tensors[at].name not in resting for at in layout.tensors_in(block)):
+            sizes[codecs.get(block)] += layout.block_bytes(block)
+    codec = max(sizes, key=sizes.__getitem__, default=None)
+    return codec if len(sizes) == 1 or sizes[codec] // 2 >= MIXED_BYTES_MIN else None
+
+
 class WeightTransfer:
     """Copies received weights into the module, and plans the transfer of the next step."""
 
@@ -41,9 +65,7 @@ class WeightTransfer:
         self._steps = steps = steps_of(model)
         self._weights = weights
         self._layout = layout = steps.layout
-        # Gradients are not sent in half precision if they are clipped. Clipping produces float32 values, which half
-        # precision cannot represent exactly.
-        self._narrows = "codec" not in options and options.get("clip_norm") is None
+        self._narrows = narrows(options)
         tensors = layout.spec.tensors
         self._names = [[tensors[at].name for at in layout.tensors_in(block)] for block in range(layout.blocks)]
         """The names of the tensors in each block."""
@@ -52,7 +74,7 @@ class WeightTransfer:
         self._codecs: dict[int, Codec] = {}
         """The codec of each block whose parameters all have the same half-precision type."""
         self._update_codecs()
-        self._step_codec = None if "weights_codec" in options else self._choose_step_codec()
+        self._step_codec = step_codec(layout, self._codecs, weights.frozen(), options)
         self._checksums: dict[int, int] = {}
         """The checksum that the servers reported for each block of `out`."""
         self._resting: set[str] = set()
@@ -120,15 +142,5 @@ class WeightTransfer:
         if types != self._types:
             self._types, self._codecs = types, {}
             for block in range(self._layout.trained_blocks):
-                first, *others = {parameters[name].dtype for name in self._names[block]}
-                if first in CODECS and not others:
-                    self._codecs[block] = CODECS[first]
-
-    def _choose_step_codec(self) -> Codec | None:
-        frozen = set(self._weights.frozen())
-        sizes: Counter[Codec | None] = Counter()
-        for block in range(self._layout.trained_blocks):
-            if not frozen.issuperset(self._names[block]):
-                sizes[self._codecs.get(block)] += self._layout.block_bytes(block)
-        codec = max(sizes, key=sizes.__getitem__, default=None)
-        return codec if len(sizes) == 1 or sizes[codec] // 2 >= MIXED_BYTES_MIN else None
+                if (codec := codec_of(parameters[name] for name in self._names[block])) is not None:
+                    self._codecs[block] = codec
