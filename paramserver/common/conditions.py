@@ -19,6 +19,9 @@ class Condition(enum.Enum):
     NO_REPLACE = "(needs|received) replace"
     NO_REBALANCE = "^kind"
     NODE_SILENT = "respond"
+    ONE_SIDED_TLS = "plain text|uses TLS"
+    UNTRUSTED_PEER = r"\bCA\b|certificate|handshake"
+    """The last two describe failed connections, whose text may also come from OpenSSL or gRPC."""
 
     def matches(self, cause: str) -> bool:
         return re.search(self.value, cause) is not None

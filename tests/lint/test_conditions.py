@@ -7,6 +7,7 @@ import pytest
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import invalid
+from paramserver.net.tls_problems import why_named
 from paramserver.worker.transport.refusals import to_error
 
 PACKAGE = Path(__file__).parents[2] / "paramserver"
@@ -38,3 +39,9 @@ def test_the_servers_keep_the_phrases_that_clients_match(messages, condition, ph
 def test_an_exception_carries_the_reason_and_the_field():
     error = to_error(invalid("part", "0", 9))
     assert (error.reason, error.field) == ("INVALID", "part")
+
+
+def test_the_launcher_recognizes_the_descriptions_of_tls_problems():
+    assert Condition.ONE_SIDED_TLS.matches(why_named("WRONG_VERSION_NUMBER", ""))
+    for reason in ("TLSV1_ALERT_UNKNOWN_CA", "CERTIFICATE_VERIFY_FAILED", "OTHER"):
+        assert Condition.UNTRUSTED_PEER.matches(why_named(reason, ""))

@@ -211,7 +211,7 @@ def _laid_out(initial: Initial, layout: Layout) -> Flat:
     except Refusal as refusal:
         raise InvalidArgument(f"initial: {refusal.message}", refusal.hint) from None
     except InvalidArgument as error:
-        if error.cause.startswith("initial"):
+        if not isinstance(values, Mapping):  # This error already names the argument.
             raise
         raise InvalidArgument(f"initial: {error.cause}", error.hint) from None
 

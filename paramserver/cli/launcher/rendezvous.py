@@ -34,6 +34,7 @@ from paramserver.cli.codes import CommandError
 from paramserver.cli.launcher.addresses import own_address
 from paramserver.cli.launcher.watchdog import statuses
 from paramserver.cli.text import escape
+from paramserver.common.conditions import Condition
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.api.client import Client, connect
 from paramserver.worker.api.locks import Lock
@@ -57,7 +58,6 @@ RANK_LEASE_S = 15.0
 
 A worker holds its rank under a lease, which lasts 10 s by default.
 """
-_TLS_PROBLEM = re.compile(r"\bCA\b|certificate|handshake")
 
 
 @dataclass(frozen=True, slots=True)
@@ -401,9 +401,9 @@ class Rendezvous:
             elif node_rank == self._settings.node_rank:
                 problems[node_rank] = f"this machine's server does not respond yet ({answer.cause})"
                 continue
-            elif "plain text" in answer.cause or "uses TLS" in answer.cause:
+            elif Condition.ONE_SIDED_TLS.matches(answer.cause):
                 problems[node_rank] = "only one of the two machines has --no-tls"
-            elif _TLS_PROBLEM.search(answer.cause):
+            elif Condition.UNTRUSTED_PEER.matches(answer.cause):
                 problems[node_rank] = f"its secret differs from this machine's ({answer.cause})"
             else:
                 problems[node_rank] = f"its launcher has not started or is unreachable ({answer.cause})"

@@ -262,7 +262,8 @@ class Lifecycle:
         except NotApplied as refused:
             if refused.answer.reason != Reason.CONFLICT:
                 raise
-            several = refused.answer.message.startswith("ranks ")
+            found = self._machine.models.get(model)
+            several = found is not None and sum(lease.held for lease in found.leases) > 1
             raise Refusal(
                 Reason.CONFLICT,
                 f"{refused.answer.message}, {'the first ' * several}by {self._leader.holder(refused.answer.holder)}",
