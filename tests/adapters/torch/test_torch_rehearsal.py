@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+import paramserver.torch
 from paramserver.cli import entry, rehearse
 from paramserver.common.rehearsal import VARIABLE, Observation, Plan
 from paramserver.worker.adapters.pytorch import probe
@@ -30,6 +31,22 @@ OMISSIONS = {
     "variable seen": {LOOP: f"        seen = 0\n{LOOP}", BATCH: "data[seen : (seen := seen + BATCH)]"},
     "not deterministic": {"torch.manual_seed(0)": "torch.seed()"},
 }
+WITH_RUN = {
+    "import DistributedOptimizer": "import Run",
+    "DistributedOptimizer(both, net, name=options.name) as optimizer": "contextlib.ExitStack() as stack",
+    "torch.manual_seed(1 + (optimizer.model.rank or 0))": "optimizer = torch.optim.AdamW(net.parameters())",
+    "optimizer.track(": "stack.callback(lambda: run.close()); run = Run(options.name, net=net, optimizer=optimizer, ",
+    "optimizer.model.steps": "run.steps",
+}
+
+
+def test_a_script_cannot_rehearse_on_its_own_servers(one_server, servers, monkeypatch):
+    monkeypatch.setenv(VARIABLE, "[]")
+    monkeypatch.setenv("PARAMSERVER_SERVERS", servers)
+    with paramserver.connect(one_server) as client:
+        for own in (one_server, [one_server], client):
+            with pytest.raises(paramserver.errors.FailedPrecondition, match="own servers"):
+                paramserver.torch.Run("real", servers=own, values={})
 
 
 def test_the_command_passes_an_example(capfd):
@@ -39,11 +56,12 @@ def test_the_command_passes_an_example(capfd):
     assert "writes its usual" in err
 
 
+@pytest.mark.parametrize("port", [{}, WITH_RUN], ids=["DistributedOptimizer", "Run"])
 @pytest.mark.parametrize("expected", OMISSIONS)
-def test_an_omission_is_found(one_server, monkeypatch, capsys, tmp_path, expected):
+def test_an_omission_is_found(one_server, monkeypatch, capsys, tmp_path, expected, port):
     """The script runs in this process, so that PyTorch loads only once."""
     source = (EXAMPLES / "nanogpt_muon.py").read_text()
-    for old, new in {"128, 4, 2, 64, 8": "8, 2, 1, 8, 2", **OMISSIONS[expected]}.items():
+    for old, new in {"128, 4, 2, 64, 8": "8, 2, 1, 8, 2", **OMISSIONS[expected], **port}.items():
         assert old in source
         source = source.replace(old, new)
 
@@ -57,7 +75,7 @@ def test_an_omission_is_found(one_server, monkeypatch, capsys, tmp_path, expecte
         for attempt in range(len(kills), -1, -1):
             run_identity._openings.first.clear()
             with pytest.raises(Killed) if attempt else contextlib.nullcontext():
-                exec(source, {"__name__": "__main__"})
+                exec(source, {"__name__": "__main__", "contextlib": contextlib})
         found = (Observation(*json.loads(file.read_text())) for file in directory.glob("*.json"))
         return {one[:3]: one for one in found}
 

@@ -42,13 +42,15 @@ class OptimizerClient:
 
         `timeout` is the caller's timeout for every call. If it is None, a new client uses `default` for its calls.
         """
+        if servers is not None and os.environ.get(rehearsal.VARIABLE):
+            named = servers.nodes.values() if isinstance(servers, Client) else servers
+            if not set(named.split(",") if isinstance(named, str) else named) <= set(os.environ[SERVERS].split(",")):
+                raise FailedPrecondition("a rehearsal must not train on the script's own servers", "omit the addresses")
         self._owned = not isinstance(servers, Client)
         if isinstance(servers, Client):
             self.client = servers
             return
         key = os.getpid(), os.environ.get(SERVERS, ""), os.environ.get(SESSION, "")
-        if os.environ.get(rehearsal.VARIABLE) and servers not in (None, key[1], key[1].split(",")):
-            raise FailedPrecondition("a rehearsal must not train on the servers that the script names", "omit servers=")
         shares = servers is None and bool(key[2])
         with _lock:
             client = _shared.get(key) if shares else None

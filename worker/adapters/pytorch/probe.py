@@ -66,7 +66,7 @@ class Probe:
 def _digests(objects: Mapping[str, Any], tensors: dict[str, Any]) -> dict[str, dict[str, str]]:
     modules = [one for one in objects.values() if isinstance(one, torch.nn.Module)]
     if modules and not tensors:
-        tensors = modules[0].state_dict(keep_vars=True)
+        tensors = {name: one for net in modules[::-1] for name, one in net.state_dict(keep_vars=True).items()}
     known = set(map(id, (*objects.values(), *tensors.values(), *(one for net in modules for one in net.parameters()))))
     variables = {name: one for name, one in _variables().items() if id(one) not in known}
     values = {

@@ -21,6 +21,7 @@ import torch.distributed as dist
 
 from paramserver.model.versions import SEPARATOR
 from paramserver.worker.adapters.pytorch.connection import OptimizerClient, once_free
+from paramserver.worker.adapters.pytorch.probe import Probe
 from paramserver.worker.adapters.pytorch.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.run.capture import Captured, Copier
 from paramserver.worker.adapters.pytorch.run.pacing import Pacer
@@ -124,6 +125,7 @@ class Job:
     def track(self, targets: Mapping[str, Any]) -> None:
         """Create `state`, and download what is stored for it. The caller then restores it."""
         self.state = RunState({name: one for name, one in targets.items() if one is not None})
+        self._targets, self._probe = targets, Probe.if_rehearsing(self.name)
         for loader in self.state.loaders.values():
             self._closing.callback(loader.close)
         self._copier = Copier(self.group, self.state.objects)
@@ -142,6 +144,12 @@ class Job:
 
     def boundary(self, step: int, position: Mapping[str, Any], *, last: bool = False) -> None:
         """Store a version if one is due. `step` steps are complete, and the next one has not begun."""
+        if self._probe is not None:
+            self._probe.record(step, position.get("epoch") or 0, self._targets, {})
+            if self._probe.kills_in(step):  # A restart from step 0 would reveal nothing, so store this step first.
+                self._count()
+                self._store_and_wait(step, position, Vote())
+                self._probe.reach(step)
         now = time.monotonic()
         self._pacer.step_ended(now)
         votes, step_is_due = self._count(), self._every and step // self._every > self._copied // self._every
