@@ -86,7 +86,8 @@ class AllReduce:
         self._bucket: dict[str, torch.Tensor] = {}
         """The gradients on accelerators whose copy to the host has not started."""
         self._bucket_bytes = 0
-        self._producers: set[Any] = set()
+        self._producers: set[tuple[torch.device, Any]] = set()
+        """The devices and streams that computed the bucket's gradients."""
         self.position = 0
         """The number of exchanges that this rank has completed."""
         self.at_last_step = 0
@@ -244,7 +245,7 @@ class AllReduce:
         else:
             self._bucket[name] = gradient
             self._bucket_bytes += gradient.nbytes
-            self._producers.add(staging.current_stream(gradient.device))
+            self._producers.add((gradient.device, staging.current_stream(gradient.device)))
             if self._bucket_bytes >= staging.BUCKET_BYTES:
                 self._flush(opened)
         self._sending.append(name)
@@ -254,8 +255,8 @@ class AllReduce:
         opened.put(name)
 
     def _flush(self, opened: Handover) -> None:
-        for stream in self._producers - {None}:
-            if (current := staging.current_stream(stream.device)) != stream:
+        for device, stream in self._producers:
+            if (current := staging.current_stream(device)) != stream:
                 current.wait_stream(stream)
         self._copier.start(self._bucket, functools.partial(self._take, opened))
         self._bucket, self._bucket_bytes, self._producers = {}, 0, set()
