@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 import paramserver.torch
-from paramserver.cli import entry, rehearse
+from paramserver.cli import main, rehearse
 from paramserver.common.rehearsal import VARIABLE, Observation, Plan
 from paramserver.worker.adapters.pytorch import probe
 from paramserver.worker.api import run_identity
@@ -50,7 +50,7 @@ def test_a_script_cannot_rehearse_on_its_own_servers(one_server, servers, monkey
 
 
 def test_the_command_passes_an_example(capfd):
-    assert entry.main(["rehearse", "--steps", "4", "--", sys.executable, str(EXAMPLES / "embed_torch.py")]) == 0
+    assert main(["rehearse", "--steps", "4", "--", sys.executable, str(EXAMPLES / "embed_torch.py")]) == 0
     out, err = capfd.readouterr()
     assert "kills at steps 2, 3\nThe runs agree up to step 4" in out
     assert "writes its usual" in err
@@ -83,5 +83,5 @@ def test_an_omission_is_found(one_server, monkeypatch, capsys, tmp_path, expecte
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setattr(probe, "os", SimpleNamespace(environ=os.environ, getpid=os.getpid, kill=kill))
     monkeypatch.setattr(rehearse, "_launch", launch)
-    assert entry.main(["rehearse", "--", "train.py"]) == bool(OMISSIONS[expected])
+    assert main(["rehearse", "--", "train.py"]) == bool(OMISSIONS[expected])
     assert expected in capsys.readouterr().out
