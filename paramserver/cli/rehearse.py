@@ -52,7 +52,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
     second = _launch(values, "run 2 of 3, without faults", [])
     if first.keys() != second.keys():
         raise CommandError(
-            "two runs without faults made different steps", "keep the script from loading an earlier run's checkpoint"
+            "two runs without faults made different steps, or used different model names",
+            "use a fixed name, and keep the script from loading an earlier run's checkpoint",
         )
     unsteady: Items = set()
     for key, items in _differences(first, second):

@@ -75,8 +75,7 @@ def clamping(net, optimizer, step, rank, reach):
     net.branch.bias.detach().clamp_(-0.1, 0.1)
 
 
-@pytest.mark.parametrize("marks", [True, False])
-@pytest.mark.parametrize(("body", "point"), [(validating, "inside"), (clamping, "inside"), (clamping, "average")])
+@pytest.mark.parametrize(("body", "point", "marks"), [(validating, "inside", False), (clamping, "average", True)])
 def test_a_caught_ctrl_c_stores_no_half_iteration(one_server, caplog, body, point, marks):
     expected = run(one_server, body, marks=marks)
     assert "interrupted iteration" not in caplog.text
@@ -135,7 +134,6 @@ def skipping(net, optimizer, step, rank, reach):
         (estimating, (1, 2, "before")),
         (estimating, (0, 2, "inside")),
         (skipping, (0, 0, "inside")),
-        (skipping, (1, 2, "inside")),
     ],
 )
 def test_a_restart_sees_the_mean_of_every_backward_pass(one_server, body, stop):

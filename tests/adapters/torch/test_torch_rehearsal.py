@@ -77,7 +77,7 @@ def test_an_omission_is_found(one_server, monkeypatch, capsys, tmp_path, expecte
             with pytest.raises(Killed) if attempt else contextlib.nullcontext():
                 exec(source, {"__name__": "__main__", "contextlib": contextlib})
         found = (Observation(*json.loads(file.read_text())) for file in directory.glob("*.json"))
-        return {one[:3]: one for one in found}
+        return {(one.step, one.rank, "gpt"): one for one in found}
 
     monkeypatch.setenv("PARAMSERVER_SERVERS", one_server)
     monkeypatch.setenv("RANK", "0")

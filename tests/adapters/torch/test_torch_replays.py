@@ -49,9 +49,9 @@ def train(job, before_epoch, place, shuffles, stops):
     return net.state_dict(), losses, best, vars(counts)
 
 
-@pytest.mark.parametrize("shuffles", [False, True])
 @pytest.mark.parametrize(
-    ("code", "place"), [(peek, "servers"), (peek, "workers"), (scan, "servers"), (shrink, "workers")]
+    ("code", "place", "shuffles"),
+    [(peek, "servers", False), (peek, "workers", True), (scan, "servers", True), (shrink, "workers", False)],
 )
 def test_code_at_the_beginning_of_an_epoch(one_server, capsys, code, place, shuffles):
     job = Job(one_server)

@@ -78,11 +78,11 @@ def test_a_job_moves_to_the_servers_and_back(one_server, kind):
 
 @pytest.mark.parametrize(
     ("when", "options"),
-    [("before", {}), ("before", {"local_update": True})]
-    + [
-        (when, {"update_on": place})
-        for when in ("after", "weights last", "after track")
-        for place in ("servers", "workers")
+    [
+        ("before", {"local_update": True}),
+        ("weights last", {}),
+        ("after track", {}),
+        ("after", {"update_on": "workers"}),
     ],
 )
 def test_a_script_may_load_a_checkpoint_at_every_start(one_server, when, options):

@@ -149,7 +149,9 @@ class Participant(abc.ABC):
         self._announced = True
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        return {one.name: self._weights.tensor(one.name) for one in self._spec.tensors}
+        """Return what a rehearsal compares. A table's rows stay on the servers, so its gradient represents them."""
+        tables = {f"table {at} gradient": one.grad for at, one in enumerate(getattr(self._weights, "placeholders", ()))}
+        return tables | {one.name: self._weights.tensor(one.name) for one in self._spec.tensors}
 
     def flush(self) -> None:
         """Wait until the servers have the result of the last step."""

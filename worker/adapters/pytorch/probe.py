@@ -79,8 +79,8 @@ def _digests(objects: Mapping[str, Any], tensors: dict[str, Any]) -> dict[str, d
         and not torch.is_tensor(one)
         and not (isinstance(one, torch.nn.Module) and known.intersection(map(id, one.parameters())))
     }
-    groups = {
-        name: [{key: value for key, value in group.items() if key != "params"} for group in one.param_groups]
+    groups = {  # A resumed model without parameter groups gains the key "initial_lr".
+        name: [{key: own[key] for key in own.keys() - {"params", "initial_lr"}} for own in one.param_groups]
         for name, one in objects.items()
         if isinstance(one, torch.optim.Optimizer)
     }
