@@ -151,6 +151,23 @@ def test_loops_that_cannot_be_repeated_are_named(one_server, monkeypatch, caplog
     assert "a restart in this step would fail" in caplog.text
 
 
+def test_a_worker_that_may_not_delete_stops_keeping_means(one_server, monkeypatch, caplog):
+    left = []
+
+    def forbidden(_client, name, **_):
+        left.append(name)
+        raise FailedPrecondition("DeleteModel requires the admin role")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(paramserver.Client, "delete", forbidden)
+        run(one_server, skipping)
+    with paramserver.connect(one_server) as client:
+        for name in left:
+            client.delete(name)
+    assert len(left) == 2
+    assert "may not delete" in caplog.text
+
+
 def test_ranks_with_different_backward_passes_are_told(one_server):
     def uneven(net, optimizer, step, rank, _):
         if rank:

@@ -7,7 +7,6 @@ into a model of its own before it is overwritten, and deletes the copy once a la
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from typing import Any
 
@@ -29,7 +28,7 @@ class KeptMeans:
         self.needed: set[int] = set()
         """The companion's versions that the script has discarded or changed since the last durable state."""
         self._kept: dict[int, str] = {}
-        self._warned = False
+        self._warned = self._undeletable = False
 
     def keep(self, companion: Model, version: int) -> None:
         if companion.rank or version not in self.needed or version in self._kept:
@@ -37,6 +36,8 @@ class KeptMeans:
         name, values = f"{companion.name}-{version}", companion.pull(version=version, timeout=self._timeout)
         options: dict[str, Any] = {"optimizer": Replace(), "param_groups": [Replace()], "non_finite": NonFinite.ALLOW}
         try:
+            if self._undeletable:
+                raise FailedPrecondition("this worker may not delete its copies", "use an admin token, or Run")
             if len(self._kept) == KEPT_MAX:
                 raise ResourceExhausted(TOO_MANY)
             self._client.model(name, companion.spec.tensors, initial=values, timeout=self._timeout, **options).close()
@@ -61,5 +62,7 @@ class KeptMeans:
         """Note that no restart will need the versions up to `position`."""
         self.needed = {version for version in self.needed if version > position}
         for version in [one for one in self._kept if one <= position]:
-            with contextlib.suppress(NotFound, FailedPrecondition):
+            try:
                 self._client.delete(self._kept.pop(version), timeout=self._timeout)
+            except (NotFound, FailedPrecondition) as error:
+                self._undeletable |= isinstance(error, FailedPrecondition)  # More copies would fill the servers.
