@@ -310,10 +310,13 @@ class ParamServerStrategy(ParallelStrategy):
         assert optimizer is not None
         assert progress is not None
         loop = trainer.fit_loop.epoch_loop
-        skips = loop.restarted_on_last or loop.val_loop.restarted_mid_evaluation
-        if skips and loop.restarting and loop._should_check_val_fx(fetcher):
-            advance(fetcher)  # After `ckpt_path`, this call trains nothing and leads to a pending validation.
-            return
+        if loop.restarting and loop._should_check_val_fx(fetcher):  # `ckpt_path` was written when a validation was due.
+            if loop.restarted_on_last or loop.val_loop.restarted_mid_evaluation:
+                advance(fetcher)  # This call trains nothing.
+                return
+            # Lightning would skip the validation within the step. That draws a random number, which a restart does not.
+            loop.val_loop.increment_progress_to_evaluation_end()
+            loop.restarting = False
         if self._begun is None:
             progress.enter_step(fetcher)
         if self._begun != trainer.global_step:
