@@ -124,8 +124,10 @@ class Lookup:
             else:
                 thread, work, size = PAGES_THREAD, partial(read_page, shard, self._page, head), PAYLOAD_BYTES_MAX
             async with self._room.room(size):
-                inline = _read_if_free(shard, hashes, head) if size <= INLINE_BYTES_MAX else None
-                frames: list[BlockFrame] | Refusal = inline or await result_of(partial(replica.run, thread, work))
+                frames = _read_if_free(shard, hashes, head) if size <= INLINE_BYTES_MAX else None
+                if frames is None:
+                    frames = await result_of(partial(replica.run, thread, work))
+                    assert frames is not None
                 if isinstance(frames, Refusal):
                     raise frames
                 for frame in frames:
