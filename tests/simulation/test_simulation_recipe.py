@@ -94,6 +94,16 @@ def test_a_model_that_stores_the_mean_has_it_through_faults() -> None:
     assert counts["leaders killed between staging and release"]
 
 
+def test_the_leader_clips_a_model_of_one_block_through_faults() -> None:
+    counts: Counter[str] = Counter()
+    for seed in (4, 9, 91):
+        drawn = draw_case(seed, kind=RECIPE)
+        report = run_load(drawn, RecipeLoad(seed=seed, load_ms=drawn.options.load_ms, one_block=True))
+        report.raise_if_failed()
+        counts.update(report.counts)
+    assert counts["blocks clipped"]
+
+
 def test_the_same_seed_gives_the_same_run() -> None:
     assert run_one(10, kind=RECIPE).trace_hash == run_one(10, kind=RECIPE).trace_hash
 

@@ -36,7 +36,9 @@ AMBUSH_PROBABILITY = 0.1
 
 
 class RecipeLoad(SystemLoad):
-    def __init__(self, *, seed: int, load_ms: int, optimizer: OptimizerSpec | None = None) -> None:
+    def __init__(
+        self, *, seed: int, load_ms: int, optimizer: OptimizerSpec | None = None, one_block: bool = False
+    ) -> None:
         source = stream(seed, "recipe")
         super().__init__(seed=seed, load_ms=load_ms, mode=source.choice((Mode.FIXED, Mode.FIXED, Mode.ELASTIC)))
         drawn = source.choice((sgd(0.1), momentum(0.05), adam(0.01), adamw(0.01), adagrad(0.1), rmsprop(0.01)))
@@ -51,6 +53,8 @@ class RecipeLoad(SystemLoad):
         )
         groups = optimizer, optimizer.of(optimizer.numbers() | {"weight_decay": 0.1})
         spec = replace(self.training.spec, tensors=tensors, optimizer=optimizer, param_groups=groups)
+        if one_block:
+            spec = replace(spec, tensors=tensors[1:3])
         if spec.mode is Mode.FIXED:
             self._count = max(spec.ranks, source.choice((1, 2, 2, 3)))
         spec, codecs = draw_codecs(seed, replace(spec, ranks=self._count))

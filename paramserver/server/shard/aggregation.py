@@ -384,7 +384,7 @@ class GradientAggregator(PushResponder):
         first = not open_round.contributors
         open_round.contributors |= 1 << rank
         open_round.checksums.add(frame.crc)
-        if frame.hold or open_round.clips:
+        if frame.hold or (open_round.clips and not self._knows_norm):
             open_round.holders |= 1 << rank
         if frame.block == 0:
             last = open_round.contributors == self._all_ranks
@@ -430,10 +430,17 @@ class GradientAggregator(PushResponder):
         if round_.summed is None or self._releases.missing(round_.step, round_.holders):
             return
         summed, round_.summed = round_.summed, None
-        round_.norm = self._releases.norm(round_.step) if round_.clips else NO_NORM
+        round_.norm = self._releases.norm(round_.step) if round_.clips and round_.holders else NO_NORM
+        if round_.clips and not round_.holders:
+            round_.norm = summed.norm
         if not round_.staged:
             round_.complete = summed.complete(round_.norm)
         self._propose_update(round_)
+
+    @property
+    def _knows_norm(self) -> bool:
+        """Whether the model is a single block. The leader then clips without a round trip (S16 one-norm)."""
+        return self.info.layout.blocks == 1 and not self.info.create.spec.tables
 
     def _propose_update(self, round_: BlockSum) -> None:
         if round_.staged:

@@ -43,7 +43,7 @@ class PushResponder:
         frames: dict[bool, BlockFrame] = {}
         for stream in streams:
             wants = stream.hello.want_sums
-            if stream.state is StreamState.OPEN and (wants or round_.clips):
+            if stream.state is StreamState.OPEN and (wants or (round_.clips and round_.holders)):
                 if wants not in frames:
                     frames[wants] = self._sum_frame(round_, summed, with_values=wants)
                 self._leader.effects.post(stream.sink.reply, frames[wants])

@@ -210,3 +210,20 @@ def test_a_worker_keeps_its_update_only_if_the_digest_matches(stale):
     assert [(step.applied(frame), len(frame.payload)) for frame in acknowledged] == [(not stale, 0)] * 2
     assert list(copy.blocks) == ([] if stale else list(BLOCKS))
     assert kit.same_bits(target[1024:2048], np.zeros(1024, np.float32) if stale else node.weights(1))
+
+
+@pytest.mark.parametrize("holds", [False, True])
+def test_a_model_of_one_block_is_clipped_without_a_release_unless_a_rank_holds_it(holds):
+    spec, log = kit.model_spec(blocks=1, optimizer=adamw(0.1), param_groups=(adamw(0.1),)), Log()
+    log.add(*kit.opening_commands(spec))
+    node = Node(log)
+    node.lead()
+    ranks = [Rank(node, spec, rank) for rank in range(2)]
+    values = np.zeros_like(kit.gradient(spec, step=0, rank=0, block=0))
+    values[0] = NORM
+    for rank in ranks:
+        rank.push(0, 0, plan=PLAN, values=values, hold=holds and rank is ranks[0])
+    if holds:
+        assert not node.log.pending
+        ranks[0].send(PushFrame(block=0, step=0, kind=PushKind.RELEASE, norm=NORM))
+    assert [one.grouped.norm for one in pending(node)] == [NORM]
