@@ -10,6 +10,7 @@ import sys
 import sysconfig
 import time
 import traceback
+from argparse import Namespace
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
@@ -69,14 +70,10 @@ def _digests(objects: Mapping[str, Any], tensors: dict[str, Any]) -> dict[str, d
         tensors = {name: one for net in modules[::-1] for name, one in net.state_dict(keep_vars=True).items()}
     known = set(map(id, (*objects.values(), *tensors.values(), *(one for net in modules for one in net.parameters()))))
     variables = {name: one for name, one in _variables().items() if id(one) not in known}
-    values = {
-        name: one for name, one in variables.items() if isinstance(one, int | float | dict | list | SimpleNamespace)
-    }
     others = {
         name: one
         for name, one in variables.items()
-        if name not in values
-        and not torch.is_tensor(one)
+        if not isinstance(one, dict | list | SimpleNamespace | Namespace | torch.Tensor)
         and not (isinstance(one, torch.nn.Module) and known.intersection(map(id, one.parameters())))
     }
     groups = {  # A resumed model without parameter groups gains the key "initial_lr".
@@ -90,7 +87,7 @@ def _digests(objects: Mapping[str, Any], tensors: dict[str, Any]) -> dict[str, d
         rehearsal.HYPERPARAMETERS: groups,
         rehearsal.UNTRACKED: {name: _state(one) for name, one in others.items()},
         rehearsal.RANDOM: random_state(),
-        rehearsal.VALUE: {name: one for name, one in values.items() if isinstance(one, int | float)},
+        rehearsal.VALUE: {name: one for name, one in variables.items() if isinstance(one, int | float)},
     }
     return {
         kind: {name: _digest(one) for name, one in items.items() if one is not None} for kind, items in kinds.items()

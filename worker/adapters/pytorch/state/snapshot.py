@@ -37,17 +37,12 @@ _HEADER_ALIGNMENT = 4096
 _TENSOR_ALIGNMENT = 64
 
 
-def digest_of(tensor: torch.Tensor) -> str:
-    """Return a hex digest of the tensor's values.
+def digests_of(tensors: Sequence[torch.Tensor]) -> list[str]:
+    """Return a digest of each tensor's values, synchronizing once with each device.
 
     The digest depends on the device type. Scalars are always hashed on the CPU, because `load_state_dict` may move them
     to a different device.
     """
-    return digests_of([tensor])[0]
-
-
-def digests_of(tensors: Sequence[torch.Tensor]) -> list[str]:
-    """Return `digest_of` for each tensor, synchronizing once with each device."""
     named = {str(at): one for at, one in enumerate(tensors)}
     scalars = {at: one for at, one in named.items() if one.numel() == 1}
     found: dict[str, Any] = fingerprints({at: one for at, one in named.items() if one.numel() > 1})
