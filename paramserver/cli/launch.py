@@ -208,8 +208,15 @@ def _own_servers(
     # The job gets its own cluster, so an access token in the environment must belong to another cluster.
     os.environ.pop("PARAMSERVER_ACCESS_TOKEN", None)
     if place.hosts:
-        return HostServer(directory, place, stack, say, server_flags(values))
-    return LocalServers(directory, stack, say, server_flags(values))
+        return HostServer(directory, place, stack, say, _server_flags(values))
+    return LocalServers(directory, stack, say, _server_flags(values))
+
+
+def _server_flags(values: flags.Values) -> tuple[str, ...]:
+    """No step of a DDP job waits for a failover, but every heartbeat interrupts a worker that shares its CPU."""
+    chosen = any(os.environ.get(f"PARAMSERVER_{name}_MS") for name in ("HEARTBEAT", "ELECTION_TIMEOUT"))
+    timing = ("--heartbeat-ms", "250", "--election-timeout-ms", "1500")
+    return (*server_flags(values), *(timing if values["restart_together"] and not chosen else ()))
 
 
 def folder(path: str, flag: str) -> Path:

@@ -217,7 +217,7 @@ class NodeConfig:
             protocol=self.protocol,
             raft=self._raft(),
             asleep_heartbeat_ms=max(self.heartbeat_ms, min(2 * self.heartbeat_ms, self.election_timeout_ms // 2)),
-            tick_ms=min(usual.tick_ms, max(1, self.heartbeat_ms // 2)),
+            tick_ms=max(1, min(usual.tick_ms, self.heartbeat_ms // 2), self.heartbeat_ms // 5),
             stall_ms=max(1, self.election_timeout_ms // 2),
             prefer_after_ms=self.prefer_after_ms,
             storage_stall_ms=self.election_timeout_ms,
