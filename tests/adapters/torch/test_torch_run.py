@@ -338,6 +338,15 @@ def test_versions_are_as_frequent_as_the_time_share_and_the_write_limit_allow(de
     assert 0.9 < max(versions * delay_s / now / pacing.TIME_SHARE, versions * size / pacing.BYTES_PER_DAY) < 1.01
 
 
+@pytest.mark.parametrize(("since_restart_s", "interval_s"), [(0, 20), (420, 30), (5000, 50)])
+def test_versions_are_more_frequent_for_a_while_after_a_restart(since_restart_s, interval_s):
+    pacer = pacing.Pacer(servers=3)
+    pacer.resumed(0.0, size=1000, costs=[1.0])
+    pacer.copied(since_restart_s, 0.0, 1000)
+    pacer.uploaded(1.0)
+    assert [pacer.due(since_restart_s + interval_s + offset) for offset in (-1, 1)] == [False, True]
+
+
 def test_a_version_in_format_1_is_restored(servers, name):
     data, values = np.fromfile(Path(__file__).parents[2] / "compat" / "run-1.bin", np.uint8), {}
     expected = checksum.digest([data.data[-manifest_size(data.data) :]])

@@ -49,8 +49,8 @@ class Run:
 
         Args:
             name: The run's name on the servers. A job that uses an existing name continues that run.
-            every: Store a version every this many steps. None stores as often as 2% of the job's time and 1 TB of
-                versions per server and day allow.
+            every: Store a version every this many steps. None stores as often as 2% of the job's time (up to 5% just
+                after a restart) and 1 TB of versions per server and day allow.
             servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`, which `paramserver launch` sets.
             timeout: Seconds to wait for the servers at the start, and for a version that must be stored.
             **objects: Modules, optimizers, data loaders, other objects with `state_dict()` and `load_state_dict()`,

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections import deque
 
 TIME_SHARE = 0.02
 """The share of the job's time that versions may cost."""
+TIME_SHARE_AFTER_RESTART = 0.05
+"""The share just after a restart, because failures often come in series. It then falls back to `TIME_SHARE`."""
 BYTES_PER_DAY = 10**12
 """The most bytes of versions that each server logs per day."""
 REPLICAS = 3
@@ -30,11 +33,12 @@ class Pacer:
         self._last: float | None = None
         self._copied_at = self._pause_s = 0.0
         self._size = 0
+        self._resumed_at: float | None = None
         self._settling: tuple[list[float], float] | None = None
 
     def resumed(self, now: float, size: int, costs: list[float]) -> None:
         """Continue with the measurements of the job that stored the restored version."""
-        self._copied_at, self._size = now, size
+        self._copied_at, self._resumed_at, self._size = now, now, size
         self.costs.extend(costs)
 
     def step_ended(self, now: float) -> None:
@@ -62,4 +66,9 @@ class Pacer:
         if self._busy is not None or self._settling is not None:
             return False
         cost = statistics.median_low(self.costs) if self.costs else self._pause_s
-        return now - self._copied_at >= max(cost / TIME_SHARE, self._size / self._bytes_per_s)
+        interval = cost / TIME_SHARE
+        if self._resumed_at is not None:
+            # Young's formula gives the best interval. The time since the restart estimates the time between failures.
+            best = math.sqrt(2 * cost * (now - self._resumed_at))
+            interval = min(interval, max(best, cost / TIME_SHARE_AFTER_RESTART))
+        return now - self._copied_at >= max(interval, self._size / self._bytes_per_s)
