@@ -40,9 +40,12 @@ def load(directory: Path, shared: dict[str, Any], loader: Any) -> int:
     state = torch.load(directory / NAME)
     for name, one in shared.items():
         one.load_state_dict(state[name])
-    own = state["ranks"][dist.get_rank()]
+    restore_rank(state["ranks"][dist.get_rank()], state["step"], loader)
+    return state["step"]
+
+
+def restore_rank(own: dict[str, Any], step: int, loader: Any) -> None:
     loader.load_state_dict(own["loader"])
-    loader.sampler.set_epoch(first_epoch(loader, state["step"]))
+    loader.sampler.set_epoch(first_epoch(loader, step))
     loader.state_dict()  # creates the iterator, which draws a random number, before the random state is restored
     torch.set_rng_state(own["random"])
-    return state["step"]

@@ -38,9 +38,9 @@ class Size:
 FULL, QUICK = Size(period_s=30, kills=10), Size(period_s=9, kills=2)
 
 
-def _run(job: Job, size: Size) -> tuple[Records, list[float], list[float]]:
+def run_with_kills(job: Job, size: Size, seed: int = 0) -> tuple[Records, list[float], list[float]]:
     """Returns the records, the times of the kills, and the boundaries of the windows."""
-    draw, kills, marks = random.Random(0), [], [time.monotonic()]
+    draw, kills, marks = random.Random(seed), [], [time.monotonic()]
     for _ in range(size.kills):
         rank = draw.choice(job.ranks)
         time.sleep(draw.uniform(0, size.period_s / 3))
@@ -97,7 +97,7 @@ def _measure(settings: Settings, size: Size, hosts: Hosts | None) -> dict[str, A
         job.await_step(WARM_UP_STEPS)
         if settings.system == "paramserver":
             wait_for(lambda: job.output().count("has a standby") >= settings.workers, "the standbys", TIMEOUT_S)
-        return analyze(*_run(job, size))
+        return analyze(*run_with_kills(job, size))
 
 
 def _compare(settings: Settings, interval: int, size: Size, hosts: Hosts | None = None) -> dict[str, Any]:

@@ -74,10 +74,10 @@ class Job:
             raise RuntimeError(f"the job failed:\n{self.output()}")
 
 
-def _on_hosts(hosts: Hosts, directory: Path, script: list[str], *, tls: bool) -> list[list[str]]:
+def _on_hosts(hosts: Hosts, directory: Path, script: list[str], options: list[str], *, tls: bool) -> list[list[str]]:
     """One launcher per host, each with a server. Their commands differ only in the node rank and the disk."""
     (directory / "secret").write_text(secrets.token_hex(32))
-    flags = [*PARAMSERVER, "launch", "--hosts", ",".join(map(hosts.address, range(hosts.count))), *LAUNCH_FLAGS]
+    flags = [*PARAMSERVER, "launch", "--hosts", ",".join(map(hosts.address, range(hosts.count))), *options]
     flags += ["--secret-file", str(directory / "secret")] if tls else ["--no-tls"]
     return [
         hosts.command(host, [*flags, "--node-rank", str(host), "--local-servers", str(disk), "--", *script])
@@ -103,16 +103,21 @@ def started(settings: Settings, hosts: Hosts | None = None, *, tls: bool = False
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="paramserver-recipe-")))
         script = [sys.executable, "-m", "benchmarks.recipe.train", str(directory), json.dumps(asdict(settings))]
         cluster, commands = None, [script]
+        options, environment = list(LAUNCH_FLAGS), dict(ENVIRONMENT)
+        if settings.system in ("run", "dcp"):
+            options.append("--restart-together")
+            environment["GLOO_SOCKET_IFNAME"] = "lo" if hosts is None else INTERFACE
         if settings.system == "ddp":
             commands = [_torchrun(hosts, directory, script, settings.workers)]
         elif hosts is not None:
-            commands = _on_hosts(hosts, directory, script, tls=tls)
-        elif settings.system == "paramserver":
-            cluster = stack.enter_context(Cluster())
-            flags = ["-n", str(settings.workers), "--servers", cluster.endpoints, *LAUNCH_FLAGS]
+            commands = _on_hosts(hosts, directory, script, options, tls=tls)
+        elif settings.system != "single":
+            cluster = stack.enter_context(Cluster()) if settings.system == "paramserver" else None
+            servers = ["--servers", cluster.endpoints] if cluster else ["--local-servers", str(directory / "disk")]
+            flags = ["-n", str(settings.workers), *servers, *options]
             commands = [[*PARAMSERVER, "launch", *flags, "--", *script]]
         launchers = [
-            Child(f"launcher {number}", command, directory / f"job-{number}.log", environment=ENVIRONMENT)
+            Child(f"launcher {number}", command, directory / f"job-{number}.log", environment=environment)
             for number, command in enumerate(commands)
         ]
         for launcher in launchers:

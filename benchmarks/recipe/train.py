@@ -17,14 +17,15 @@ from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from benchmarks.common.gloo import exit_without_teardown
 from benchmarks.recipe import checkpoints, workload
 from benchmarks.recipe.settings import ACCUMULATION, EMULATED_MB, MAX_GRAD_NORM, MODEL, Settings
 
-Steps: TypeAlias = Iterator[tuple[int, float, float, float]]
-"""The number, loss and gradient norm of each completed step, and the seconds that its checkpoint took."""
+Steps: TypeAlias = Iterator[tuple[int, float, float, dict[str, float]]]
+"""The number, loss and gradient norm of each completed step, and further fields for its record."""
 
 
 def accumulate(
@@ -65,30 +66,60 @@ def on_paramserver(net: torch.nn.Module, settings: Settings, rank: int, results:
             scheduler.step()
             if average is not None:
                 average.update_parameters(net)
-            yield step, loss, optimizer.grad_norm, 0.0
+            yield step, loss, optimizer.grad_norm, {}
+
+
+class DataParallel:
+    """A plain DDP job. The process group must exist."""
+
+    def __init__(self, net: torch.nn.Module, settings: Settings, rank: int) -> None:
+        self.loader, self._settings = workload.loader(rank, settings), settings
+        self._stepped = with_schedules(net, settings)
+        # The emulated model is small, so DDP needs small buckets to overlap communication as it does with a large one.
+        bucket_mb = EMULATED_MB / 12 if settings.network == "emulated" else None
+        self._ddp = DistributedDataParallel(net, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
+        self.shared = {"net": self._ddp, **{str(index): one for index, one in enumerate(self._stepped)}}
+
+    def step(self, batches: Iterator[torch.Tensor]) -> tuple[float, float]:
+        self._ddp.zero_grad()
+        loss = accumulate(self._ddp, [next(batches) for _ in range(ACCUMULATION)], self._settings, self._ddp.no_sync)
+        norm = torch.nn.utils.clip_grad_norm_(self._ddp.parameters(), MAX_GRAD_NORM)
+        for one in self._stepped:
+            one.step()
+        return loss, norm.item()
 
 
 def on_ddp(net: torch.nn.Module, settings: Settings, rank: int, directory: Path) -> Steps:
-    # A new store per restart keeps gloo from connecting to the addresses of dead workers.
-    store = directory / f"store-{os.environ['TORCHELASTIC_RESTART_COUNT']}"
-    dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=settings.workers)
-    loader, stepped = workload.loader(rank, settings), with_schedules(net, settings)
-    shared = {"net": net, **{str(index): one for index, one in enumerate(stepped)}}
-    first = checkpoints.load(directory, shared, loader)
-    # The emulated model is small, so DDP needs small buckets to overlap communication as it does with a large one.
-    bucket_mb = EMULATED_MB / 12 if settings.network == "emulated" else None
-    ddp = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
-    batches = workload.batches(loader, first)
+    files: Any = checkpoints
+    if settings.system == "dcp":
+        from benchmarks.recipe.async_checkpoints import AsyncCheckpoints
+
+        dist.init_process_group("gloo")
+        files = AsyncCheckpoints()
+    else:
+        # A new store per restart keeps gloo from connecting to the addresses of dead workers.
+        store = directory / f"store-{os.environ['TORCHELASTIC_RESTART_COUNT']}"
+        dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=settings.workers)
+    job = DataParallel(net, settings, rank)
+    first = files.load(directory, job.shared, job.loader)
+    batches = workload.batches(job.loader, first)
     for step in range(first, settings.steps):
-        net.zero_grad()
-        loss = accumulate(ddp, [next(batches) for _ in range(ACCUMULATION)], settings, ddp.no_sync)
-        norm = torch.nn.utils.clip_grad_norm_(net.parameters(), MAX_GRAD_NORM)
-        for one in stepped:
-            one.step()
+        loss, norm = job.step(batches)
         start, saves = time.monotonic(), settings.interval and (step + 1) % settings.interval == 0
         if saves:
-            checkpoints.save(directory, step + 1, shared, loader)
-        yield step, loss, norm.item(), time.monotonic() - start if saves else 0.0
+            files.save(directory, step + 1, job.shared, job.loader)
+        yield step, loss, norm, {"save_s": time.monotonic() - start if saves else 0.0}
+
+
+def with_run(net: torch.nn.Module, settings: Settings, rank: int) -> Steps:
+    from paramserver.torch import Run
+
+    dist.init_process_group("gloo")
+    job = DataParallel(net, settings, rank)
+    with Run(MODEL, loader=job.loader, every=settings.interval or None, **job.shared) as run:
+        batches = workload.batches(job.loader, run.step)
+        for step in run.steps(settings.steps):
+            yield step, *job.step(batches), {"durable": run.durable_step, "pause_s": run._job.pause_s}
 
 
 def in_one_process(net: torch.nn.Module, settings: Settings) -> Steps:
@@ -100,7 +131,7 @@ def in_one_process(net: torch.nn.Module, settings: Settings) -> Steps:
         norm = torch.nn.utils.clip_grad_norm_(net.parameters(), MAX_GRAD_NORM)
         for one in stepped:
             one.step()
-        yield step, loss, norm.item(), 0.0
+        yield step, loss, norm.item(), {}
 
 
 def main(directory: Path, settings: Settings) -> None:
@@ -110,19 +141,21 @@ def main(directory: Path, settings: Settings) -> None:
     results = [net]
     if settings.system == "paramserver":
         steps = on_paramserver(net, settings, rank, results)
-    elif settings.system == "ddp":
+    elif settings.system == "run":
+        steps = with_run(net, settings, rank)
+    elif settings.system in ("ddp", "dcp"):
         steps = on_ddp(net, settings, rank, directory)
     else:
         steps = in_one_process(net, settings)
     with (directory / f"rank{rank}.jsonl").open("a", buffering=1) as log:
-        for step, loss, norm, save_s in steps:
+        for step, loss, norm, fields in steps:
             record = {"step": step, "loss": loss, "norm": norm, "pid": os.getpid(), "time": time.monotonic()}
-            log.write(json.dumps(record | {"save_s": save_s}) + "\n")
+            log.write(json.dumps(record | {"save_s": 0.0} | fields) + "\n")
             if os.getppid() != parent:
                 sys.exit("the launcher has exited")
     weights = b"".join(parameter.detach().numpy().tobytes() for one in results for parameter in one.parameters())
     (directory / f"rank{rank}.sha256").write_text(hashlib.sha256(weights).hexdigest())
-    if settings.system == "ddp":
+    if dist.is_initialized():
         exit_without_teardown()
 
 

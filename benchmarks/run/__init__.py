@@ -1,0 +1,1 @@
+"""Measures `paramserver.torch.Run`. See docs/benchmarks/run.md."""
