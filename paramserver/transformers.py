@@ -1,11 +1,12 @@
 """The Hugging Face Transformers integration. It needs `pip install 'paramserver[transformers]'`.
 
-It provides a fault-tolerant `Trainer` and its `TrainingArguments`. Use `fault_tolerant` for subclasses of the original
-classes.
+`train` stores the state of any unchanged Trainer in the background. `Trainer` and `TrainingArguments` store every step
+instead, and `fault_tolerant` does that for subclasses of the original classes.
 """
 
 try:
     from paramserver.worker.adapters.transformers.arguments import TrainingArguments as TrainingArguments
+    from paramserver.worker.adapters.transformers.run_training import train as train
     from paramserver.worker.adapters.transformers.subclasses import fault_tolerant as fault_tolerant
     from paramserver.worker.adapters.transformers.trainer import Trainer as Trainer
 except ModuleNotFoundError as error:
@@ -13,4 +14,4 @@ except ModuleNotFoundError as error:
         raise
     raise ImportError(f"paramserver.transformers needs {error.name}: pip install 'paramserver[transformers]'") from None
 
-__all__ = ["Trainer", "TrainingArguments", "fault_tolerant"]
+__all__ = ["Trainer", "TrainingArguments", "fault_tolerant", "train"]

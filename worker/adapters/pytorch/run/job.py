@@ -100,6 +100,7 @@ class Job:
             raise
         self._durable = self._copied = self.first_step = self.stored.manifest.step if self.stored else 0
         self.position: dict[str, Any] = self.stored.manifest.position if self.stored else {}
+        self.resized = self.stored is not None and len(self.stored.manifest.objects) != self.group.size
         atexit.register(self.close)
 
     def _call(self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
@@ -122,8 +123,14 @@ class Job:
         reader = self._call(RunReader.open(connection_of(self._client), model, digest))
         self.stored = StoredState(reader, self._call, self.group.index)
 
-    def track(self, targets: Mapping[str, Any]) -> None:
-        """Create `state`, and download what is stored for it. The caller then restores it."""
+    def track(self, targets: Mapping[str, Any], extra: Mapping[str, Any] | None = None) -> None:
+        """Create `state`, and download what is stored for it. The caller then restores it.
+
+        `extra` has the objects that a script adds to those of its framework.
+        """
+        for name in sorted(targets.keys() & set(extra or ())):
+            raise InvalidArgument(f"the framework already stores an object named {name!r}", "choose another name")
+        targets = {**targets, **(extra or {})}
         self.state = RunState({name: one for name, one in targets.items() if one is not None})
         self._targets, self._probe = targets, Probe.if_rehearsing(self.name)
         for loader in self.state.loaders.values():

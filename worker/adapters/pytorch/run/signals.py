@@ -58,8 +58,9 @@ class Notices:
         self.received.clear()
         self.remove()
         target = getattr(multiprocessing.current_process(), "_target", None)
-        if getattr(target, "__name__", "") == "_worker_loop" and hasattr(signal, "sigwaitinfo"):
-            signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+        if getattr(target, "__name__", "") != "_worker_loop" or not hasattr(signal, "sigwaitinfo"):
+            return
+        if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS):  # Another run may have done this.
             threading.Thread(target=self._exit_when_parent_asks, daemon=True).start()
 
     def _exit_when_parent_asks(self) -> None:

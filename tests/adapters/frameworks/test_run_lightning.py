@@ -1,0 +1,142 @@
+"""`RunCallback`: a Lightning job that fails and resumes equals the same job without the callback."""
+
+from __future__ import annotations
+
+import signal
+import uuid
+
+import lightning as L
+import pytest
+import torch
+from lightning.pytorch.callbacks import EarlyStopping, StochasticWeightAveraging, WeightAveraging
+from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import paramserver
+from paramserver import errors
+from paramserver.lab.cluster import Cluster
+from paramserver.lightning import RunCallback
+from tests.adapters.frameworks.lightning_job import Classifier, History, Kill, Samples
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+
+POINTS = ["on_train_batch_end:0:2", "on_train_epoch_end:0:3", "on_after_backward:0:3", "on_train_batch_start:0:7"]
+
+
+class Crash(Exception):
+    pass
+
+
+def crash(_hook):
+    raise Crash
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with Cluster(1) as cluster:
+        yield cluster.endpoints
+
+
+@pytest.fixture
+def name():
+    return uuid.uuid4().hex
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return (Samples(20)[index] for index in torch.randperm(20).tolist())
+
+
+class WithCheckpointHooks(Classifier):
+    scale = 1.0
+
+    def training_step(self, batch, batch_idx):
+        self.scale *= 0.9
+        return self.scale * super().training_step(batch, batch_idx)
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["scale"] = self.scale
+
+    def on_load_checkpoint(self, checkpoint):
+        self.scale = checkpoint["scale"]
+
+
+class TwoOptimizers(Classifier):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        optimizer = self.optimizers()[batch_idx % 2]
+        optimizer.zero_grad()
+        self.manual_backward(self.loss(batch))
+        optimizer.step()
+
+    def configure_optimizers(self):
+        return [torch.optim.Adam(part.parameters()) for part in (self.net[:2], self.net[2:])]
+
+
+def fit(*callbacks, module=Classifier, loader=lambda: DataLoader(Samples(20), 4, shuffle=True), more=list, **settings):
+    torch.manual_seed(1)
+    net, history, ckpt_path = module(), History(), settings.pop("ckpt_path", None)
+    quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False)
+    settings = {"max_epochs": 3, "accumulate_grad_batches": 2, "accelerator": "cpu"} | quiet | settings
+    trainer = L.Trainer(callbacks=[history, *more(), *callbacks], **settings)
+    trainer.fit(net, loader(), DataLoader(Samples(8), 4), ckpt_path=ckpt_path)
+    return {"weights": net.state_dict(), "history": history.epochs, "step": trainer.global_step}, len(net.seen)
+
+
+JOBS = {
+    "plain": {},
+    "validation within an epoch": {"val_check_interval": 2, "gradient_clip_val": 0.1, "precision": "bf16-mixed"},
+    "max_steps": {"max_steps": 8},
+    "no length": {"loader": lambda: DataLoader(Stream(), 4), "max_steps": 9},
+    "loader process": {"loader": lambda: DataLoader(Samples(20), 4, shuffle=True, num_workers=1)},
+    "stateful loader": {"loader": lambda: StatefulDataLoader(Samples(20), 4, shuffle=True)},
+    "checkpoint hooks": {"module": WithCheckpointHooks},
+    "manual optimization": {"module": TwoOptimizers, "accumulate_grad_batches": 1, "limit_train_batches": 3},
+    "early stopping": {"max_epochs": 9, "more": lambda: [EarlyStopping("val_loss", min_delta=9, patience=2)]},
+    "weight averaging": {"more": lambda: [WeightAveraging(use_buffers=False)]},
+}
+
+
+@pytest.mark.parametrize("job", JOBS.values(), ids=JOBS)
+def test_a_job_that_fails_repeatedly_equals_plain_lightning(servers, name, tmp_path, job):
+    expected, _ = fit(**job)
+    for _ in POINTS:
+        with pytest.raises(Crash):
+            fit(RunCallback(name, servers=servers, every=1), Kill(tmp_path, POINTS, crash), **job)
+    for most_samples in (20, 0):  # The second start finds a finished run.
+        result, samples = fit(RunCallback(name, servers=servers), **job)
+        torch.testing.assert_close(result, expected, rtol=0, atol=0)
+        assert samples <= most_samples
+
+
+@pytest.mark.parametrize("point", ["on_after_backward:0:3", "on_validation_batch_end:0:3"])
+def test_sigterm_stores_the_current_step(servers, name, tmp_path, point):
+    with pytest.raises(SystemExit, match="143"):
+        fit(RunCallback(name, servers=servers), Kill(tmp_path, [point], lambda _: signal.raise_signal(signal.SIGTERM)))
+    with paramserver.connect(servers) as client:
+        assert client.describe(name).published[-1].version == 3 + ("backward" in point)
+    torch.testing.assert_close(fit(RunCallback(name, servers=servers))[0], fit()[0], rtol=0, atol=0)
+
+
+def test_a_checkpoint_starts_a_run_and_is_ignored_after_a_restart(servers, name, tmp_path):
+    fit(max_epochs=1, enable_checkpointing=True, default_root_dir=tmp_path)
+    (path,) = tmp_path.rglob("*.ckpt")
+    with pytest.raises(Crash):
+        fit(
+            RunCallback(name, servers=servers, every=1),
+            Kill(tmp_path, ["on_after_backward:0:5"], crash),
+            ckpt_path=path,
+        )
+    result, _ = fit(RunCallback(name, servers=servers), ckpt_path=path)
+    torch.testing.assert_close(result, fit(ckpt_path=path)[0], rtol=0, atol=0)
+
+
+def test_a_trial_run_stores_nothing_and_an_unsupported_callback_is_named(servers, name):
+    fit(RunCallback(name, servers=servers), fast_dev_run=True)
+    with pytest.raises(errors.InvalidArgument, match="StochasticWeightAveraging"):
+        fit(RunCallback(name, servers=servers), StochasticWeightAveraging(0.1))
+    with paramserver.connect(servers) as client, pytest.raises(errors.NotFound):
+        client.describe(name)

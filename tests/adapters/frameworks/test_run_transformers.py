@@ -1,0 +1,195 @@
+"""`paramserver.transformers.train`, and `Run` with Accelerate: a job that fails equals the framework's own result."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import runpy
+import sys
+import uuid
+from pathlib import Path
+
+import accelerate
+import pytest
+import tokenizers
+import torch
+import torch.distributed as dist
+import transformers
+
+import paramserver
+from paramserver import errors
+from paramserver.lab.cluster import Cluster
+from paramserver.torch import Run
+from paramserver.transformers import train
+from tests.adapters.torch.processes import Processes
+from tests.adapters.torch.runs import Augmented, Crash, Net, digest
+
+EXAMPLE = Path(__file__).parents[3] / "examples/finetune_ddp.py"
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with Cluster(1) as cluster:
+        yield cluster.endpoints
+
+
+class Steps(transformers.TrainerCallback):
+    def __init__(self, crash):
+        self.crash, self.count = crash, 0
+
+    def on_step_end(self, args, state, control, **_):
+        self.count += 1
+        if state.global_step == self.crash:
+            raise Crash
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+class OwnLoss(transformers.Trainer):
+    def compute_loss(self, model, inputs, **_):
+        return model(**inputs).loss * torch.rand(())
+
+
+def masked_at_random(rows):
+    tokens = torch.stack([one["input_ids"] for one in rows])
+    return {"input_ids": tokens * (torch.rand(tokens.shape) > 0.2), "labels": tokens}
+
+
+def grpo_trainer(model, settings):
+    import datasets
+    import trl
+
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(one): one for one in range(16)}, "0"))
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="0", pad_token="0")
+    args = trl.GRPOConfig(**settings, num_generations=2, max_completion_length=4, bf16=False)
+    prompts = datasets.Dataset.from_dict({"prompt": list("123456")})
+
+    def reward(completion_ids, **_):
+        return [float(sum(one)) for one in completion_ids]
+
+    return trl.GRPOTrainer(model, reward, args, prompts, processing_class=tokenizer)
+
+
+def new_trainer(directory, kind="plain", **settings):
+    transformers.set_seed(0)
+    config = transformers.GPT2Config(vocab_size=16, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
+    model, ranks = transformers.GPT2LMHeadModel(config), int(os.environ.get("WORLD_SIZE", "1"))
+    rows = [{"input_ids": one} for one in torch.randint(16, (10 * ranks, 6))]
+    batches = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "max_steps": 9}
+    output = {"output_dir": directory, "save_strategy": "no", "disable_tqdm": True, "logging_steps": 1}
+    settings = batches | output | {"use_cpu": True, "learning_rate": 0.01} | settings
+    if kind == "grpo":
+        return grpo_trainer(model, settings)
+    if kind == "lora":
+        import peft
+
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", fan_in_fan_out=True))
+    return (OwnLoss if kind == "subclass" else transformers.Trainer)(
+        model,
+        transformers.TrainingArguments(**settings),
+        masked_at_random,
+        Stream(rows) if kind == "stream" else rows,
+        rows[:2],
+        callbacks=[transformers.EarlyStoppingCallback(3, 100.0)] if kind == "early stopping" else [],
+    )
+
+
+def with_trainer(directory, name=None, servers=None, crash=None, **settings):
+    """Return the number of steps taken, and the result. Without a name, use only Transformers."""
+    trainer = new_trainer(directory, **settings)
+    trainer.add_callback(steps := Steps(crash))
+    with contextlib.suppress(Crash):
+        train(trainer, name, servers=servers, every=1) if name else trainer.train()
+    losses = [
+        (one["step"], one[key]) for one in trainer.state.log_history for key in ("loss", "eval_loss") if key in one
+    ]
+    return steps.count, (digest(trainer.model.parameters()), trainer.state.global_step, losses)
+
+
+def with_accelerate(directory, name=None, servers=None, crash=None):
+    accelerator, count = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2), 0
+    accelerate.utils.set_seed(0)
+    net, loader = Net(), torch.utils.data.DataLoader(Augmented(20 * accelerator.num_processes), 4, shuffle=True)
+    optimizer = torch.optim.AdamW(net.parameters())
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    net, optimizer, loader, scheduler = accelerator.prepare(net, optimizer, loader, scheduler)
+    run = name and Run(name, servers=servers, every=1, net=net, optimizer=optimizer, scheduler=scheduler, loader=loader)
+    with run or contextlib.nullcontext(), contextlib.suppress(Crash):
+        for _ in (run.epochs if run else range)(3):
+            for rows in loader:
+                with accelerator.accumulate(net):
+                    accelerator.backward(net(rows))
+                    optimizer.step()
+                    scheduler.step()
+                    optimizer.zero_grad()
+                count += accelerator.sync_gradients
+                if run and run.step + 1 == crash:
+                    raise Crash
+    return count, digest(net.parameters())
+
+
+def compare_with_framework(job, directory, name, servers, **settings):
+    _, expected = job(f"{directory}/expected", **settings)
+    counts, results = zip(
+        *(job(directory, name, servers, at, **settings) for at in (2, 4, 6, 8, None, None)), strict=True
+    )
+    assert results[-2] == expected
+    assert results[-1] == expected
+    assert 0 < counts[-2] <= 5
+    assert counts[-1] == 0
+
+
+BEST = {"eval_strategy": "steps", "save_strategy": "steps", "eval_steps": 2, "save_steps": 2}
+JOBS = {
+    "epochs": {"max_steps": -1, "num_train_epochs": 3, "eval_strategy": "epoch"},
+    "evaluation on start": {"eval_strategy": "steps", "eval_steps": 2, "eval_on_start": True, "max_steps": 8},
+    "subclass": {"kind": "subclass", "dataloader_num_workers": 1},
+    "lora": {"kind": "lora"},
+    "stream": {"kind": "stream"},
+    "early stopping": {"kind": "early stopping", "load_best_model_at_end": True, **BEST},
+    "grpo": {"kind": "grpo", "num_iterations": 2},
+}
+
+
+@pytest.mark.parametrize("settings", JOBS.values(), ids=JOBS)
+def test_a_trainer_that_fails_repeatedly_equals_plain_transformers(servers, tmp_path, settings):
+    compare_with_framework(with_trainer, str(tmp_path), uuid.uuid4().hex, servers, **settings)
+
+
+def compare_on_rank(directory, servers):
+    rank = str(dist.get_rank())
+    os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", MASTER_ADDR="127.0.0.1")
+    compare_with_framework(with_accelerate, directory, "accelerate", servers)
+    compare_with_framework(with_trainer, directory, "trainer", servers)
+    os.environ["PARAMSERVER_SERVERS"] = servers
+    os.chdir(directory)
+    sys.argv[1:] = ["--model", "tiny", "--sequences", "8", "--length", "8"]
+    runpy.run_path(str(EXAMPLE), run_name="__main__")
+    return accelerate.PartialState().num_processes
+
+
+def test_two_ranks_of_accelerate_and_of_the_trainer_resume_exactly_and_the_example_runs(servers, tmp_path):
+    letters = tokenizers.models.BPE({letter: at for at, letter in enumerate("?etaoins")}, [], unk_token="?")
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizers.Tokenizer(letters))
+    for part in (tokenizer, initial := new_trainer(str(tmp_path)).model):
+        part.save_pretrained(tmp_path / "tiny")
+    with contextlib.closing(Processes(2, tmp_path)) as ranks:
+        assert ranks.run(compare_on_rank, directory=str(tmp_path), servers=servers) == [2, 2]
+    with paramserver.connect(servers) as client:
+        stored = paramserver.Subscriber(client, "gpt2-ddp").pull().torch()
+    tuned = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "gpt2-ddp")
+    torch.testing.assert_close(stored, tuned.state_dict(), rtol=0, atol=0)
+    assert digest(tuned.parameters()) != digest(initial.parameters())
+
+
+def test_a_setting_that_cannot_resume_is_named(servers, tmp_path):
+    with pytest.raises(errors.InvalidArgument, match="ignore_data_skip"):
+        train(new_trainer(str(tmp_path), ignore_data_skip=True), "unused", servers=servers)

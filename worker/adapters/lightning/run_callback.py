@@ -1,0 +1,195 @@
+"""Defines `RunCallback`, which stores a Lightning job like `paramserver.torch.Run`, under the job's own strategy.
+
+Lightning's own resume code neither restores the random state nor returns to a batch within an epoch, so `progress`
+does that. No callback runs just before a batch is fetched, so the epoch loop's `advance` is wrapped during `fit`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import lightning.pytorch as pl
+from lightning.pytorch.utilities.exceptions import SIGTERMException
+from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
+
+from paramserver.worker.adapters.lightning.progress import FitProgress
+from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
+from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
+from paramserver.worker.api.client import Client
+from paramserver.worker.errors import InvalidArgument
+
+_UNSUPPORTED = {
+    "StochasticWeightAveraging": "use WeightAveraging, which does not replace the scheduler during fit()",
+    "ModelPruning": "prune the module before or after fit()",
+}
+
+
+class RunCallback(pl.Callback):
+    """Makes `Trainer.fit` resume from the servers, and store its state there in the background.
+
+    Example:
+        ```python
+        trainer = lightning.Trainer(strategy="ddp", callbacks=[paramserver.lightning.RunCallback("resnet")])
+        ```
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        every: int | None = None,
+        servers: str | Sequence[str] | Client | None = None,
+        timeout: float = TIMEOUT_S,
+        **objects: Any,
+    ) -> None:
+        """Create the callback. `fit` connects, and raises the errors of `paramserver.torch.Run`.
+
+        Args:
+            name: The run's name on the servers.
+            every: Store a version every this many steps. None chooses the interval as `Run` does.
+            servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`.
+            timeout: Seconds to wait for the servers.
+            **objects: State that Lightning does not know about, as for `Run`.
+        """
+        self._arguments, self._objects = (name, servers, every, timeout), objects
+        self._fit: _Fit | None = None
+
+    def setup(self, trainer: pl.Trainer, pl_module: pl.LightningModule, stage: str) -> None:
+        """Open the run at the start of `fit`. With `fast_dev_run`, do nothing.
+
+        Raises:
+            InvalidArgument: The Trainer has a callback or a kind of training step that cannot resume.
+            ParameterServerError: Any error of `Run`.
+        """
+        if stage != "fit" or trainer.fast_dev_run:
+            return
+        for name in _UNSUPPORTED.keys() & {kind.__name__ for one in trainer.callbacks for kind in type(one).__mro__}:
+            raise InvalidArgument(f"RunCallback does not support {name}", _UNSUPPORTED[name])
+        if is_param_in_hook_signature(pl_module.training_step, "dataloader_iter", explicit=True):
+            raise InvalidArgument("RunCallback does not support training_step(dataloader_iter)", "take a batch instead")
+        self._fit = _Fit(trainer, Job(*self._arguments))
+
+    def on_fit_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        """Restore the run's state."""
+        if self._fit is not None:
+            self._fit.restore(self._objects)
+
+    def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        """Delay Lightning's signal handlers until the current step is stored."""
+        if self._fit is not None:
+            self._fit.start()
+
+    def on_train_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        """Store the last step."""
+        if self._fit is not None:
+            self._fit.boundary(last=True)
+        self._close()
+
+    def on_fit_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        """Release a run that had nothing left to train."""
+        self._close()
+
+    def on_exception(self, trainer: pl.Trainer, pl_module: pl.LightningModule, exception: BaseException) -> None:
+        """Release the run without storing anything."""
+        self._close()
+
+    def _close(self) -> None:
+        fit, self._fit = self._fit, None
+        if fit is not None:
+            fit.closing.close()
+
+
+class _Fit:
+    """One call of `Trainer.fit`."""
+
+    def __init__(self, trainer: pl.Trainer, job: Job) -> None:
+        self._trainer, self._job, self._progress = trainer, job, FitProgress(trainer)
+        self._mid_epoch = job.position.get("mid_epoch", False) and not job.resized
+        self._step = 0
+        self.closing = contextlib.ExitStack()
+        self.closing.callback(job.close)
+        # `configure_optimizers` may already create the loaders, through `estimated_stepping_batches`.
+        self.closing.enter_context(wrapped_method(trainer.strategy, "process_dataloader", self._process_loader))
+
+    def restore(self, extra: dict[str, Any]) -> None:
+        trainer, job, loop = self._trainer, self._job, self._trainer.fit_loop.epoch_loop
+        if job.stored is not None:  # The run is newer than the checkpoint that it began with.
+            trainer._checkpoint_connector.resume_end()
+        objects = {"net": trainer.model, "precision": trainer.precision_plugin, "hooks": _CheckpointHooks(trainer)}
+        objects |= {f"optimizer{at or ''}": one for at, one in enumerate(trainer.optimizers)}
+        objects |= {f"scheduler{at or ''}": one.scheduler for at, one in enumerate(trainer.lr_scheduler_configs)}
+        objects |= {".trainer": self._progress, ".manual steps": loop.manual_optimization.optim_step_progress}
+        job.track(objects, extra)
+        job.state.restore_objects(again=self._mid_epoch)
+        self._progress.enter_epoch()
+        self.closing.enter_context(wrapped_method(loop, "on_run_start", self._start_epoch))
+        self.closing.enter_context(wrapped_method(loop, "advance", self._advance))
+
+    def start(self) -> None:
+        self._step = self._trainer.global_step
+        self._job.state.restore_loaders()
+        self._job.notices.install()
+        if not self._mid_epoch:
+            self._job.state.restore_random_state()
+
+    def _process_loader(self, process: Callable[[Any], Any], loader: Any) -> Any:
+        if self._trainer.training:
+            self._progress.position.loader_added(loader)
+        return process(loader)
+
+    def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
+        if self._trainer.current_epoch:
+            self._progress.position.before_iterator()
+        start(fetcher)
+
+    def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
+        if self._mid_epoch:
+            self._mid_epoch = False
+            self._job.state.restore_objects()  # This undoes the hooks that ran again at the start of the epoch.
+            self._progress.enter_step(fetcher)
+            self._job.state.restore_random_state()
+        elif self._trainer.global_step > self._step:
+            self.boundary(last=False)
+        self._progress.position.before_fetch(fetcher)
+        advance(fetcher)
+
+    def boundary(self, *, last: bool) -> None:
+        self._step = self._trainer.global_step
+        self._job.boundary(self._step, {"epoch": self._trainer.current_epoch, "mid_epoch": not last}, last=last)
+        if self._trainer.received_sigterm:  # Lightning would exit with 0, which a launcher takes for success.
+            raise SIGTERMException(128 + signal.SIGTERM)
+
+
+class _CheckpointHooks:
+    """The entries that the module and the callbacks add to a checkpoint in `on_save_checkpoint`."""
+
+    def __init__(self, trainer: pl.Trainer) -> None:
+        self._trainer = trainer
+
+    def _checkpoint(self) -> dict[str, Any]:
+        trainer = self._trainer
+        return {
+            "epoch": trainer.current_epoch,
+            "global_step": trainer.global_step,
+            "state_dict": trainer.lightning_module.state_dict(),
+            "optimizer_states": [one.state_dict() for one in trainer.optimizers],
+            "lr_schedulers": [one.scheduler.state_dict() for one in trainer.lr_scheduler_configs],
+        }
+
+    def state_dict(self) -> dict[str, Any]:
+        module, before = self._trainer.lightning_module, self._checkpoint()
+        checkpoint = dict(before)
+        for callback in self._trainer.callbacks:
+            callback.on_save_checkpoint(self._trainer, module, checkpoint)
+        module.on_save_checkpoint(checkpoint)
+        changed = {key: value for key, value in checkpoint.items() if key not in before or value is not before[key]}
+        return {key: before[key] for key in ("epoch", "global_step")} | changed
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        module, checkpoint = self._trainer.lightning_module, self._checkpoint() | state
+        module.on_load_checkpoint(checkpoint)
+        for callback in self._trainer.callbacks:
+            callback.on_load_checkpoint(self._trainer, module, checkpoint)

@@ -1,0 +1,197 @@
+"""Defines `train`, which stores the job of any Hugging Face `Trainer` like `paramserver.torch.Run`.
+
+The Trainer's own resume code restores its counters, from a temporary checkpoint that has no trained weights. A callback
+restores everything else once the Trainer has wrapped the model. The boundary between two steps is the call of the
+public method `get_batch_samples`, which follows the logging, evaluation and saving of the previous step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import logging
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from transformers.trainer_callback import ExportableState
+
+from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
+from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
+from paramserver.worker.api.client import Client
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch
+
+_TRAINER = "trainer"
+
+
+def train(
+    trainer: transformers.Trainer,
+    name: str,
+    *,
+    resume_from_checkpoint: str | bool | None = None,
+    every: int | None = None,
+    servers: str | Sequence[str] | Client | None = None,
+    timeout: float = TIMEOUT_S,
+    **objects: Any,
+) -> Any:
+    """Call `trainer.train()`, resuming from the servers and storing the state there in the background.
+
+    Args:
+        trainer: An ordinary `transformers.Trainer`, or an instance of any subclass.
+        name: The run's name on the servers.
+        resume_from_checkpoint: The checkpoint that a new run begins with. A run that has a stored version ignores it.
+        every: Store a version every this many steps. None chooses the interval as `paramserver.torch.Run` does.
+        servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`.
+        timeout: Seconds to wait for the servers.
+        **objects: State that the Trainer does not know about, as for `Run`.
+
+    Returns:
+        The result of `trainer.train()`.
+
+    Raises:
+        InvalidArgument: The Trainer has a setting that cannot resume.
+        ParameterServerError: Any error of `Run`.
+    """
+    for setting in ("deepspeed", "auto_find_batch_size", "ignore_data_skip"):
+        if getattr(trainer.args, setting, None):
+            raise InvalidArgument(f"paramserver.transformers.train does not support {setting}", "remove that setting")
+    if trainer.is_fsdp_enabled and hasattr(trainer.model, "peft_config"):
+        raise InvalidArgument("paramserver.transformers.train does not support PEFT with FSDP", "use DDP")
+    with contextlib.ExitStack() as stack:
+        job = stack.enter_context(contextlib.closing(Job(name, servers, every, timeout)))
+        callback = _RunCallback(trainer, job, objects)
+        stack.callback(callback.loading.close)
+        if job.stored is not None:
+            resume_from_checkpoint = stack.enter_context(_checkpoint(trainer, job))
+            stack.callback(setattr, trainer.args, "eval_on_start", trainer.args.eval_on_start)
+            trainer.args.eval_on_start = False  # A second evaluation would count towards early stopping.
+            callback.loading.enter_context(_missing_keys_hidden())
+        trainer.add_callback(callback)
+        stack.callback(trainer.remove_callback, callback)
+        stack.enter_context(wrapped_method(trainer, "get_batch_samples", callback.batch_samples))
+        return trainer.train(resume_from_checkpoint=resume_from_checkpoint)
+
+
+@contextlib.contextmanager
+def _checkpoint(trainer: transformers.Trainer, job: Job) -> Iterator[str]:
+    """Yield a directory from which the Trainer restores its counters. The ranks of one machine share it."""
+    assert job.stored is not None
+    if _TRAINER not in job.stored.objects:
+        raise SpecMismatch(f"run {job.name!r} was not stored by a Trainer", "give this run another name")
+    args, state = trainer.args, job.stored.objects[_TRAINER]["state"]["state"]
+    with tempfile.TemporaryDirectory(prefix="paramserver-") as own:
+        Path(own, "trainer_state.json").write_text(state)
+        directory = job.group.collect(lambda: own)[args.process_index - args.local_process_index]
+        if type(trainer)._load_from_checkpoint is not transformers.Trainer._load_from_checkpoint:
+            # The subclass loads a format of its own, so let it write its initial weights in that format.
+            before, args.save_on_each_node, args.push_to_hub = (args.save_on_each_node, args.push_to_hub), True, False
+            trainer.save_model(directory)
+            args.save_on_each_node, args.push_to_hub = before
+        elif trainer.is_fsdp_enabled:
+            Path(own, "model.safetensors.index.json").write_text('{"weight_map": {}}')
+        else:
+            from safetensors.torch import save_file
+
+            save_file({}, Path(own, "model.safetensors"))
+        job.group.collect(lambda: None)
+        yield directory
+
+
+@contextlib.contextmanager
+def _missing_keys_hidden() -> Iterator[None]:
+    def shown(record: logging.LogRecord) -> bool:
+        return "missing keys" not in record.getMessage()
+
+    logger = logging.getLogger("transformers.trainer")
+    logger.addFilter(shown)
+    try:
+        yield
+    finally:
+        logger.removeFilter(shown)
+
+
+class _RunCallback(transformers.TrainerCallback):
+    def __init__(self, trainer: transformers.Trainer, job: Job, objects: dict[str, Any]) -> None:
+        self._trainer, self._job, self._objects = trainer, job, objects
+        self.loading = contextlib.ExitStack()
+        self._step = 0
+        self._began = self._ended = False
+        self._replaced: tuple[Any, Any] = None, None
+        """The Trainer's iterator for the resumed epoch, and the iterator that is used in its place."""
+
+    def state_dict(self) -> dict[str, Any]:
+        state = self._trainer.state
+        fields = {one.name: getattr(state, one.name) for one in dataclasses.fields(state)}
+        callbacks = {name: one.state().get("attributes", {}) for name, one in self._stateful_callbacks().items()}
+        return {"state": json.dumps(fields, default=lambda value: value.tolist()), "callbacks": callbacks}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for name, callback in self._stateful_callbacks().items():
+            vars(callback).update(state["callbacks"].get(name, {}))
+
+    def _stateful_callbacks(self) -> dict[str, Any]:
+        found = (one for one in self._trainer.callback_handler.callbacks if isinstance(one, ExportableState))
+        return {f"{type(one).__name__} {at}": one for at, one in enumerate(found)}
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, train_dataloader: Any = None, **_: Any) -> None:
+        trainer, job, self._step = self._trainer, self._job, state.global_step
+        self.loading.close()
+        if job.stored is not None and state.global_step != job.first_step:
+            raise FailedPrecondition(f"{type(trainer).__name__} ignores resume_from_checkpoint", "use Run in its loop")
+        objects = {
+            "net": trainer.model_wrapped,
+            "optimizer": trainer.optimizer,
+            "scheduler": trainer.lr_scheduler,
+            "scaler": trainer.accelerator.scaler,
+            "loader": train_dataloader if isinstance(train_dataloader, torch.utils.data.DataLoader) else None,
+            "reference": trainer.ref_model if getattr(args, "sync_ref_model", False) else None,  # TRL updates it.
+            _TRAINER: self,
+        }
+        job.track(objects, self._objects)
+        job.state.restore_objects(again=job.position.get("mid_epoch", False))
+        job.state.restore_loaders()
+        job.notices.install()
+
+    def batch_samples(self, fetch: Callable[..., Any], batches: Any, *args: Any, **kwargs: Any) -> Any:
+        trainer, job = self._trainer, self._job
+        if job.position.get("stopped") or job.first_step >= trainer.state.max_steps:
+            trainer.control.should_training_stop = True  # The Trainer would otherwise take a step too many.
+            return [], None
+        if not self._began:
+            self._began = True
+            job.state.restore_objects()  # This undoes the callbacks that ran again at the start of the epoch.
+            job.state.restore_random_state()
+            if (loader := job.state.loaders.get("loader")) and loader.pending:
+                # The Trainer skips batches without restoring the random numbers of samplers, collators and workers.
+                if loader.pending["position"] != loader.length:
+                    self._replaced = batches, iter(loader.loader)
+                else:
+                    loader.pending = None
+        elif trainer.state.global_step > self._step and self._uses_new_batch():
+            self._boundary(last=False)
+        return fetch(self._replaced[1] if batches is self._replaced[0] else batches, *args, **kwargs)
+
+    def _uses_new_batch(self) -> bool:
+        """TRL's online trainers reuse generated samples for several steps, and cannot resume between those."""
+        args = self._trainer.args
+        reused = (getattr(args, "steps_per_generation", None) or 1) * getattr(args, "num_iterations", 1)
+        return bool(self._trainer.state.global_step * args.gradient_accumulation_steps % reused == 0)
+
+    def _boundary(self, *, last: bool) -> None:
+        state = self._trainer.state
+        self._step, self._ended, stopped = state.global_step, last, last and state.global_step < state.max_steps
+        position = {"epoch": int(state.epoch or 0), "mid_epoch": not last, "stopped": stopped}
+        self._job.boundary(self._step, position, last=last)
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
+        # This entry is logged after the last step, and before `load_best_model_at_end` replaces the weights.
+        if "train_runtime" in (logs or ()):
+            self.on_train_end(args, state, control)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if not self._ended:
+            self._boundary(last=True)
