@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 import multiprocessing
+import os
 import random
 import signal
+import subprocess
 import threading
 import types
 import uuid
@@ -267,11 +269,14 @@ def test_training_continues_without_servers_but_a_start_fails(name, caplog, monk
         assert run.durable_step == stored_step(name, cluster.endpoints) == 12
 
 
-def test_state_that_the_servers_cannot_hold_is_an_error(servers, name, monkeypatch):
+@pytest.mark.parametrize(
+    "size", [1 << 39, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")], ids=["limit", "RAM"]
+)
+def test_state_that_the_servers_cannot_hold_is_an_error(servers, name, monkeypatch, size):
     complete_run(name, servers, linear())
     stage = RunWriter.stage
-    monkeypatch.setattr(RunWriter, "stage", lambda self, step, *_: stage(self, step, 1 << 39, 2 << 20))
-    with pytest.raises(errors.InvalidArgument, match="the servers cannot store run"):
+    monkeypatch.setattr(RunWriter, "stage", lambda self, step, *_: stage(self, step, size, 2 << 20))
+    with pytest.raises(errors.ParameterServerError, match="the servers cannot store run"):
         complete_run(name, servers, linear(), steps=4)
     assert stored_step(name, servers) == 2
 
@@ -362,3 +367,26 @@ def test_closing_a_run_stops_the_workers_of_its_stateful_loader(servers, name):
         next(iter(job.loader))
         workers = set(multiprocessing.active_children()) - before
     assert [one.is_alive() for one in workers] == [False, False]
+
+
+def test_a_signal_for_all_processes_lets_the_loaders_workers_finish_the_step(servers, name):
+    job, before = Training(num_workers=1, prefetch_factor=1), set(multiprocessing.active_children())
+
+    def signal_all_and_read_on(run):
+        for _ in run.steps(9):
+            job.step(next(batches := iter(job.loader)))
+            (worker,) = set(multiprocessing.active_children()) - before
+            subprocess.run(["sh", "-c", f"kill {worker.pid} {os.getpid()}"], check=True)
+            assert len(list(batches)) == 4
+
+    with job.run(name, servers) as run, pytest.raises(SystemExit, match="143"):
+        signal_all_and_read_on(run)
+    assert stored_step(name, servers) == 1
+
+
+def test_loader_workers_can_start_during_uploads(servers, name, caplog):
+    job = Training(num_workers=2)
+    with job.run(name, servers, every=1) as run:
+        for _ in run.steps(10):
+            job.step(next(iter(job.loader)))
+    assert (run.durable_step, "could not store" in caplog.text) == (10, False)
