@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 69b407cf27ca12e0c477e86bf7eeb4a8a0462030bc3d70c45df08dc3e98e9207
+# chart: 5684ab9edbdf0b489f49aa81cdcbf3346491d0b7c2414ad93f7c323fcf30132f
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
