@@ -100,11 +100,11 @@ class Copier:
         division, rank = Division([one["sizes"] for one in reports]), self._group.index
         gpus = {one.device for one in blobs.values() if one.device.type == "cuda"}
         share = self._memory(len(division.blocks[rank]) * division.block_bytes, next(iter(gpus), None))
-        for blob, start, size, offset in division.pieces[rank]:
+        share[division.sizes[rank] :].zero_()
+        for blob, start, size, offset in sorted(division.pieces[rank], key=lambda one: not blobs[one.blob].is_cpu):
             # A copy from a GPU is queued on the training stream, so the next step cannot overtake it.
             source = bytes_of(blobs[blob])[start : start + size]
             share[offset : offset + size].copy_(source, non_blocking=source.device in gpus)
-        share[division.sizes[rank] :].zero_()
         events = [torch.cuda.current_stream(gpu).record_event(torch.cuda.Event(blocking=True)) for gpu in gpus]
         return Captured(share.numpy(), events, division, [one["objects"] for one in reports])
 
