@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import uuid
 
 import lightning as L
 import pytest
 import torch
-from lightning.pytorch.callbacks import EarlyStopping, StochasticWeightAveraging, WeightAveraging
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, StochasticWeightAveraging, WeightAveraging
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -83,7 +84,8 @@ def fit(*callbacks, module=Classifier, loader=lambda: DataLoader(Samples(20), 4,
     settings = {"max_epochs": 3, "accumulate_grad_batches": 2, "accelerator": "cpu"} | quiet | settings
     trainer = L.Trainer(callbacks=[history, *more(), *callbacks], **settings)
     trainer.fit(net, loader(), DataLoader(Samples(8), 4), ckpt_path=ckpt_path)
-    return {"weights": net.state_dict(), "history": history.epochs, "step": trainer.global_step}, len(net.seen)
+    result = {"weights": net.state_dict(), "history": history.epochs, "step": trainer.global_step}
+    return result | {"val_loss": trainer.callback_metrics["val_loss"]}, len(net.seen)
 
 
 JOBS = {
@@ -121,9 +123,19 @@ def test_sigterm_stores_the_current_step(servers, name, tmp_path, point):
     torch.testing.assert_close(fit(RunCallback(name, servers=servers))[0], fit()[0], rtol=0, atol=0)
 
 
-def test_a_checkpoint_starts_a_run_and_is_ignored_after_a_restart(servers, name, tmp_path):
-    fit(max_epochs=1, enable_checkpointing=True, default_root_dir=tmp_path)
-    (path,) = tmp_path.rglob("*.ckpt")
+def test_the_best_checkpoint_is_remembered_although_the_logger_has_a_new_directory(servers, name, tmp_path):
+    for _ in range(2):
+        kill, best = Kill(tmp_path, ["on_after_backward:0:5"], crash), ModelCheckpoint(monitor="step", mode="min")
+        with contextlib.suppress(Crash):
+            run = RunCallback(name, servers=servers, every=1)
+            fit(run, kill, best, enable_checkpointing=True, logger=L.pytorch.loggers.CSVLogger(tmp_path))
+    assert best.best_model_path.endswith("version_0/checkpoints/epoch=0-step=3.ckpt")
+
+
+@pytest.mark.parametrize(("every", "step"), [(None, 3), (1, 4)], ids=["between epochs", "within an epoch"])
+def test_a_checkpoint_starts_a_run_and_is_ignored_after_a_restart(servers, name, tmp_path, every, step):
+    fit(ModelCheckpoint(tmp_path, every_n_train_steps=every, save_top_k=-1), enable_checkpointing=True)
+    (path,) = tmp_path.glob(f"*step={step}.ckpt")
     with pytest.raises(Crash):
         fit(
             RunCallback(name, servers=servers, every=1),

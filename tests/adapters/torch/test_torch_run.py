@@ -7,9 +7,11 @@ import json
 import multiprocessing
 import os
 import random
+import re
 import signal
 import subprocess
 import threading
+import time
 import types
 import uuid
 from pathlib import Path
@@ -142,6 +144,7 @@ def test_frozen_weights_are_not_stored_and_must_be_unchanged(servers, name):
     [
         (lambda: linear(width=5), r"'0.weight' is stored as torch.float32 \(4, 4\)"),
         (lambda: linear(kind=torch.optim.SGD), "stored optimizer is Adam, but the script's is SGD"),
+        (lambda: linear(kind=lambda weights, lr: torch.optim.Adam(weights, 0.5)), "lr=0.1, but now has lr=0.5"),
         (lambda: {"net": linear()["net"]}, "only the stored run has the object 'optimizer'"),
     ],
 )
@@ -173,6 +176,21 @@ def test_an_iterator_that_was_created_before_the_run_is_rejected(servers, name):
     batches = iter(job.loader)
     with job.run(name, servers) as run, pytest.raises(errors.FailedPrecondition, match="only after Run"):
         [job.step(next(batches)) for _ in run.steps(3)]
+
+
+def test_variables_that_a_restart_would_reset_are_named_in_the_first_run(servers, name, caplog):
+    job, state = Training(), {"kept": 0.5}
+    with job.run(name, servers, state=state) as run:
+        best, kept, began = float("inf"), state["kept"], time.time()
+        for _ in run.epochs(2):
+            ahead, total = torch.randn(4, 7), 0.0
+            for rows in job.loader:
+                job.step(ahead)
+                ahead, total, began = rows, total + time.time() - began, time.time()
+            best = min(best, total)
+            state["kept"] = kept = kept + 1
+        assert re.findall("a restart would reset (.*), which", caplog.text) == ["ahead, total", "best"]
+        assert (list(run.epochs(2)), "has already finished" in caplog.text) == ([], True)
 
 
 def test_non_finite_weights_never_replace_a_good_version(servers, name):

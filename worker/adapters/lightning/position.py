@@ -7,6 +7,7 @@ and discards the batches that were already trained on.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 import lightning.pytorch as pl
@@ -34,6 +35,19 @@ class DataPosition:
         """
         self._loaders.append(loader)
         self._mark(self._loaders)
+
+    def start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
+        """Wrap the epoch loop's `on_run_start`, which normally creates the iterator."""
+        trainer = self._trainer
+        if trainer.fit_loop.is_resuming or trainer.fit_loop.epoch_loop.restarting:
+            # After `ckpt_path`, Lightning keeps its first iterator, and counts batches that it has not fetched.
+            if any(getattr(one, "num_workers", 0) for one in trainer.fit_loop._combined_loader.flattened):
+                # The workers have already drawn the order of epoch 0, which a restart would not repeat.
+                self.recreate_iterator(fetcher)
+            self.state["unfetched"] = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+        elif trainer.current_epoch:
+            self.before_iterator()
+        start(fetcher)
 
     def before_iterator(self) -> None:
         self._loaders.clear()

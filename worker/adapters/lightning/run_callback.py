@@ -90,6 +90,8 @@ class RunCallback(pl.Callback):
 
     def on_fit_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         """Release a run that had nothing left to train."""
+        if self._fit is not None:
+            self._fit.progress.enter_epoch()  # Restore the metrics, which the sanity check has cleared.
         self._close()
 
     def on_exception(self, trainer: pl.Trainer, pl_module: pl.LightningModule, exception: BaseException) -> None:
@@ -106,11 +108,15 @@ class _Fit:
     """One call of `Trainer.fit`."""
 
     def __init__(self, trainer: pl.Trainer, job: Job) -> None:
-        self._trainer, self._job, self._progress = trainer, job, FitProgress(trainer)
+        self._trainer, self._job, self.progress = trainer, job, FitProgress(trainer)
         self._mid_epoch = job.position.get("mid_epoch", False) and not job.resized
         self._step = 0
         self.closing = contextlib.ExitStack()
         self.closing.callback(job.close)
+        # A restarted logger chooses a new directory, in which ModelCheckpoint would forget its best checkpoint.
+        self._checkpoints = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
+        for one in self._checkpoints:
+            one.dirpath = job.position.get("directories", {}).get(one.state_key)
         # `configure_optimizers` may already create the loaders, through `estimated_stepping_batches`.
         self.closing.enter_context(wrapped_method(trainer.strategy, "process_dataloader", self._process_loader))
 
@@ -121,11 +127,11 @@ class _Fit:
         objects = {"net": trainer.model, "precision": trainer.precision_plugin, "hooks": _CheckpointHooks(trainer)}
         objects |= {f"optimizer{at or ''}": one for at, one in enumerate(trainer.optimizers)}
         objects |= {f"scheduler{at or ''}": one.scheduler for at, one in enumerate(trainer.lr_scheduler_configs)}
-        objects |= {".trainer": self._progress, ".manual steps": loop.manual_optimization.optim_step_progress}
+        objects |= {".trainer": self.progress, ".manual steps": loop.manual_optimization.optim_step_progress}
         job.track(objects, extra)
         job.state.restore_objects(again=self._mid_epoch)
-        self._progress.enter_epoch()
-        self.closing.enter_context(wrapped_method(loop, "on_run_start", self._start_epoch))
+        self.progress.enter_epoch()
+        self.closing.enter_context(wrapped_method(loop, "on_run_start", self.progress.position.start_epoch))
         self.closing.enter_context(wrapped_method(loop, "advance", self._advance))
 
     def start(self) -> None:
@@ -137,28 +143,25 @@ class _Fit:
 
     def _process_loader(self, process: Callable[[Any], Any], loader: Any) -> Any:
         if self._trainer.training:
-            self._progress.position.loader_added(loader)
+            self.progress.position.loader_added(loader)
         return process(loader)
-
-    def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
-        if self._trainer.current_epoch:
-            self._progress.position.before_iterator()
-        start(fetcher)
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
         if self._mid_epoch:
             self._mid_epoch = False
             self._job.state.restore_objects()  # This undoes the hooks that ran again at the start of the epoch.
-            self._progress.enter_step(fetcher)
+            self.progress.enter_step(fetcher)
             self._job.state.restore_random_state()
         elif self._trainer.global_step > self._step:
             self.boundary(last=False)
-        self._progress.position.before_fetch(fetcher)
+        self.progress.position.before_fetch(fetcher)
         advance(fetcher)
 
     def boundary(self, *, last: bool) -> None:
         self._step = self._trainer.global_step
-        self._job.boundary(self._step, {"epoch": self._trainer.current_epoch, "mid_epoch": not last}, last=last)
+        directories = {one.state_key: one.dirpath for one in self._checkpoints}
+        position = {"epoch": self._trainer.current_epoch, "mid_epoch": not last, "directories": directories}
+        self._job.boundary(self._step, position, last=last)
         if self._trainer.received_sigterm:  # Lightning would exit with 0, which a launcher takes for success.
             raise SIGTERMException(128 + signal.SIGTERM)
 

@@ -271,16 +271,7 @@ class ParamServerStrategy(ParallelStrategy):
         assert self._progress is not None
         if self._begun is None:
             self._check_run(self._describe_run)
-        trainer = self.lightning_module.trainer
-        if trainer.fit_loop.is_resuming or trainer.fit_loop.epoch_loop.restarting:
-            # After `ckpt_path`, Lightning keeps its first iterator, and counts batches that it has not fetched.
-            if any(getattr(one, "num_workers", 0) for one in trainer.fit_loop._combined_loader.flattened):
-                # The workers have already drawn the order of epoch 0, which a restart would not repeat.
-                self._progress.position.recreate_iterator(fetcher)
-            self._progress.position.state["unfetched"] = trainer.fit_loop.epoch_loop.batch_progress.current.ready
-        elif trainer.current_epoch:
-            self._progress.position.before_iterator()
-        start(fetcher)
+        self._progress.position.start_epoch(start, fetcher)
 
     def _check_run(self, check: Callable[[RunIdentity], None]) -> None:
         assert self.distributed_optimizer is not None

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import operator
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -13,6 +14,8 @@ import torch
 
 from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
 from paramserver.worker.adapters.pytorch.run.loaders import LoaderState, Pass
+from paramserver.worker.adapters.pytorch.run.variables import warn_about_carried
+from paramserver.worker.adapters.pytorch.state.running_totals import loop_frame
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import Closed, FailedPrecondition, InvalidArgument
 
@@ -81,7 +84,8 @@ class Run:
         self._thread = threading.current_thread()
         self._fetch_counts: list[int] = []
         self._enumerates = False
-        self._has_scheduler = any(map(_is_scheduler, objects.values()))
+        self._objects, self._began_s = list(objects.values()), time.monotonic()
+        self._checked_loops: set[bool] = set()
         try:
             job.track(objects)
             job.state.restore_objects(again=self._mid_epoch)
@@ -110,7 +114,7 @@ class Run:
             FailedPrecondition: The ranks have diverged, or the script uses its loader in a way that cannot resume.
             RankTaken: Another job has taken over the run.
         """
-        with self._loop(epochs=False):
+        with self._loop(count, epochs=False):
             while self.step < operator.index(count):
                 yield self.step
                 self.step += 1
@@ -132,7 +136,7 @@ class Run:
         Raises:
             ParameterServerError: The same errors as `steps`.
         """
-        with self._loop(epochs=True):
+        with self._loop(count, epochs=True):
             self._epoch = self._epoch or 0
             while self._epoch < operator.index(count):
                 first = self.step
@@ -200,13 +204,15 @@ class Run:
         self.close()
 
     @contextlib.contextmanager
-    def _loop(self, *, epochs: bool) -> Iterator[None]:
+    def _loop(self, count: int, *, epochs: bool) -> Iterator[None]:
         job, state = self._job, self._job.state
         if self._phase == "closed":
             raise Closed(f"run {job.name!r} is closed", "create a new Run")
         if self._phase == "looping" or (self.step and epochs != (self._epoch is not None)):
             raise FailedPrecondition(f"run {job.name!r} mixes or nests its loops", "use either steps() or epochs()")
         self._check_scheduler()
+        if self.step and ((self._epoch or 0) if epochs else self.step) >= count and job.group.leads:
+            log.warning("run %r has already finished this loop; give a new run another name", job.name)
         # Restore these only now, because the script may have looked at a batch since it created the run.
         state.restore_loaders()
         if not self._mid_epoch:
@@ -222,10 +228,13 @@ class Run:
                 ended = "idle"
             finally:
                 self._phase = ended if self._phase == "looping" else self._phase
+                if self._phase == "left" and self.durable_step < self.step + self._stepped and job.group.leads:
+                    message = "run %r left its loop early, which stores nothing; step %d is stored"
+                    log.warning(message, job.name, self.durable_step)
 
     def _check_scheduler(self) -> None:
         for name, one in self._job.state.optimizers.items():
-            if "initial_lr" in one.optimizer.param_groups[0] and not self._has_scheduler:
+            if "initial_lr" in one.optimizer.param_groups[0] and not any(map(_is_scheduler, self._objects)):
                 log.warning("%s has a scheduler that was not passed to Run, so a restart resets the schedule", name)
 
     def _after_step(self, *_: object) -> None:
@@ -246,7 +255,8 @@ class Run:
             self._mid_epoch = self._stepped = False
             state.restore_objects()
             state.restore_random_state()
-            if loader.pending and not self._enumerates and self._job.group.leads:
+            counts = (frame := loop_frame()) is None or "enumerate" in frame.f_code.co_names
+            if loader.pending and counts and not self._enumerates and self._job.group.leads:
                 message = "%s resumes at batch %d; if the loop needs the batch's index, use run.enumerate(%s)"
                 log.warning(message, loader.name, loader.pending["position"], loader.name)
         elif self._stepped:
@@ -257,6 +267,9 @@ class Run:
 
     def _boundary(self, *, last: bool = False, mid_epoch: bool = False) -> None:
         self._stepped = False
+        if mid_epoch not in self._checked_loops and self._job.group.leads:
+            self._checked_loops.add(mid_epoch)
+            warn_about_carried(self._objects, self._began_s)
         if len(self._fetch_counts) < 2:
             self._check_loaders()
         self._job.boundary(self.step, {"epoch": self._epoch, "mid_epoch": mid_epoch}, last=last)

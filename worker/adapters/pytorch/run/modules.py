@@ -151,6 +151,8 @@ class OptimizerState(RunObject):
     def __init__(self, name: str, optimizer: torch.optim.Optimizer, known: Mapping[str, torch.Tensor]) -> None:
         """`known` has all parameters of the run, by name."""
         self.optimizer, self._known = optimizer, known
+        defaults = getattr(optimizer, "defaults", {}).items()
+        self._settings = {key: repr(one) for key, one in defaults if type(one) in (int, float, tuple)}
         self._names = {id(one): key for key, one in reversed(list(known.items()))}
         for parameter in self._parameters():
             if id(parameter) not in self._names:
@@ -164,7 +166,14 @@ class OptimizerState(RunObject):
 
     def _facts(self) -> dict[str, Any]:
         groups = [[self._names.get(id(one)) for one in group["params"]] for group in self.optimizer.param_groups]
-        return {"class": type(self.optimizer).__name__, "groups": groups}
+        return {"class": type(self.optimizer).__name__, "groups": groups, "settings": self._settings}
+
+    def changed_setting(self, stored: Mapping[str, Any]) -> str | None:
+        """Return an argument of the constructor that has changed, and that restoring would silently undo."""
+        for key, before in stored["facts"].get("settings", {}).items():
+            if self._settings.get(key, before) != before:
+                return f"it was created with {key}={before}, but now has {key}={self._settings[key]}"
+        return None
 
     def get(self) -> State:
         return State(self.optimizer.state_dict(), self._facts())

@@ -67,6 +67,10 @@ class RunState:
                     continue
                 if cause := one.difference(stored.objects[name]):
                     raise SpecMismatch(f"run {run!r} cannot restore {name}: {cause}", hint)
+                if isinstance(one, OptimizerState) and (cause := one.changed_setting(stored.objects[name])):
+                    if ranks == group.size:  # Otherwise, the script may scale its rate by the number of ranks.
+                        raise SpecMismatch(f"run {run!r} cannot restore {name}: {cause}", hint)
+                    log.warning("%s keeps its stored settings, although %s", name, cause)
                 plans[name] = stored.plan(name, one.templates(stored.objects[name]), self._device)
 
         group.collect(plan)

@@ -68,16 +68,20 @@ class BestScores:
 
 
 def _loop_variables() -> dict[str, Any]:
-    """Return the local variables of the script's loop, skipping the frames of generators such as tqdm's.
+    return {} if (frame := loop_frame()) is None else dict(frame.f_locals)
 
-    If an installed library runs the loop, return nothing, because the library restores its own variables.
+
+def loop_frame() -> FrameType | None:
+    """Return the frame of the script's loop, skipping the frames of generators such as tqdm's.
+
+    If an installed library runs the loop, return None, because the library restores its own variables.
     """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and (
         str(frame.f_globals.get("__name__")).startswith("paramserver.") or frame.f_code.co_flags & inspect.CO_GENERATOR
     ):
         frame = frame.f_back
-    return {} if frame is None or "-packages" in frame.f_code.co_filename else dict(frame.f_locals)
+    return None if frame is None or "-packages" in frame.f_code.co_filename else frame
 
 
 def _is_zero(value: Any) -> bool | None:
