@@ -26,6 +26,7 @@ from pathlib import Path
 
 from paramserver.cli.launcher.hook import sitecustomize as hook
 from paramserver.cli.launcher.workers import Process, Streams, how_it_ended, spawn
+from paramserver.cli.text import escape
 
 QUIET_S = 1.0
 """A standby starts only after its worker has imported nothing for this long, so that it does not slow the worker down.
@@ -52,14 +53,6 @@ def obstacle(command: Sequence[str]) -> str:
         if not word.startswith("-") or word[:2] in ("-c", "-m"):
             break
     return ""
-
-
-def _version(path: str) -> str:
-    try:
-        status = os.stat(path)
-    except OSError:
-        return ""
-    return f"{status.st_mtime_ns} {status.st_size}"
 
 
 class Starter:
@@ -104,7 +97,7 @@ class Starter:
     def start(self, streams: Streams) -> Process:
         self.restarts += 1
         self._read_record()
-        edited = next((path for path, version in self._files.items() if _version(path) != version), None)
+        edited = next((path for path, version in self._files.items() if hook.version(path) != version), None)
         if edited is not None:
             self._say(
                 f"warning: {edited} changed on {socket.gethostname()} while rank {self._rank} ran: restart "
@@ -147,7 +140,7 @@ class Starter:
     def _start_cold(self, streams: Streams) -> Process:
         self.close()
         scripts = [word for word in self._command[:3] if word.endswith((".py", ".sh")) and os.path.isfile(word)]
-        self._files = {os.path.abspath(script): _version(script) for script in scripts[:1]}
+        self._files = {os.path.abspath(script): hook.version(script) for script in scripts[:1]}
         self._imports, self._complete, self._offset, self._last = [], False, 0, ""
         if self._record is not None:
             self._record.unlink(missing_ok=True)
@@ -198,7 +191,9 @@ class Starter:
         if self._control is None or self.standby is None:
             return
         if (code := self.standby.code()) is not None:
-            self._lose_standby(how_it_ended(code))
+            output = Path(hook.output_file(self._record, self.standby.pid, 2))
+            last = output.read_text(errors="replace").strip().rpartition("\n")[2] if output.exists() else ""
+            self._lose_standby(how_it_ended(code) + f" ({escape(last, 300)})" * bool(last))
             return
         with contextlib.suppress(OSError):
             verb, _, problem = os.fsdecode(self._control.recv(hook.MESSAGE_BYTES)).partition("\0")

@@ -119,13 +119,46 @@ def test_unseeded_generators_differ_in_every_fork(tmp_path):
         ("", "import helper; X = helper.X", "it imports your module helper"),
         ("X = 5", "from __main__ import X", "importing it before the script raises ImportError"),
         ("import sys; sys.argv.append('x')", "import sys; X = sys.argv[1:]", "the script changes sys.argv"),
+        (
+            "import logging; logging.basicConfig(filename='log')",
+            "import logging; logging.info(''); X = type(logging.root.handlers[0]).__name__",
+            "both the script and this import set the handlers of the root logger",
+        ),
+        (
+            "import logging.config; logging.config.dictConfig({'version': 1})",
+            "import logging; X = logging.getLogger('one').name",
+            "the script changes the logging configuration",
+        ),
+        ("import sys; sys.stderr = open('log', 'a')", "import sys; X = sys.stderr.name", "changes sys.stderr"),
+        (
+            "import signal; signal.signal(12, print)",
+            "import signal; X = str(signal.signal(12, signal.SIG_IGN))",
+            "set the handler of signal 12",
+        ),
+        ("import math; math.exp = lambda _: 5", "from math import exp; X = exp(0)", "one uses your <lambda>"),
+        ("import sys; sys.modules['two'] = sys", "import two; X = two.__name__", "the script replaces a package"),
+        ("import sys; sys.path.insert(1, 'copy'); import two", "from two import X", "it imports your module two"),
     ],
-    ids=["environment", "seed", "user module", "failure", "arguments"],
+    ids=[
+        "environment",
+        "seed",
+        "user module",
+        "failure",
+        "arguments",
+        "log file",
+        "log configuration",
+        "stream",
+        "signal",
+        "patch",
+        "replaced module",
+        "other copy",
+    ],
 )
 def test_an_import_that_depends_on_the_script_stays_in_its_place(tmp_path, script, library, cause):
     script += "\nimport one, random\nfound = [one.X, one.X == 0 and random.random()]"
-    modules = {"helper": "open('helper-runs', 'a').write('x')\nX = 3"}
-    _, output = both(tmp_path, script, 1, (1,), libraries={"one": library}, modules=modules)
+    modules = {"helper": "open('helper-runs', 'a').write('x')\nX = 3", "copy/two": "X = 4"}
+    (tmp_path / "copy").mkdir()
+    _, output = both(tmp_path, script, 1, (1,), libraries={"one": library, "two": "X = 2"}, modules=modules)
     assert len(re.findall(f"warm restarts cannot preload one or later libraries, because .*{cause}", output)) == 1
     assert "helper" not in library or (tmp_path / "helper-runs").read_text() == "xxxx"
 
@@ -140,9 +173,12 @@ def test_a_standby_imports_nothing_that_creates_a_cuda_context(tmp_path):
     assert (tmp_path / "contexts").read_text() == "x"
 
 
-@pytest.mark.parametrize("edited", ["train.py", "helper.py", "site-packages/one.py"])
+@pytest.mark.parametrize("edited", ["train.py", "helper.py", "site-packages/one.py", "site-packages/inner.py"])
 def test_edited_code_restarts_cold_with_a_warning(tmp_path, edited):
-    files = {"libraries": {"one": "X = 1"}, "modules": {"helper": "X = 1"}}
+    files = {
+        "libraries": {"one": "import inner\nX = 1 + inner.X - 1", "inner": "X = 1"},
+        "modules": {"helper": "X = 1"},
+    }
     with launch(tmp_path, "import one, helper\nX = 1\nfound = X + one.X + helper.X", **files) as launcher:
         pid, _ = report(launcher, 1)
         old = launcher.expect(STANDBY)
@@ -151,6 +187,31 @@ def test_edited_code_restarts_cold_with_a_warning(tmp_path, edited):
         assert report(launcher, 2)[1] == 12
         launcher.expect(rf"{edited} changed on \S+ while rank 0 ran: restart 1 of this rank is cold")
         assert not runs(old)
+
+
+def test_a_newly_installed_library_makes_the_restart_cold(tmp_path):
+    optional = "try:\n    from extra import X\nexcept ImportError:\n    X = 0"
+    with launch(tmp_path, "from one import X as found", libraries={"one": optional}) as launcher:
+        launcher.expect(STANDBY)
+        (tmp_path / "site-packages/extra.py").write_text("X = 1")
+        assert restarted(launcher, 1) == [0, 1]
+
+
+def test_a_python_without_memfd_restarts_warm(tmp_path):
+    """conda-forge builds Python for a C library that lacks this function."""
+    libraries = {"sitecustomize": "import os\nvars(os).pop('memfd_create', None)"}
+    with launch(tmp_path, "import os\nfound = os.nice(0)", libraries=libraries) as launcher:
+        assert restarted(launcher, 1, (1,)) == [os.nice(0)] * 2
+
+
+@pytest.mark.parametrize(
+    ("name", "failure"),
+    [("one", "os.write(2, b'no license'); os._exit(9)"), ("sitecustomize", "raise OSError('no license')")],
+)
+def test_a_standby_that_fails_reports_the_cause(tmp_path, name, failure):
+    library = f"import os\nif os.environ.get('TORCHELASTIC_RESTART_COUNT') == '1':\n    {failure}"
+    with launch(tmp_path, f"import {name}\nfound = 0", libraries={name: library}) as launcher:
+        launcher.expect(r"exited with code \d+ \(.*no license\): this rank now restarts cold")
 
 
 def test_a_standby_that_dies_is_replaced_and_costs_no_restart(tmp_path):

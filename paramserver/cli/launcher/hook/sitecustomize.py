@@ -20,6 +20,8 @@ import sys
 VARIABLE = "PARAMSERVER_HOOK"
 RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 MESSAGE_BYTES = 1 << 16
+YIELD_FACTOR = 4
+"""A standby sleeps this many times as long as it has had to wait for a CPU."""
 _PR_SET_PDEATHSIG, _SIGKILL = 1, 9
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _bootstrap = sys.modules["_frozen_importlib"]
@@ -59,7 +61,57 @@ def _settings() -> dict:
     found["the default dtype"] = str(getattr(torch, "get_default_dtype", lambda: "torch.float32")())
     found["the default device"] = str(getattr(getattr(torch, "_GLOBAL_DEVICE_CONTEXT", None), "device_context", None))
     found["jax_enable_x64"] = getattr(getattr(jax, "config", None), "jax_enable_x64", False)
+    found |= {"sys.stdout": id(sys.stdout), "sys.stderr": id(sys.stderr)}
+    if get_logger := getattr(sys.modules.get("logging"), "getLogger", None):
+        # By default, `logging.config` disables the loggers that exist, including those of preloaded libraries.
+        found["the logging configuration"] = get_logger("paramserver.launch").disabled or None
     return found
+
+
+def _handlers() -> dict:
+    """Return the settings that both a script and an import may change, so that the order of the two matters."""
+    signals = sys.modules["_signal"]
+    found: dict = {f"the handler of signal {number}": signals.getsignal(number) for number in range(1, 32)}
+    found["sys.excepthook"] = sys.excepthook
+    if root := getattr(sys.modules.get("logging"), "root", None):
+        for name, logger in [("root", root), *root.manager.loggerDict.items()]:
+            if hasattr(logger, "handlers"):
+                found[f"the handlers of the {name} logger"] = list(logger.handlers) or None
+                found[f"the level of the {name} logger"] = logger.level - 30 * (logger is root) or None
+    return found
+
+
+def _differing(before: dict, after: dict) -> set:
+    return {key for key in {*before, *after} if before.get(key) != after.get(key)}
+
+
+def version(path: str) -> str:
+    """Return a value that changes when a file is edited, or when a package is installed into a directory."""
+    try:
+        if path.endswith(os.sep):
+            return str(len(set(os.listdir(path)) - {"__pycache__"}))
+        status = os.stat(path)
+    except OSError:
+        return ""
+    return f"{status.st_mtime_ns} {status.st_size}"
+
+
+def _globals(name: str) -> dict:
+    """Return a loaded module's variables. This runs no code of a lazy module."""
+    try:
+        return object.__getattribute__(sys.modules.get(name), "__dict__")
+    except AttributeError:
+        return {}
+
+
+def _file(name: str) -> str:
+    return str(_globals(name).get("__file__") or "")
+
+
+def _installed_packages() -> set:
+    """Return a checksum of the location of each loaded package from site-packages."""
+    paths = (_file(name) for name in list(sys.modules) if "." not in name)
+    return {f"{hash(int.from_bytes(os.fsencode(path), 'big')):x}" for path in paths if _is_installed(path)}
 
 
 def _has_cuda_context() -> bool:
@@ -103,6 +155,11 @@ class Imports:
         self._user_module = self._main_file = ""
         self._states: dict = {}
         self._expected = _settings()
+        self._handlers, self._own_handlers = _handlers(), set[str]()
+        """The result of `_handlers` after the last import, and the keys that the script has changed."""
+        self._seen = set(sys.modules)
+        self.pause = lambda: None
+        """A standby calls this before it loads each module."""
         self._used: set = set()
         """The random number generators that the script has seeded or used."""
         words = sys.orig_argv
@@ -129,7 +186,9 @@ class Imports:
         self.in_standby = False
         self._owner = os.getpid(), _thread.get_ident()
         self._expected, self._states = _settings(), self.generator_states()
+        self._handlers, self._seen = _handlers(), set(sys.modules)
         self._write("started")
+        self._watch(*filter(_is_installed, (path + os.sep for path in sys.path)))
 
     def generator_states(self) -> dict:
         return {name: _generator_state(name) for name in self.initial_states}
@@ -186,8 +245,11 @@ class Imports:
                 raise UserCode(name)
             self._user_module = name
             return None
+        if self.in_standby:
+            self.pause()
         if self._inside or self._stopped or self.in_standby:
             return None
+        self._own_handlers |= _differing(self._handlers, _handlers())
         self._inside, self._user_module, self.path = True, "", list(sys.path)
         self._write("importing")
         return kind, _settings(), self.generator_states(), _has_cuda_context()
@@ -207,7 +269,11 @@ class Imports:
             if (main := getattr(sys.modules["__main__"], "__file__", "")) != self._main_file:
                 self._main_file = main
                 self._watch(main)
-            obstacle = self._obstacle(*before[1:])
+            new = set(sys.modules) - self._seen
+            self._seen |= new
+            self._handlers = _handlers()
+            self._watch(*(_file(one) for one in new if _is_installed(_file(one)) or one.startswith("paramserver.")))
+            obstacle = self._obstacle(*before[1:]) or self._captured_user_code(new)
             if module is None:
                 self._missing.add(name)
             if module is None or (obstacle and before[0] == "standard"):
@@ -216,8 +282,8 @@ class Imports:
                 self._stopped = True
                 self._write("stop", name, obstacle)
             else:
-                self._watch(path)
-                self._write("import", name, path, sys.argv[0], sys.path[0] if sys.path else "")
+                lists = map(str, self.path), self._own_handlers, _installed_packages()
+                self._write("import", name, path, sys.argv[0], *map("\1".join, lists))
         finally:
             self._inside = False
 
@@ -229,9 +295,8 @@ class Imports:
         """
         self._used |= {name for name in states if states[name] != self._states.get(name, self.initial_states[name])}
         self._states = self.generator_states()
-        changed = sorted(key for key in {*settings, *self._expected} if settings.get(key) != self._expected.get(key))
-        if changed:
-            return f"the script changes {changed[0]} before this import"
+        if changed := _differing(settings, self._expected):
+            return f"the script changes {min(changed)} before this import"
         self._expected = _settings()
         if drawn := sorted(name for name in self._used if states[name] != self._states[name]):
             return f"this import changes the random state of {drawn[0]} after the script has used it"
@@ -239,10 +304,20 @@ class Imports:
             return f"it imports your module {self._user_module}"
         return "it creates a CUDA context" if not had_context and _has_cuda_context() else ""
 
-    def _watch(self, path: str) -> None:
-        if os.path.isfile(path):
-            status = os.stat(path)
-            self._write("file", os.path.abspath(path), f"{status.st_mtime_ns} {status.st_size}")
+    def _captured_user_code(self, modules: set) -> str:
+        """Detect a library that has imported or subclassed something that the script has patched into another one."""
+        own = {"__main__", *(package for package, kind in self._packages.items() if kind == "user")}
+        for name in (one for one in modules if self._packages.get(one.partition(".")[0]) == "library"):
+            for value in list(_globals(name).values()):
+                for one in value.__mro__ if issubclass(type(value), type) else [value] * (type(value) is type(_file)):
+                    if str(one.__module__).partition(".")[0] in own:
+                        return f"{name} uses your {one.__name__}"
+        return ""
+
+    def _watch(self, *paths: str) -> None:
+        for path in paths:
+            if path.endswith(os.sep) or os.path.isfile(path):
+                self._write("file", os.path.join(os.getcwd(), path), version(path))
 
     def _write(self, *fields: str) -> None:
         try:
@@ -254,10 +329,28 @@ class Imports:
             self._stopped = True
 
 
+def output_file(record: object, pid: int, stream: int) -> str:
+    """Return the file that holds what a standby has printed."""
+    return f"{record}.{pid}.{stream}"
+
+
+def _open_output(record: str, stream: int) -> int:
+    return os.open(output_file(record, os.getpid(), stream), os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+
+
+def _waited_for_cpu_s() -> float:
+    try:
+        with open("/proc/self/schedstat", "rb") as file:
+            return int(file.read().split()[1]) / 1e9
+    except OSError:
+        return 0.0
+
+
 class Standby:
     """Imports the libraries that the launcher names, and then waits to become a worker or to fork one."""
 
     def __init__(self, imports: Imports, launcher: int, descriptor: int, changing: list) -> None:
+        imports.in_standby = True
         import _socket
 
         self._imports, self._launcher = imports, launcher
@@ -266,11 +359,26 @@ class Standby:
         self._control = _socket.socket(fileno=descriptor)
         self._environment = dict(os.environ)
         self._failed = self._read_restart_count = False
-        self._output = {stream: os.memfd_create("output") for stream in (1, 2)}
+        self._output = {stream: _open_output(imports.record, stream) for stream in (1, 2)}
         for stream, file in self._output.items():
             os.dup2(file, stream)
         self._descriptors = len(os.listdir("/proc/self/fd"))
-        imports.in_standby = True
+        self._waited_s = _waited_for_cpu_s()
+        imports.pause = self._yield_cpu
+
+    def _yield_cpu(self) -> None:
+        """Leave a contended CPU to the workers, until the launcher needs this process.
+
+        `nice` cannot do this, because an unprivileged process could not regain its priority when it becomes a worker.
+        """
+        if (waited_s := _waited_for_cpu_s() - self._waited_s) < 0.01:
+            return
+        self._control.settimeout(min(1.0, YIELD_FACTOR * waited_s))
+        try:
+            self._control.recv(1, sys.modules["_socket"].MSG_PEEK)
+        except OSError:
+            self._waited_s += waited_s
+        self._control.settimeout(None)
 
     def wait(self) -> None:
         """Serve the launcher's requests. This returns only in the process that must run the script."""
@@ -306,11 +414,11 @@ class Standby:
             # The launcher has already told this process to become the worker, and has closed its end.
             return
 
-    def _import(self, name: str, path: str, program: str, directory: str) -> str:
+    def _import(self, name: str, path: str, program: str, directories: str, handlers: str, packages: str) -> str:
         """Import one library as the script would. Return the reason for a failure, or "" on success.
 
-        The interpreter has not set `sys.argv[0]` and `sys.path[0]` yet, so they are temporarily set to `program` and
-        `directory`.
+        `sys.argv[0]` and `sys.path` are temporarily set to the worker's `program` and `directories`. `handlers` lists
+        what the script had changed before this import, and `packages` what the worker had loaded after it.
         """
         environ = type(os.environ)
         get, iterate = environ.__getitem__, environ.__iter__
@@ -330,9 +438,8 @@ class Standby:
             listed[:] = [RESTART_COUNT, *self._changing]
             return iterate(own)
 
-        added = directory not in sys.path
-        sys.path[:0] = [directory] * added
-        self._imports.path = list(sys.path)
+        own_path, before, loaded = list(sys.path), _handlers(), _installed_packages()
+        self._imports.path = sys.path[:] = directories.split("\1")
         sys.argv[0], program = program, sys.argv[0]
         environ.__getitem__, environ.__iter__ = noting_get, noting_iterate  # type: ignore[method-assign]
         try:
@@ -344,8 +451,14 @@ class Standby:
         finally:
             environ.__getitem__, environ.__iter__ = get, iterate  # type: ignore[method-assign]
             sys.argv[0] = program
-            if added and directory in sys.path:
-                sys.path.remove(directory)
+            added = [(at, one) for at, one in enumerate(sys.path) if one not in self._imports.path]
+            sys.path[:] = own_path
+            for at, one in added:
+                sys.path.insert(at, one)
+        if both := _differing(before, _handlers()).intersection(handlers.split("\1")):
+            return f"both the script and this import set {min(both)}"
+        if _installed_packages().difference(loaded, packages.split("\1")):
+            return "the script replaces a package that it imports"
         self._read_restart_count |= RESTART_COUNT in read
         if stale := read.intersection(self._changing):
             return f"it reads {min(stale)}, which changes at each restart"
@@ -441,6 +554,10 @@ def _main() -> None:
                 Standby(imports, int(launcher), int(control), changing.split(",")).wait()
                 must_wait = False
             imports.start_recording()
+    except BaseException as error:
+        if must_wait:
+            os.write(_open_output(record, 2), os.fsencode(f"{type(error).__name__}: {error}"))
+        raise
     finally:
         if must_wait:  # a failed standby must exit here, or the interpreter would go on to run the script
             os._exit(70)
