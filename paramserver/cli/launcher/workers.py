@@ -24,47 +24,52 @@ Streams = tuple[int, int]
 
 
 LINE_BYTES_MAX = 1 << 16
-_ENDS = re.compile(rb"\r\n|\n|\r(?=.)", re.DOTALL)
-"""Matches a line ending. A carriage return at the end of the data does not match yet, because a newline may follow."""
+PROGRESS_S = 30.0
+"""Unless the output is a terminal, an unfinished progress bar is printed at most this often."""
+_UP, _ERASE = b"\x1b[A", b"\r\x1b[K"
+_NO_WRAP, _WRAP = b"\x1b[?7l", b"\x1b[?7h"
 
 
 class LineForwarder:
     """Splits the bytes from a worker's pipe into lines, and writes each line with a prefix.
 
     Each line is written in one call, so lines of different workers are never interleaved. A line longer than
-    `LINE_BYTES_MAX` is split, which limits memory use. A carriage return also ends a line, so that progress bars
-    appear.
+    `LINE_BYTES_MAX` is split, which limits memory use. A carriage return replaces the text before it. A terminal shows
+    the latest such progress bar in its last line.
     """
 
     def __init__(self, prefix: bytes, out: BinaryIO) -> None:
-        self._prefix = prefix
-        self._out = out
+        self._prefix, self._out, self._terminal = prefix, out, out.isatty()
         self._rest = b""
+        self._printed_s = time.monotonic()
 
     def feed(self, data: bytes) -> None:
-        text, start = self._rest + data, 0
-        whole: list[bytes] = []
-        for end in _ENDS.finditer(text):
-            line = text[start : end.start()]
-            start = end.end()
-            if line or end.group().endswith(b"\n"):  # skip the empty line before a progress bar's first "\r"
-                whole.append(line)
-        self._rest = text[start:]
+        # A nested bar of tqdm moves the cursor up after each update, and down again before the next.
+        text = re.sub(rb"(?:\x1b\[A)+\n+", b"\r", self._rest + data)
+        *lines, self._rest = text.split(b"\n")
+        self._rest = self._rest[max(0, self._rest.rstrip(b"\r").rfind(b"\r")) :]
         while len(self._rest) > LINE_BYTES_MAX:
-            whole.append(self._rest[:LINE_BYTES_MAX])
+            lines.append(self._rest[:LINE_BYTES_MAX])
             self._rest = self._rest[LINE_BYTES_MAX:]
-        if whole:
-            self._write(whole)
+        bar = _visible(self._rest) if b"\r" in self._rest else b""
+        if bar and not self._terminal and time.monotonic() - self._printed_s >= PROGRESS_S:
+            self._printed_s = time.monotonic()
+            lines.append(bar)
+        self._write(lines, _NO_WRAP + self._prefix + bar + _WRAP if bar and self._terminal else b"")
 
     def end(self) -> None:
         """Write the final incomplete line after the pipe has closed."""
-        rest, self._rest = self._rest.rstrip(b"\r"), b""
-        if rest:
-            self._write([rest])
+        rest, self._rest = _visible(self._rest), b""
+        self._write([rest] if rest else [])
 
-    def _write(self, lines: list[bytes]) -> None:
-        self._out.write(b"".join(self._prefix + line + b"\n" for line in lines))
-        self._out.flush()
+    def _write(self, lines: list[bytes], bar: bytes = b"") -> None:
+        if text := b"".join(self._prefix + _visible(line) + b"\n" for line in lines) + bar:
+            self._out.write(_ERASE * self._terminal + text)
+            self._out.flush()
+
+
+def _visible(line: bytes) -> bytes:
+    return line.replace(_UP, b"").rstrip(b"\r").rpartition(b"\r")[2]
 
 
 class Process:

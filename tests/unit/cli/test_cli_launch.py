@@ -162,11 +162,25 @@ def test_lines_have_their_rank_and_output_keeps_its_stream() -> None:
 def test_lines() -> None:
     out = io.BytesIO()
     lines = LineForwarder(b"> ", out)
-    for piece in (b"a\r", b"\nb", b"c\n\n\r10%", b"\r20%\r", b"x" * (LINE_BYTES_MAX + 1)):
+    for piece in (b"a\r", b"\nb", b"c\n\n\r10%", b"\r20%\r\n", b"x" * (LINE_BYTES_MAX + 1)):
         lines.feed(piece)
-    assert out.getvalue() == b"> a\n> bc\n> \n> 10%\n> 20%\n> " + b"x" * LINE_BYTES_MAX + b"\n"
+    assert out.getvalue() == b"> a\n> bc\n> \n> 20%\n> " + b"x" * LINE_BYTES_MAX + b"\n"
     lines.end()
     assert out.getvalue().endswith(b"x\n> x\n")
+
+
+def test_a_progress_bar_stays_on_one_line_of_a_terminal() -> None:
+    class Terminal(io.BytesIO):
+        def isatty(self):
+            return True
+
+    bar, other = LineForwarder(b"0 ", out := Terminal()), LineForwarder(b"1 ", out)
+    bar.feed(b"\r10%")
+    other.feed(b"text\n")
+    for piece in (b"\r20%\x1b[A", b"\n\r30%", b"\n"):
+        bar.feed(piece)
+    drawn = out.getvalue().replace(b"\x1b[?7l", b"").replace(b"\x1b[?7h", b"").split(b"\r\x1b[K")
+    assert drawn == [b"", b"0 10%", b"1 text\n", b"0 20%", b"0 30%", b"0 30%\n"]
 
 
 def test_log_files(tmp_path: Path) -> None:
