@@ -63,8 +63,9 @@ The launcher exits with the code of the first worker that fails with no restart 
 """
 COMMAND = "paramserver launch -n 4 -- python train.py"
 FLAGS = (
-    Flag("--workers", "number of workers on this machine", flags.integer(1, 64), 1, "N", short="-n"),
-    Flag("--nproc-per-node", "torchrun's name for --workers", flags.integer(1, 64), metavar="N",
+    Flag("--workers", "number of workers on this machine, or one per device: gpu, xpu, cpu or auto",
+         machines.worker_count, 1, "N", short="-n"),
+    Flag("--nproc-per-node", "torchrun's name for --workers", machines.worker_count, metavar="N",
          environment="PET_NPROC_PER_NODE"),
     flags.SERVERS,
     Flag("--local-servers", "instead of --servers: run servers for this job, three on loopback or one on each "
@@ -91,7 +92,9 @@ REMOTE_FLAGS = (flags.SERVERS, *flags.TLS)
 
 
 def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
-    """If --local-servers is given, make `REMOTE_FLAGS` optional and ignore their environment variables."""
+    """Ignore the environment variables that -n and --local-servers override, and make those flags optional."""
+    if parsed.workers is not None:
+        known = tuple(flag._replace(environment="") if flag.key == "nproc_per_node" else flag for flag in known)
     if parsed.local_servers is None:
         return known
     return tuple(flag._replace(required=False, environment="") if flag in REMOTE_FLAGS else flag for flag in known)
@@ -157,7 +160,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
         if plan.run_id is not None and place.node_rank == 0:
             coordinator = stack.enter_context(closing(Coordinator(plan, place.join_timeout_s)))
         if place.nodes > 1 or place.hosts or plan.watchdog:
-            agent = stack.enter_context(AgentLink(plan, place, values["watchdog"], say, coordinator))
+            agent = stack.enter_context(
+                AgentLink(replace(plan, launch=launch), place, values["watchdog"], say, coordinator)
+            )
             launch = agent.join(check) or launch
             services.append(agent)
         try:
@@ -231,4 +236,5 @@ def _not_a_program(word: str) -> str:
 
 
 def say(line: str) -> None:
-    print(f"{now()} paramserver launch: {line}", file=sys.stderr, flush=True)
+    erase_progress_bar = "\r\x1b[K" * sys.stderr.isatty()
+    print(f"{erase_progress_bar}{now()} paramserver launch: {line}", file=sys.stderr, flush=True)

@@ -9,6 +9,8 @@ This module must not initialize CUDA, because CUDA would start threads in the la
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -34,6 +36,16 @@ def visible(environment: Mapping[str, str] = os.environ, driver: Path = DRIVER) 
             break
         count += 1
     return count
+
+
+def count(kind: str) -> int:
+    """Return the number of devices for torchrun's "auto", "gpu" or "xpu". Without NVIDIA's driver, ask PyTorch."""
+    if kind != "xpu" and DRIVER.exists():
+        return visible()
+    modules = {"auto": ("cuda", "xpu"), "gpu": ("cuda",), "xpu": ("xpu",)}[kind]
+    code = f"import torch; print({' or '.join(f'torch.{one}.device_count()' for one in modules)})"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)
+    return 0 if done.returncode else int(done.stdout.split()[-1])
 
 
 def line(workers: int, gpus: int) -> str | None:

@@ -8,12 +8,15 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 
 from paramserver.cli import codes, flags
 from paramserver.cli.codes import CommandError, UsageProblems
+from paramserver.cli.launcher.addresses import host_of
 from paramserver.cli.launcher.children import Servers, shielded
 from paramserver.cli.launcher.job import Job
 from paramserver.cli.launcher.machines import MachineRole
@@ -75,14 +78,31 @@ class HostServer:
         """
         try:
             for server in self._children.running:
-                server.start()
                 address = self._place.hosts[self._place.node_rank]
+                self._await_name(host_of(address))
+                server.start()
                 self._say(f"{server.name} at {address}, process {server.pid}, log {server.log}")
             if len(self._place.hosts) < REPLICAS:
                 self._say(f"warning: with fewer than {REPLICAS} --hosts, the job does not survive the loss of a server")
             yield
         finally:
             self._children.stop()
+
+    def _await_name(self, host: str) -> None:
+        """Wait until this machine's name resolves. Kubernetes publishes the name of a new pod with a delay."""
+        timeout_s, say_once = self._place.join_timeout_s, cache(self._say)
+        end_s = time.monotonic() + timeout_s
+        while True:
+            try:
+                socket.getaddrinfo(host, None)
+                return
+            except socket.gaierror as error:
+                cause = f"the name {host!r} of node rank {self._place.node_rank} does not resolve ({error.strerror})"
+            if time.monotonic() >= end_s:
+                hint = "check --hosts and DNS; a pod needs a headless Service and a subdomain"
+                raise CommandError(f"after --join-timeout {timeout_s:g} s, {cause}", hint, code=codes.USAGE)
+            say_once(f"waiting, because {cause}")
+            time.sleep(0.5)
 
     def pids(self) -> set[int]:
         return self._children.pids()

@@ -15,7 +15,7 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.text import escape
 
 PORT = 7101
-RANKS_MAX = 1024
+RANKS_MAX, WORKERS_MAX = 1024, 64
 SECRET = "PARAMSERVER_SECRET"
 SECRET_BYTES_MIN, SECRET_BYTES_MAX = 16, 4096
 _MAKE_SECRET = "create one with: (umask 077; openssl rand -hex 32 > secret)"
@@ -27,6 +27,18 @@ def _hosts(text: str) -> tuple[str, ...]:
     if any("[" in name[1:] for name in names):
         raise ValueError('expected single hosts; expand the ranges with "$(scontrol show hostnames)"')
     return flags.endpoints(",".join(f"{one}:{PORT}" if ":" not in one or one[-1] == "]" else one for one in names))
+
+
+def worker_count(text: str) -> int:
+    """Parse a number of workers, or one of torchrun's words."""
+    if text not in ("auto", "cpu", "gpu", "xpu"):
+        return int(flags.integer(1, WORKERS_MAX)(text))
+    from paramserver.cli.launcher import gpus
+
+    devices = 0 if text == "cpu" else gpus.count(text)
+    if not devices and text in ("gpu", "xpu"):
+        raise ValueError(f"no {text.upper()} is visible on this machine")
+    return min(WORKERS_MAX, devices or len(os.sched_getaffinity(0)))
 
 
 def _job_id(text: str) -> str:
@@ -47,7 +59,7 @@ FLAGS = tuple(flag._replace(section="several machines") for flag in (
     Flag("--secret-file", f"with --hosts: the secret from which every machine derives its TLS certificates [{SECRET}]",
          flags.path, metavar="FILE"),
     Flag("--no-tls", "with --hosts: use neither authentication nor encryption; only for trusted networks"),
-    Flag("--join-timeout", "how long to wait for the servers, and at the end for a missing machine",
+    Flag("--join-timeout", "how long to wait for DNS and the servers, and at the end for a missing machine",
          flags.number(1, 86_400), 600.0, "SECONDS"),
 ))  # fmt: skip
 

@@ -12,7 +12,7 @@ from cryptography.exceptions import InvalidSignature
 from paramserver.admin.certificates import from_secret
 from paramserver.cli import launch
 from paramserver.cli.entry import run
-from paramserver.cli.launcher import machines
+from paramserver.cli.launcher import gpus, machines
 from paramserver.cli.launcher.plan import JobPlan
 
 SERVERS = ("--servers", "127.0.0.1:7001")
@@ -46,6 +46,7 @@ def read(monkeypatch):
         (SERVERS, SRUN | {"SLURM_STEP_NUM_TASKS": "8"}, (1, 0, 1)),
         (SERVERS, {"JOB_COMPLETION_INDEX": "2"}, (1, 0, 1)),
         (SERVERS, {"PET_NNODES": "2", "PET_NODE_RANK": "1", "PET_NPROC_PER_NODE": "8"}, (2, 1, 8)),
+        (("-n", "2", *SERVERS), {"PET_NPROC_PER_NODE": "gpu"}, (1, 0, 2)),
         (HOSTS, {"JOB_COMPLETION_INDEX": "2", "PARAMSERVER_SECRET": "x" * 16}, (3, 2, 1)),
         (("--nnodes", "64", "--node-rank", "0", "-n", "8", "--process-group", *SERVERS), {}, (64, 0, 8)),
     ],
@@ -98,3 +99,16 @@ def test_only_machines_with_the_same_secret_trust_each_other(tmp_path):
         "client.key": 0,
         "node.key": 0,
     }
+
+
+@pytest.mark.parametrize(("word", "devices", "workers"), [("auto", 8, 8), ("gpu", 8, 8), ("cpu", 8, 3), ("auto", 0, 3)])
+def test_torchruns_words_start_one_worker_per_device(read, monkeypatch, word, devices, workers):
+    monkeypatch.setattr(gpus, "count", lambda _: devices)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1, 2})
+    place, problems = read(*SERVERS, PET_NPROC_PER_NODE=word)
+    assert (place.workers, problems) == (workers, [])
+
+
+def test_one_worker_per_gpu_needs_a_gpu(read, monkeypatch):
+    monkeypatch.setattr(gpus, "count", lambda _: 0)
+    assert "no GPU is visible" in read("-n", "gpu", *SERVERS)[1][0]
