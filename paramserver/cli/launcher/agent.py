@@ -7,7 +7,7 @@ The agent has three tasks:
 - It runs the `watchdog`, which detects hung workers.
 
 `agent_link` starts the agent and passes its settings as one JSON argument. The agent writes one JSON event per line to
-standard output. When a line arrives on standard input, the agent leaves the job and exits.
+standard output. The launcher's orders arrive on standard input (see `Rendezvous.stay`).
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from paramserver.admin import status
 from paramserver.admin.requests import Admin, AdminError
 from paramserver.cli import blas, codes
 from paramserver.cli.codes import CommandError
+from paramserver.cli.launcher.plan import launch_id
 from paramserver.common.errors import Refusal
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -91,21 +92,36 @@ def main() -> NoReturn:
     from paramserver.cli.launcher.rendezvous import JobSettings, Rendezvous
 
     given = json.loads(sys.argv[1])
-    watchdog_s, settings = given.pop("watchdog_s"), JobSettings(**given)
-    orders: SimpleQueue[tuple[bool, float]] = SimpleQueue()
-    _in_background(lambda: orders.put(json.loads(sys.stdin.readline() or "[false, 0]")))
+    watchdog_s, own_launch, settings = given.pop("watchdog_s"), given.pop("own_launch"), JobSettings(**given)
+    orders: SimpleQueue[tuple[bool, float] | None] = SimpleQueue()
+
+    def read_orders() -> None:
+        for line in sys.stdin:
+            orders.put(json.loads(line))
+        orders.put((False, 0))
+
+    def joined(number: int) -> None:
+        _emit("joined", number)
+        if watchdog_s is not None:
+            count = settings.ranks // settings.nodes
+            ranks = range(settings.node_rank * count, (settings.node_rank + 1) * count)
+            own = watchdog.Workers(
+                settings.sessions, ranks, launch_id(settings.job_id, number) if number else own_launch
+            )
+            _in_background(lambda: watchdog.run(settings.servers, own, watchdog_s, partial(_emit, "hung")))
+
+    _in_background(read_orders)
     if settings.colocated and settings.node_rank < len(settings.servers):
         _in_background(lambda: admit_when_empty(settings.servers, settings.node_rank, _say))
-    if watchdog_s is not None:
-        _in_background(lambda: watchdog.run(settings.servers, settings.sessions, watchdog_s, partial(_emit, "hung")))
     try:
         if settings.nodes == 1 and not settings.colocated:
-            _emit("joined", 0)
-            orders.get()
+            joined(0)
+            while orders.get() is None:
+                pass
         else:
             rendezvous = Rendezvous(settings, _say, partial(_emit, "coordinator"))
             rendezvous.join()
-            _emit("joined", rendezvous.launch)
+            joined(rendezvous.launch)
             rendezvous.leave(*rendezvous.stay(orders))
     except CommandError as error:
         _emit("failed", error.code, error.cause, error.hint)

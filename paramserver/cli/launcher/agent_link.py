@@ -15,6 +15,7 @@ import select
 import socket
 import subprocess
 import time
+import zlib
 from collections.abc import Callable
 from typing import Any, Self
 
@@ -58,12 +59,14 @@ class AgentLink:
             "flags": f"--nnodes {place.nodes} -n {place.workers}{group}{together}",
             "timeout_s": place.join_timeout_s,
             "watchdog_s": watchdog_s,
+            "own_launch": plan.launch,
+            "command": zlib.crc32(ascii(plan.command).encode()),
             "ranks": 0 if together else place.nodes if group else place.nodes * place.workers,
             "sessions": [str(plan.session_file(local)) for local in range(plan.workers)],
             "together": bool(together),
             "coordinator": f"{coordinator.port} {coordinator.token}" if coordinator else "",
         }
-        self._restarts = 0
+        self._restarts, self._stopping = 0, False
         self._start()
 
     def __enter__(self) -> Self:
@@ -101,6 +104,9 @@ class AgentLink:
                 job.fail(fields[0], f"{fields[1]}; {fields[2]}:")
             elif kind == "hung":
                 job.abort_hung(*fields)
+        if job.code is not None and not self._stopping:
+            self._stopping = True
+            self._order(None)
         if code is None or job.code is not None:
             return
         event = f"the launcher's agent on {socket.gethostname()} {how_it_ended(code)}"
@@ -115,14 +121,17 @@ class AgentLink:
     def leave(self, job: Job, check: Callable[[], None]) -> None:
         """Tell the agent to release the node rank. Wait as long as other machines may need this machine's server."""
         grace_s = max(0.0, (job.deadline_s or 0.0) - time.monotonic())
-        with contextlib.suppress(BrokenPipeError):
-            os.write(self._input, json.dumps([job.code is None, grace_s]).encode() + b"\n")
+        self._order((job.code is None, grace_s))
         end_s = float("inf") if job.code is None else time.monotonic() + grace_s + RELEASE_S
         while self._process.poll() is None and time.monotonic() < end_s:
             self._events(TICK_S)
             if job.code is None:
                 check()
         self._events(0)
+
+    def _order(self, order: tuple[bool, float] | None) -> None:
+        with contextlib.suppress(BrokenPipeError):
+            os.write(self._input, json.dumps(order).encode() + b"\n")
 
     def _start(self) -> None:
         command = tied(shielded("paramserver.cli.launcher.agent", json.dumps(self._settings)))

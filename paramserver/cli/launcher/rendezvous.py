@@ -6,10 +6,13 @@ machine's node rank (its number in the job).
 
 - Each launcher holds the lock `JOB.node-K`, under a client name that contains its host and flags. So the list of locks
   shows which machines are present and whether their flags agree.
-- Each launcher also holds the lock `JOB.launch-N.K`. A launcher that starts later reads N from these lock names.
+- Each launcher also holds the lock `JOB.launch-N.K` until it begins to stop. A launcher that starts later reads N from
+  these lock names.
 - Clients wait at a barrier with a number, called the step. The barrier remembers the last step at which it opened. When
   machine K finishes launch N, it opens the one-party barrier `JOB.left-K` at step N. That barrier therefore records the
   last launch that the machine has finished.
+- In the same way, the barrier `JOB.ran-K.C` records the last launch in which machine K has run the command with the
+  checksum C.
 - If the launchers run the servers themselves, no launcher stops its server until all have reached the barrier
   `JOB.finished`.
 - With --restart-together, node rank 0 publishes the address of its `coordinator` by holding the lock
@@ -80,6 +83,8 @@ class JobSettings:
     together: bool = False
     coordinator: str = ""
     """The port and the token of the coordinator, if this launcher runs it."""
+    command: int = 0
+    """A checksum of the workers' command."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +106,7 @@ class Rendezvous:
         """`located` receives the host, port and token of each new coordinator."""
         self._settings, self._say, self._located = settings, say, located
         self._address_lock: Lock | None = None
-        self._coordinator = ""
+        self._coordinator, self._stopping = "", False
         self._started_s = time.monotonic()
         self._client: Client
         self._lock: Lock
@@ -136,11 +141,11 @@ class Rendezvous:
         self._started_s = time.monotonic()
         self._say(f"node rank {own.node_rank} of {own.nodes} has joined job {own.job_id!r}")
 
-    def stay(self, orders: SimpleQueue[tuple[bool, float]]) -> tuple[bool, float]:
+    def stay(self, orders: SimpleQueue[tuple[bool, float] | None]) -> tuple[bool, float]:
         """Keep the node rank and report machines that join or leave, until the launcher asks the agent to leave.
 
-        Return the launcher's request from `orders`, which holds the arguments for `leave`. Raise `CommandError` if
-        another launcher has taken the node rank.
+        Return the launcher's request from `orders`, which holds the arguments for `leave`. Before that, None announces
+        that the workers are stopping. Raise `CommandError` if another launcher has taken the node rank.
         """
         while True:
             with contextlib.suppress(ParameterServerError):
@@ -149,7 +154,12 @@ class Rendezvous:
                     self._locate_coordinator()
             with contextlib.suppress(Empty):
                 searching = self._settings.together and not self._coordinator
-                return orders.get(timeout=POLL_S if searching else STAY_POLL_S)
+                if order := orders.get(timeout=POLL_S if searching else STAY_POLL_S):
+                    return order
+                self._stopping, lock, self._launch_lock = True, self._launch_lock, None
+                if lock is not None:
+                    with contextlib.suppress(LockLost):
+                        lock.release()
 
     def leave(self, finished: bool, grace_s: float) -> None:
         """Release the locks. If the launchers run the servers, also wait while other machines need this one's server.
@@ -183,7 +193,7 @@ class Rendezvous:
 
     def _join_launch(self) -> None:
         """Adopt the number of a running launch or start a new launch, and advertise the number in a lock name."""
-        if self._launch_lock is not None and self._launch_lock.held:
+        if self._stopping or (self._launch_lock is not None and self._launch_lock.held):
             return
         own, prefix = self._settings, f"{self._settings.job_id}.launch-"
         with self._client.lock(f"{own.job_id}.launch", lease=LEASE_S) as turn:
@@ -191,10 +201,33 @@ class Rendezvous:
             running = (int(match[1]) for one in found.locks if one.queue and (match := pattern.fullmatch(one.name)))
             # Do not rejoin a launch that this machine has finished, even if slower machines are still in it.
             finished = max([0, *(one.passed_step for one in found.barriers if one.name == self._left)])
-            self.launch = self.launch or max((one for one in running if one > finished), default=turn.token)
+            launch = self.launch or max((one for one in running if one > finished), default=turn.token)
+            if not self.launch:
+                self._record_command(launch, found)
+            self.launch = launch
             lock = self._client.lock(f"{prefix}{self.launch}.{own.node_rank}", lease=LEASE_S, timeout=2 * LEASE_S)
             lock.acquire()
             self._launch_lock = lock
+
+    def _record_command(self, launch: int, found: pb.ListLocksResponse) -> None:
+        """Raise FailedPrecondition if this node rank has run another command in the launch, so that `join` waits.
+
+        Different machines may run different commands, for example with their own data paths, so that is only reported.
+        """
+        own = self._settings
+        prefix, suffix = f"{own.job_id}.ran-", f".{own.command:08x}"
+        ran = (one.name for one in found.barriers if one.name.startswith(prefix) and one.passed_step == launch)
+        differing = [name[len(prefix) : -len(suffix)] for name in ran if not name.endswith(suffix)]
+        if str(own.node_rank) in differing:
+            cause = f"job {own.job_id!r} is still running another command; stop it, or choose another --rdzv-id"
+            self._report(f"waiting, because {cause}")
+            raise FailedPrecondition(cause)
+        if differing:
+            self._report(
+                f"warning: node rank {differing[0]} of job {own.job_id!r} runs another command than this machine; if "
+                "these are two jobs, stop them and give each its own --rdzv-id"
+            )
+        self._client.barrier(f"{prefix}{own.node_rank}{suffix}", parties=1, step=launch)
 
     def _locate_coordinator(self) -> None:
         """Publish the address of this launcher's coordinator, if it has one, and report the newest address."""

@@ -95,3 +95,46 @@ def test_only_the_process_group_of_the_failed_worker_restarts(tmp_path, cluster)
     assert (len(digests), len(set(digests))) == (4, 1)
     assert (tmp_path / "runs-groups").read_text() == "x" * 6
     assert "restart 1" not in first.output
+
+
+HANGS = """
+import os, time
+import torch, torch.distributed as dist
+from torchdata.stateful_dataloader import StatefulDataLoader
+from paramserver.torch import DistributedOptimizer
+
+def meet(place):
+    if dist.get_rank() == 0 and not os.path.exists(place):
+        open(place, "w").close()
+        time.sleep(3600)
+    dist.barrier()
+
+net, loader = torch.nn.Linear(4, 1), StatefulDataLoader(torch.ones(8, 4), batch_size=4)
+sgd = torch.optim.SGD(net.parameters(), lr=0.1)
+print("imported")
+while not os.path.exists("start"):
+    time.sleep(0.02)
+dist.init_process_group("paramserver")
+meet("set-up")
+with DistributedOptimizer(sgd, net, name="hangs") as optimizer:
+    optimizer.track(loader=loader)
+    for epoch in optimizer.epochs(2):
+        meet(f"epoch {epoch}")
+        for inputs in loader:
+            optimizer.zero_grad()
+            net(inputs).sum().backward()
+            optimizer.step()
+    meet("after the loop")
+"""
+
+
+def test_the_watchdog_finds_hangs_before_between_and_after_the_steps(tmp_path, cluster):
+    (tmp_path / "train.py").write_text(HANGS)
+    flags = ("--servers", cluster.endpoints, "-n", 2, "--watchdog", 3, "--max-restarts", 50)
+    with Launcher(tmp_path, *flags, "--", sys.executable, "train.py") as launcher:
+        launcher.expect("imported", 2)
+        launcher.expect("has a standby", 2)
+        (tmp_path / "start").touch()
+        launcher.expect("watchdog: rank 0", 4)
+        assert launcher.wait() == 0
+    assert (tmp_path / "after the loop").exists()
