@@ -32,6 +32,7 @@ from paramserver.net.tls import Tls
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Codec, GradientCodec
+from paramserver.worker import terminal
 from paramserver.worker.api.arguments import Rank, check_rank, given_fields, parse_servers, spec_asked_for
 from paramserver.worker.api.locks import ClientLocks
 from paramserver.worker.api.model import Model, components
@@ -178,6 +179,7 @@ class Client(ClientLocks, ModelAdmin):
     ) -> None:
         self.name = name
         self._servers = servers
+        terminal.install()
         self._calls = Calls(timeout)
         self._lock = threading.Lock()
         self._models: list[Model] = []

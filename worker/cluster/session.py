@@ -21,6 +21,7 @@ import fcntl
 import hashlib
 import json
 import logging
+import multiprocessing
 import os
 import re
 import secrets
@@ -226,6 +227,11 @@ def _take_lock(path: Path) -> int:
             raise SessionFileError(
                 f"session file {path} is in use by another client of this process",
                 "call paramserver.connect() once, and pass that client to each optimizer as servers=",
+            ) from None
+        if "PARAMSERVER_SESSION" in os.environ and multiprocessing.parent_process() is not None:
+            raise SessionFileError(
+                f"session file {path} belongs to one rank, but the script has spawned processes that all use it",
+                "remove mp.spawn, call its function with int(os.environ['RANK']), and use `paramserver launch -n N`",
             ) from None
         raise SessionFileError(
             f"session file {path} is in use by another process",
