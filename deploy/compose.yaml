@@ -72,6 +72,7 @@ services:
     image: paramserver
     pull_policy: never
     profiles: ["job"]
+    shm_size: 1gb
     command: ["launch", "-n", "2", "--", "paramserver", "worker", "--steps", "${STEPS:-500}"]
     environment:
       PARAMSERVER_SERVERS: server-1:7101,server-2:7101,server-3:7101

@@ -32,6 +32,7 @@ spec:
   completions: 4
   parallelism: 4
   backoffLimit: 100
+  podReplacementPolicy: Failed # A replacement must not start while the old pod still has its name.
   template:
     metadata:
       labels:
@@ -68,7 +69,9 @@ spec:
             - --steps=500
           volumeMounts:
             - {name: state, mountPath: /state}
+            - {name: shm, mountPath: /dev/shm} # Data loaders and NCCL need more than the default 64 MB.
             - {name: secret, mountPath: /secret, readOnly: true}
       volumes:
         - {name: state, emptyDir: {}}
+        - {name: shm, emptyDir: {medium: Memory}}
         - {name: secret, secret: {secretName: train, defaultMode: 0440}}

@@ -35,8 +35,9 @@ export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$((CPUS / WORKERS))}
 
 # The step names its CPUs, because whether srun inherits --cpus-per-task depends on the Slurm version.
 # WaitTime must not end the job while a launcher keeps its server running for the others.
+# Slurm never restarts a task, so a failed launcher ends the step at once instead of leaving the others to wait.
 # When the job is cancelled, this shell must outlive the step, so that the workers and servers can shut down.
 trap : TERM
-srun --ntasks="$SLURM_NNODES" --ntasks-per-node=1 --cpus-per-task="$CPUS" --wait=0 \
+srun --ntasks="$SLURM_NNODES" --ntasks-per-node=1 --cpus-per-task="$CPUS" --wait=0 --kill-on-bad-exit=1 \
     paramserver launch -n "$WORKERS" --max-restarts $((4 * WORKERS)) --grace 20 \
     --hosts "${hosts[*]}" --local-servers "$DATA" --secret-file "$DATA/secret" -- "$@"

@@ -33,7 +33,6 @@ SelectTypeParameters=CR_CPU
 MpiDefault=none
 MailProg=/bin/true
 MessageTimeout=60
-KillOnBadExit=1
 PartitionName=all Nodes=ALL Default=YES State=UP
 """
 SETTINGS = {
@@ -113,6 +112,11 @@ def test_a_cancelled_run_resumes_on_other_machines(slurm: Daemons, tmp_path: Pat
     results = [json.loads(line) for line in re.findall(r"^\[\d\] (\{.*)", second.output(), re.MULTILINE)]
     assert [one["first_step"] for one in results] == [5] * 3, results
     second.assert_clean_stop()
+
+
+def test_a_failed_launcher_ends_the_step(slurm: Daemons, tmp_path: Path) -> None:
+    job = Job(slurm, tmp_path, "sh", "-c", "[ $RANK != 1 ] && sleep 600", WORKERS="1")
+    assert job.ended() == "FAILED", job.output()
 
 
 def test_more_workers_than_cpus_are_rejected(slurm: Daemons, tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ spec: {{- $spec }}
   completions: {{ .Values.job.workers }}
   parallelism: {{ .Values.job.workers }}
   backoffLimit: 100
+  podReplacementPolicy: Failed
   template:
     metadata:
       labels:
@@ -60,11 +61,13 @@ spec: {{- $spec }}
           resources: {{- toYaml .Values.job.resources | nindent 12 }}
           volumeMounts:
             - {name: state, mountPath: /state}
+            - {name: shm, mountPath: /dev/shm}
             {{- if .Values.tls.clients }}
             - {name: certs, mountPath: /certs, readOnly: true}
             {{- end }}
       volumes:
         - {name: state, emptyDir: {}}
+        - {name: shm, emptyDir: {medium: Memory}}
         {{- if .Values.tls.clients }}
         - {name: certs, secret: {secretName: {{ .Values.tls.clients }}, defaultMode: 0440}}
         {{- end }}
