@@ -120,8 +120,12 @@ $(FLOWER_STAMP): tools/flower-requirements.txt | kernels
 test-flower: $(FLOWER_STAMP) ## Durable with Flower's strategies and real Flower processes (in .venv-flower; three minutes)
 	@OMP_NUM_THREADS=1 .venv-flower/bin/python -m pytest tests/adapters/flower $(ARGS)
 
+.PHONY: test-versions
+test-versions: kernels ## The oldest and the newest PyTorch and Transformers, installed with pip, conda and uv
+	@tools/test_versions.sh $(ARGS)
+
 .PHONY: test-deploy
-test-deploy: $(STAMP) ## The Helm chart, the alerts and the Slurm script, with the real helm, promtool and Slurm
+test-deploy: $(STAMP) ## The Helm chart, the alerts, the Slurm script and the image, with the real helm, promtool, Slurm and podman
 	@tools/test_deploy.sh $(ARGS)
 
 $(DOCS_STAMP): tools/docs-requirements.txt

@@ -4,7 +4,10 @@
 `DistributedOptimizer` replaces a `torch.optim` optimizer, and `DiLoCo` wraps one.
 """
 
+from paramserver.worker.adapters.versions import require as _require
+
 try:
+    _require(__name__, "torch")
     from paramserver.worker.adapters.pytorch.diloco import DiLoCo as DiLoCo
     from paramserver.worker.adapters.pytorch.embedding_collections import (
         EmbeddingBagCollection as EmbeddingBagCollection,

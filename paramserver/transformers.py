@@ -4,7 +4,10 @@
 instead, and `fault_tolerant` does that for subclasses of the original classes.
 """
 
+from paramserver.worker.adapters.versions import require as _require
+
 try:
+    _require(__name__, "torch", "transformers", "accelerate")
     from paramserver.worker.adapters.transformers.arguments import TrainingArguments as TrainingArguments
     from paramserver.worker.adapters.transformers.run_training import train as train
     from paramserver.worker.adapters.transformers.subclasses import fault_tolerant as fault_tolerant

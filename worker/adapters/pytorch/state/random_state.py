@@ -39,8 +39,10 @@ def random_state() -> dict[str, Any]:
     """Return the state of the CPU generators, and of every device of each initialized accelerator type."""
     state = host_random_state() | {"cuda": torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None}
     devices = {}
-    for kind in sorted({"cuda", getattr(torch.accelerator.current_accelerator(), "type", "cuda")}):
-        module = torch.get_device_module(kind)
+    # Before PyTorch 2.7, `torch.accelerator` is missing, or raises on a machine without an accelerator.
+    accelerator = torch.accelerator.current_accelerator() if torch.__version__ >= "2.7" else None
+    for kind in sorted({"cuda", getattr(accelerator, "type", "cuda")}):
+        module = getattr(torch, kind)
         if getattr(module, "is_initialized", module.is_available)():  # MPS has no `is_initialized`.
             for index in range(module.device_count()):
                 devices[f"{kind}:{index}"] = module.get_rng_state(torch.device(kind, index))
@@ -61,7 +63,7 @@ def set_random_state(state: Mapping[str, Any], moves: Mapping[str, str] | None =
     wanted |= {new: stored[old] for old, new in (moves or {}).items() if old in stored}
     for name, value in wanted.items():
         if exists(name):
-            module = torch.get_device_module(name)
+            module = getattr(torch, name.partition(":")[0])
             if hasattr(module, "init"):
                 # Initialize the device now. Otherwise, PyTorch would apply a deferred manual_seed() call later, and
                 # overwrite this state.

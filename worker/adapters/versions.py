@@ -1,0 +1,21 @@
+"""Rejects a framework that is too old, with one error at import. Newer versions than we have tested are allowed."""
+
+from __future__ import annotations
+
+import importlib
+import re
+
+OLDEST = {"torch": "2.2", "transformers": "5.19", "accelerate": "1.15", "lightning": "2.6"}
+"""The same lower limits as in the extras of pyproject.toml."""
+
+
+def require(feature: str, *packages: str, oldest: str = "") -> None:
+    """Raise ImportError if a package is missing, or older than `oldest` or its entry in `OLDEST`."""
+    for package in packages:
+        found, needed = str(getattr(importlib.import_module(package), "__version__", "")), oldest or OLDEST[package]
+        match = re.match(r"(\d+)\.(\d+)", found)
+        if match and tuple(map(int, match.groups())) < tuple(map(int, needed.split("."))):
+            raise ImportError(
+                f"{feature} needs {package} {needed} or later, but {found} is installed; "
+                f"upgrade it with: pip install '{package}>={needed}'"
+            )
