@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 5684ab9edbdf0b489f49aa81cdcbf3346491d0b7c2414ad93f7c323fcf30132f
+# chart: 7ba3ff528a5a95f83fb5cc70370d5009fffb9f02b2b51b83d0b685ad92332c4a
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
@@ -169,7 +169,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: paramserver-workers-1dfef745
+  name: paramserver-workers-99f0d9b9
   labels:
     app.kubernetes.io/name: paramserver-workers
     app.kubernetes.io/instance: paramserver
@@ -178,6 +178,7 @@ spec:
   completions: 2
   parallelism: 2
   backoffLimit: 100
+  podReplacementPolicy: Failed
   template:
     metadata:
       labels:
@@ -218,9 +219,11 @@ spec:
             {}
           volumeMounts:
             - {name: state, mountPath: /state}
+            - {name: shm, mountPath: /dev/shm}
             - {name: certs, mountPath: /certs, readOnly: true}
       volumes:
         - {name: state, emptyDir: {}}
+        - {name: shm, emptyDir: {medium: Memory}}
         - {name: certs, secret: {secretName: paramserver-clients, defaultMode: 0440}}
 
 ---
