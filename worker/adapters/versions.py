@@ -9,12 +9,16 @@ OLDEST = {"torch": "2.2", "transformers": "5.19", "accelerate": "1.15", "lightni
 """The same lower limits as in the extras of pyproject.toml."""
 
 
+def release(version: str) -> tuple[int, ...]:
+    """Return the major and the minor number of a version such as "2.10.0a0+cpu"."""
+    return tuple(map(int, re.findall(r"\d+", version)[:2]))
+
+
 def require(feature: str, *packages: str, oldest: str = "") -> None:
     """Raise ImportError if a package is missing, or older than `oldest` or its entry in `OLDEST`."""
     for package in packages:
         found, needed = str(getattr(importlib.import_module(package), "__version__", "")), oldest or OLDEST[package]
-        match = re.match(r"(\d+)\.(\d+)", found)
-        if match and tuple(map(int, match.groups())) < tuple(map(int, needed.split("."))):
+        if found and release(found) < release(needed):
             raise ImportError(
                 f"{feature} needs {package} {needed} or later, but {found} is installed; "
                 f"upgrade it with: pip install '{package}>={needed}'"

@@ -15,7 +15,7 @@ import torch
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-OPTIMIZER_FLAGS = ("_opt_called", "_warned_capturable_if_run_uncaptured")
+OPTIMIZER_FLAGS = ("_opt_called", "_step_count", "_warned_capturable_if_run_uncaptured")
 """The attributes that PyTorch adds to an optimizer after its construction."""
 
 
@@ -153,7 +153,7 @@ def mark_stepped(optimizer: Any) -> None:
 
 
 def has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
-    return hasattr(optimizer.step, "_wrapped_by_lr_sched")
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched") or hasattr(optimizer.step, "_with_counter")  # before 2.4
 
 
 def step_hooks(optimizer: torch.optim.Optimizer) -> int:

@@ -36,13 +36,15 @@ from paramserver.worker.adapters.transformers.arguments import (
 )
 from paramserver.worker.adapters.transformers.batches import RankBatchSampler, SeededDataset, unchanged
 from paramserver.worker.adapters.transformers.progress import TrainerProgress
+from paramserver.worker.adapters.versions import release
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.run_identity import DATA, RunIdentity
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 log = logging.getLogger("paramserver")
 
-TESTED_VERSION = "5.19"
+TESTED_VERSION = "5.27"
+"""The newest release that `make test-versions` has passed with."""
 
 _PRIVATE_METHODS = ("_init_training_state", "_prepare_for_training", "_run_epoch", "_finalize_training")
 _PRIVATE_METHODS_OF_A_STEP = ("_clip_grad_norm", "_get_grad_norm", "_track_num_input_tokens")
@@ -99,8 +101,8 @@ class Trainer(transformers.Trainer):
                     f"transformers {transformers.__version__} is not supported, because it has no Trainer.{method}",
                     f"install transformers {TESTED_VERSION}",
                 )
-        if not transformers.__version__.startswith(f"{TESTED_VERSION}."):
-            log.warning("the Trainer is tested with transformers %s, not %s", TESTED_VERSION, transformers.__version__)
+        if release(transformers.__version__) > release(TESTED_VERSION):
+            log.warning("the Trainer is tested up to transformers %s, not %s", TESTED_VERSION, transformers.__version__)
         # `fault_tolerant` passes these options in `_given`, because a subclass's constructor does not forward them.
         given = getattr(self, "_given", {})
         name, servers = given.get("name", name), given.get("servers", servers)

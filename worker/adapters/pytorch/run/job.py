@@ -29,6 +29,7 @@ from paramserver.worker.adapters.pytorch.run.restore import StoredState
 from paramserver.worker.adapters.pytorch.run.signals import SIGNALS, Notices
 from paramserver.worker.adapters.pytorch.run.state import RunState
 from paramserver.worker.adapters.pytorch.run.upload import Upload
+from paramserver.worker.adapters.versions import require
 from paramserver.worker.api.client import Client
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import (
@@ -78,6 +79,7 @@ class Job:
         self, name: str, servers: str | Sequence[str] | Client | None, every: int | None, timeout: float
     ) -> None:
         """Take over the run, and open its newest version as `stored`."""
+        require("Run", "torch", oldest="2.9")
         _check_arguments(name, every, timeout)
         self.name, self._every, self._timeout = name, every, timeout
         self.group, self._votes = _groups({"name": name, "every": every}, timeout)
