@@ -83,6 +83,7 @@ nav:
       - faults.md
       - Benchmarks:
           - benchmarks.md
+          - benchmarks/run.md
           - benchmarks/recipe.md
           - benchmarks/faults.md
           - benchmarks/recovery.md

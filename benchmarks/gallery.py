@@ -39,12 +39,13 @@ class Example(NamedTuple):
     arguments: str = ""
     result: str = "."
     program: str = "python"
+    flags: str = ""
 
     @property
     def command(self) -> str:
         script = f"{self.program} {self.name}.py {self.arguments}".strip()
         workers = f"-n {self.workers} " if self.workers > 1 else ""
-        return f"paramserver launch {workers}--local-servers state -- " + (
+        return f"paramserver launch {self.flags}{workers}--local-servers state -- " + (
             f"sh -c '{script}'" if "$" in script else script
         )
 
@@ -52,6 +53,8 @@ class Example(NamedTuple):
 SERVERS = "$PARAMSERVER_SERVERS"
 TORCHRUN = "torchrun --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0 --local-addr=127.0.0.1 --nproc-per-node=2"
 EXAMPLES = (
+    Example("finetune_ddp", "DistilGPT2 with ordinary DDP and [`Run`](guide/run.md).", 2, "transformers",
+            "--sequences 6 --batch-size 1", "step 6", flags="--restart-together "),
     Example("embed_torch", "A CNN with [PyTorch](guide/pytorch.md).", 2, "torch", result="digest"),
     Example("finetune_gpt2", "DistilGPT2 with the [Hugging Face Trainer](guide/transformers.md).", 2, "transformers",
             "--steps 5 --batch-size 1", "train_loss"),

@@ -10,6 +10,7 @@ from benchmarks.network import report as network
 from benchmarks.network import training
 from benchmarks.recipe.report import training_lines
 from benchmarks.report import Result
+from benchmarks.run import report as run
 
 
 def headline(recipe: Result, figures: Result) -> str:
@@ -23,7 +24,8 @@ def headline(recipe: Result, figures: Result) -> str:
     kills, large = (found for (fault, _), found in stalls.items() if fault == faults.KILLED)
     silent = stalls[faults.PAUSED, faults.SMALL] + stalls[faults.CUT_OFF, faults.SMALL]
     return (
-        f"- **Training.** A two-layer GPT-2 on two workers runs at {calm:.2f} times the speed of DDP, or {killed:.2f} "
+        f"{run.headline(stored('run'))}"
+        f"- **`DistributedOptimizer`.** The same GPT-2 runs at {calm:.2f} times the speed of DDP, or {killed:.2f} "
         "times when a worker is killed every 30 s. DDP uses its best checkpoint interval in each case.\n"
         f"{training_lines(recipe)}"
         f"- **Communication.** Two workers that only exchange a 64 MB model reach {gloo:.2f} times the throughput of "

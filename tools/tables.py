@@ -26,6 +26,7 @@ from benchmarks.modes import report as modes
 from benchmarks.network import report as network
 from benchmarks.pushpull import report as push_pull
 from benchmarks.recipe import report as recipe
+from benchmarks.run import report as run
 from benchmarks.scale._report import resizing
 from benchmarks.tables import report as embedding_tables
 from tests.mutations import catalogue
@@ -52,6 +53,8 @@ BLOCKS: dict[str, Callable[[], str]] = {
     **{f"network-{name}": lambda make=make: make(stored("network")) for name, make in network.BLOCKS.items()},
     "lora": lambda: lora.table(stored("lora")),
     "recipe": lambda: recipe.page(stored("recipe")),
+    "run-speed": lambda: run.speed(stored("run")),
+    "run-versions": lambda: run.versions(stored("run")),
     "modes-throughput": lambda: modes.throughput(stored("modes")),
     "modes-tables": lambda: modes.tables(stored("modes")),
     "modes-accuracy": lambda: modes.accuracy(stored("modes")),

@@ -38,6 +38,9 @@ def _measure(settings: Settings, seed: int, hosts: Hosts | None) -> dict[str, An
         if settings.system != "ddp":
             wait_for(lambda: job.output().count("has a standby") >= settings.workers, "the standbys", TIMEOUT_S)
         own = _without_faults(job) if settings.system == "run" else {}
+        if own:  # The windows measure a series of failures, so they begin after its first kill.
+            job.kill_worker(0)
+            job.await_step(job.records(0)[-1]["step"] + 3)
         found = analyze(*run_with_kills(job, SIZE, seed))
     rates = {phase: found[phase]["mean"] for phase in ("no faults", "with kills")}
     if settings.system == "ddp":

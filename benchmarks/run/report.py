@@ -1,0 +1,71 @@
+"""Turns the stored results into the tables of docs/benchmarks/run.md. It does not need PyTorch."""
+
+from __future__ import annotations
+
+from statistics import fmean, median
+from typing import Any
+
+from benchmarks.common.markdown import grid, source
+
+PHASES = ("no faults", "with kills")
+JOBS = {"gpt": "Two-layer GPT-2", "hosts": "Four hosts"}
+SYSTEMS = {"ddp": "torchrun, `torch.save`", "run": "Our launcher, `Run`", "dcp": "Our launcher, `async_save`"}
+
+
+def _ratio(rounds: dict[str, Any], system: str, phase: str) -> float:
+    ours, ddp = (fmean(one[name][phase] for one in rounds.values()) for name in (system, "ddp"))
+    return ours / ddp
+
+
+def _speed(rounds: dict[str, Any], system: str, phase: str) -> str:
+    ratios = [one[system][phase] / one["ddp"][phase] for one in rounds.values()]
+    if system == "ddp":
+        return f"{fmean(one[system][phase] for one in rounds.values()):.0f} steps/min"
+    return f"{_ratio(rounds, system, phase):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+
+def _seconds(rounds: dict[str, Any], system: str, key: str) -> str:
+    found = [one[system][key] for one in rounds.values()]
+    return f"{median(one['median'] for one in found):.3g} s ({max(one['worst'] for one in found):.3g} s)"
+
+
+def speed(result: dict[str, Any]) -> str:
+    cells = []
+    for job, title in JOBS.items():
+        rounds = result["rows"][job]
+        for system in (one for one in SYSTEMS if one in rounds["0"]):
+            speeds = (_speed(rounds, system, phase) for phase in PHASES)
+            cells.append([title, SYSTEMS[system], len(rounds), *speeds, _seconds(rounds, system, "recovery")])
+    header = ["Job", "System", "Runs", "No faults", "A kill every 30 s", "Kill to next new step (worst)"]
+    return "\n".join([*grid(header, cells), "", source(result)])
+
+
+def versions(result: dict[str, Any]) -> str:
+    rows = result["rows"]
+    cells = [[title, *(_seconds(rows[job], "run", key) for key in ("lag_s", "pause_s"))] for job, title in JOBS.items()]
+    ranks = [rank for one in rows["size"].values() for rank in one["ranks"]]
+
+    def worst(key: str) -> float:
+        return max(one[key] for one in ranks)
+
+    first, later = (max(one["pause_s"][index] for one in ranks) for index in (0, -1))
+    large = (
+        f"With 1 GB of state on two ranks, the first copy pauses a rank for {first:.2f} s, and a later one for "
+        f"{later:.2f} s. An upload takes {max(max(one['upload_s']) for one in ranks):.0f} s, and a restore "
+        f"{worst('restore_s'):.0f} s. For its share of 500 MB, a rank's peak memory grows by "
+        f"{worst('extra_bytes') / 1e6:.0f} MB during training, and by {worst('restore_extra_bytes') / 1e6:.0f} MB "
+        f"during a restore. Each figure is the worst of {len(rows['size'])} runs."
+    )
+    return "\n".join(
+        [*grid(["Job", "Lag of the stored version (worst)", "Pause for a copy (worst)"], cells), "", large]
+    )
+
+
+def headline(result: dict[str, Any]) -> str:
+    gpt, hosts = ([_ratio(result["rows"][job], "run", phase) for phase in PHASES] for job in JOBS)
+    return (
+        f"- **[`Run`](docs/benchmarks/run.md).** A two-layer GPT-2 runs at {gpt[0]:.2f} times the speed of DDP without "
+        f"checkpoints, and a job on four emulated hosts at {hosts[0]:.2f} times. With a kill every 30 s, they reach "
+        f"{gpt[1]:.2f} and {hosts[1]:.2f} times the speed of torchrun at its best checkpoint interval. That gain comes "
+        "from the launcher's warm restarts.\n"
+    )
