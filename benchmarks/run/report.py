@@ -54,7 +54,7 @@ def versions(result: dict[str, Any]) -> str:
         f"{later:.2f} s. An upload takes {max(max(one['upload_s']) for one in ranks):.0f} s, and a restore "
         f"{worst('restore_s'):.0f} s. For its share of 500 MB, a rank's peak memory grows by "
         f"{worst('extra_bytes') / 1e6:.0f} MB during training, and by {worst('restore_extra_bytes') / 1e6:.0f} MB "
-        f"during a restore. Each figure is the worst of {len(rows['size'])} runs."
+        f"during a restore. Each figure is the worst of {len(ranks)} samples, one per rank and run."
     )
     return "\n".join(
         [*grid(["Job", "Lag of the stored version (worst)", "Pause for a copy (worst)"], cells), "", large]

@@ -29,6 +29,7 @@ ALLOWED = {
     "paramserver/server/security/clock.py": "access tokens end at a date",
     "paramserver/net/tls_chain.py": "shows the time when a certificate is out of date",
     "paramserver/server/security/expiry.py": "certificates end at a date",
+    "worker/adapters/pytorch/run/variables.py": "recognizes the timestamps of a script",
 }
 
 

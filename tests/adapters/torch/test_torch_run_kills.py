@@ -16,7 +16,7 @@ from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
 
 STAGES = ("copied", "partly sent", "sent", "committed")
 VICTIMS = {"rank 0": [0], "rank 2": [2], "all ranks": [0, 1, 2], "leader": []}
-FAULTS = {
+KILLS = {
     "ddp": [*itertools.product(STAGES, VICTIMS), ("sent", "everything")],
     "fsdp": [*zip(STAGES, reversed(VICTIMS), strict=True), ("sent", "everything")],
 }
@@ -30,7 +30,7 @@ def kill(pids):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("wrap", FAULTS)
+@pytest.mark.parametrize("wrap", KILLS)
 def test_kills_at_every_stage_of_an_upload_change_nothing(tmp_path, wrap):
     """After the launcher and all servers have been killed as well, torchrun finishes the job."""
     script = ["-m", "tests.adapters.torch.run_job", str(tmp_path), wrap]
@@ -39,9 +39,9 @@ def test_kills_at_every_stage_of_an_upload_change_nothing(tmp_path, wrap):
     torchrun += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0"]
     with Cluster() as cluster:
         environment = ENVIRONMENT | {"PARAMSERVER_SERVERS": cluster.endpoints}
-        job = cluster.start_child("launcher", [*launch, *script, *(stage for stage, _ in FAULTS[wrap])], environment)
+        job = cluster.start_child("launcher", [*launch, *script, *(stage for stage, _ in KILLS[wrap])], environment)
         wait_for(lambda: job.output().count("has a standby") >= 3 or not job.running, "the standbys", 200)
-        for number, (_, victim) in enumerate(FAULTS[wrap]):
+        for number, (_, victim) in enumerate(KILLS[wrap]):
             stop = tmp_path / f"stop{number}"
             wait_for(lambda stop=stop: stop.exists() or not job.running, f"stop {number}", 200)
             assert job.running, job.output()
