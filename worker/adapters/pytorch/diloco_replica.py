@@ -14,6 +14,7 @@ import numpy.typing as npt
 import torch
 
 from paramserver.common.checksum import digest
+from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.groups.exchange import ShareExchange
 from paramserver.worker.adapters.pytorch.module_tensors import ModuleTensors
 from paramserver.worker.adapters.pytorch.process_group import TorchGroup, local_part
@@ -125,7 +126,7 @@ class Watch:
         self._loaded = False
         self._remember()
         modules = tensors.module.modules()
-        self._hooks = [module.register_load_state_dict_pre_hook(self._loading) for module in modules]
+        self._hooks = [internals.before_loading(module, self._loading) for module in modules]
 
     def _loading(self, *_: Any) -> None:
         self._loaded = True
