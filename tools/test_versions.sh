@@ -36,5 +36,5 @@ for name in ${ENVIRONMENTS:-legacy conda newest}; do
     echo "$name:" $before
     $install ".[$extras]"
     [ "$(frameworks)" = "$before" ] || { echo "installing the extras replaced a framework" >&2; exit 1; }
-    PATH=$directory/bin:$PATH "$python" -m pytest $tests "$@"
+    PYTHONPATH=$PWD PATH=$directory/bin:$PATH "$python" -m pytest $tests "$@"
 done

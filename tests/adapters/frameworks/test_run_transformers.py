@@ -47,10 +47,13 @@ class Steps(transformers.TrainerCallback):
 
 class Stream(torch.utils.data.IterableDataset):
     def __init__(self, rows):
-        self.rows = rows
+        self.rows, self.epoch = rows, 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
 
     def __iter__(self):
-        return iter(self.rows)
+        return iter(self.rows[self.epoch :] + self.rows[: self.epoch])
 
 
 class OwnLoss(transformers.Trainer):

@@ -21,6 +21,7 @@ import transformers
 from transformers.trainer_callback import ExportableState
 
 from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
+from paramserver.worker.adapters.pytorch.run.loaders import Pass
 from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch
@@ -157,7 +158,11 @@ class _RunCallback(transformers.TrainerCallback):
         job.notices.install()
 
     def batch_samples(self, fetch: Callable[..., Any], batches: Any, *args: Any, **kwargs: Any) -> Any:
-        trainer, job = self._trainer, self._job
+        trainer, job, loader = self._trainer, self._job, self._job.state.loaders.get("loader")
+        stream = loader if loader and loader.length is None and job.first_step and not job.resized else None
+        if stream and isinstance(batches, Pass) and batches.origin and hasattr(stream.loader, "iteration"):
+            # A resumed Trainer counts the epochs of a data set without a length from 0.
+            stream.loader.iteration = batches.origin["shuffling"]["iteration"] = stream.passes - 1
         if job.position.get("stopped") or job.first_step >= trainer.state.max_steps:
             trainer.control.should_training_stop = True  # The Trainer would otherwise take a step too many.
             return [], None
@@ -165,7 +170,9 @@ class _RunCallback(transformers.TrainerCallback):
             self._began = True
             job.state.restore_objects()  # This undoes the callbacks that ran again at the start of the epoch.
             job.state.restore_random_state()
-            if (loader := job.state.loaders.get("loader")) and loader.pending:
+            if stream and not stream.pending:  # The last step has exhausted the stream.
+                self._replaced = batches, iter(())
+            elif loader and loader.pending:
                 # The Trainer skips batches without restoring the random numbers of samplers, collators and workers.
                 if loader.pending["position"] != loader.length:
                     self._replaced = batches, iter(loader.loader)
