@@ -18,7 +18,7 @@ machine's node rank (its number in the job).
 - With --restart-together, node rank 0 publishes the address of its `coordinator` by holding the lock
   `JOB.at HOST PORT TOKEN`.
 
-See docs/adr/0047-one-launcher-per-machine.md for the design.
+See docs/adr/0047-one-launcher-per-machine.md for the design (J7 separate-launches).
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A cold start runs the command from scratch. A warm restart activates a standby, 
 already imported the worker's libraries. Both the worker and the standby load a hook, `hook/sitecustomize.py`. In the
 worker, the hook records the imports. In the standby, it repeats them and then waits.
 
-These rules keep warm restarts safe:
+These rules keep warm restarts safe (J6 warm-equals-cold):
 
 - Without the hook, a standby would run the script immediately. So a standby starts only after the worker has written to
   its record of imports, which proves that the command loads the hook.

@@ -19,12 +19,17 @@ WITH_DEFAULTS = re.sub(r"\$\{\w+:-(\w+)\}", r"\1", (DEPLOY / "compose.yaml").rea
 SERVICES = yaml.safe_load(WITH_DEFAULTS)["services"]
 
 
+def output_of(done):
+    assert done.returncode == 0, done.stderr
+    return done.stderr + done.stdout
+
+
 @pytest.fixture
 def podman():
     with daemons() as running:
         running.run("podman", "network", "create", "private")
         try:
-            yield lambda *words: running.run("sh", "-c", 'podman "$@" 2>&1', "podman", *words)
+            yield lambda *words: output_of(running.attempt("podman", *words))
         finally:
             for words in (["rm", "--all", "--time=0"], ["volume", "rm", "--all"], ["network", "rm", "private"]):
                 running.attempt("podman", *words, "--force")
