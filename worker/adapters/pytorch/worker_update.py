@@ -571,6 +571,9 @@ class _WorkerTracker(SharingTracker):
     def add(self, follower: Any) -> None:
         self._update._follow()
 
+    def _iteration(self) -> contextlib.AbstractContextManager[None]:
+        return self._steps.iteration()
+
     def _read_objects(self, step: int) -> Mapping[str, Any]:
         return self._update.stored_objects(step)
 

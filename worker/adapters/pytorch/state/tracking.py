@@ -18,6 +18,7 @@ state are then taken from the end of the previous step.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -285,7 +286,7 @@ class Tracker:
         while self._epoch < count:
             collectives.report(self.model, "epoch", self._epoch)
             self._epoch_begins = True
-            with self._steps.iteration():
+            with self._iteration():
                 yield self._epoch
             for loader in self._loaders:
                 loader.unused = False
@@ -293,6 +294,9 @@ class Tracker:
         self._begin(ended=True)
         self.wait()
         collectives.report(self.model, "end", count)
+
+    def _iteration(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
 
     def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:
         tracked = next((one for one in self._loaders if one.target is loader), None)
