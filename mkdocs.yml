@@ -89,6 +89,7 @@ nav:
           - benchmarks/recovery.md
           - benchmarks/modes.md
           - benchmarks/tables.md
+          - benchmarks/small-step.md
           - benchmarks/diloco.md
           - benchmarks/push-pull.md
           - benchmarks/network.md

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import export, gallery, kernels, lora, protocols, recovery, report
+from benchmarks import export, gallery, kernels, lora, protocols, recovery, report, small_step
 from benchmarks.commits import report as commits
 from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
@@ -28,6 +28,7 @@ from benchmarks.pushpull import report as push_pull
 from benchmarks.recipe import report as recipe
 from benchmarks.run import report as run
 from benchmarks.scale._report import resizing
+from benchmarks.tables import dlrm
 from benchmarks.tables import report as embedding_tables
 from tests.mutations import catalogue
 
@@ -42,6 +43,10 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "recovery": lambda: recovery.table(stored("recovery")),
     "tables-speed": lambda: embedding_tables.speed(stored("tables")),
     "tables-scale": lambda: embedding_tables.scale(stored("tables")),
+    "dlrm-headline": lambda: dlrm.headline(stored("dlrm")),
+    "dlrm-steps": lambda: dlrm.steps_table(stored("dlrm")),
+    "dlrm-kills": lambda: dlrm.kills_table(stored("dlrm")),
+    "small-step": lambda: small_step.table(stored("small_step")),
     "scale-resize": lambda: resizing(stored("scale")),
     "commit": lambda: commits.table(stored("commit")),
     "protocols": lambda: protocols.table(stored("protocols")),

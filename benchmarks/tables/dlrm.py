@@ -1,0 +1,170 @@
+"""Whole steps of a recommender with one table per feature, compared with DDP and TorchRec.
+
+    .venv-torch/bin/python -m benchmarks.tables.dlrm --out benchmarks/results/dlrm.json
+
+It takes about 12 minutes, 16 GB of memory and 30 GB of disk space. docs/benchmarks/tables.md has the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from importlib import metadata
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from benchmarks.common import machine, markdown, results
+from benchmarks.recipe import failures, goodput
+from paramserver.processes.child import Child
+
+SYSTEMS = {
+    "ddp": "DDP with sparse gradients",
+    "collection": "`EmbeddingBagCollection`",
+    "torchrec": "TorchRec",
+    "prefetch": "The collection with `prefetch`",
+    "any_key": "The collection with `any_key=True`",
+    "modules": "One `EmbeddingBag` per table",
+}
+SIZES = {"26": (2048, tuple(SYSTEMS)), "100": (512, ("collection", "torchrec", "prefetch"))}
+"""The batch size and the systems for each number of tables."""
+KILLED = {"kills-paramserver": "prefetch", "kills-torchrec": "torchrec"}
+WARM_UP, STEPS = 10, 40
+ROWS, PERIOD_S, CHECKPOINT_STEPS = 20_000_000, 60, 300
+
+
+@contextlib.contextmanager
+def started(system: str, *arguments: int, restarts: int = 0) -> Iterator[Child]:
+    with tempfile.TemporaryDirectory() as directory:
+        limit = f"--max-restarts={restarts}"
+        if system in ("ddp", "torchrec"):
+            launch = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", limit]
+        else:
+            launch = ["paramserver", "launch", "--local-servers", f"{directory}/state", "-n", "2", limit]
+            launch += [*([] if restarts else ["--cold-restarts"]), "--", sys.executable]
+        worker = ["-m", "benchmarks.tables.dlrm_worker", directory, system, *map(str, arguments)]
+        job = Child(system, [sys.executable, "-m", *launch, *worker], Path(directory, "log"))
+        os.sync()  # The previous job's files must not keep the disk busy.
+        job.start()
+        try:
+            yield job
+        finally:
+            job.terminate()
+
+
+def records(job: Child, rank: int = 0) -> list[dict[str, Any]]:
+    if job.code:
+        raise SystemExit(f"{job.name} exited with {job.code}:\n{job.output()[-4000:]}")
+    path = job.log.with_name(f"{rank}.jsonl")
+    return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+
+def step_ms(system: str, tables: str) -> float:
+    with started(system, int(tables), SIZES[tables][0], WARM_UP + STEPS) as job:
+        job.wait(600)
+        return round(1e3 * median(b["time"] - a["time"] for a, b in pairwise(records(job)[WARM_UP - 1 :])), 1)
+
+
+def with_kills(system: str, kills: int) -> dict[str, Any]:
+    """Kill a worker in the middle of each minute, and count the steps that were not repeated."""
+    with started(system, 26, 2048, 10**9, ROWS, CHECKPOINT_STEPS * (system == "torchrec"), restarts=kills) as job:
+
+        def await_step(step: int) -> None:
+            while not any(one["step"] >= step for one in records(job)):
+                time.sleep(0.5)
+
+        await_step(WARM_UP)
+        marks, times = [time.monotonic()], []
+        for number in range(kills):
+            time.sleep(PERIOD_S / 2)
+            last = records(job, number % 2)[-1]
+            os.kill(last["pid"], signal.SIGKILL)
+            times.append(time.monotonic())
+            time.sleep(PERIOD_S / 2)
+            await_step(last["step"] + 5)
+            marks.append(time.monotonic())
+        return goodput.analyze([records(job, 0), records(job, 1)], times, marks) | {"kills": kills}
+
+
+def speed(steps: dict[str, list[float]], system: str, peer: str) -> float | None:
+    """Return the median of the ratios within a turn."""
+    if peer == system or peer not in steps:
+        return None
+    return round(median(other / own for own, other in zip(steps[system], steps[peer], strict=True)), 2)
+
+
+def steps_table(result: dict[str, Any]) -> str:
+    rows = [
+        (tables, SYSTEMS[name], f"{median(own):.0f} ({min(own):.0f} to {max(own):.0f})", len(own), *speeds)
+        for tables in SIZES
+        for name, own in result[tables].items()
+        for speeds in [(speed(result[tables], name, "ddp"), speed(result[tables], name, "torchrec"))]
+    ]
+    head = ("Tables", "System", "Step, ms", "Runs", "Speed / DDP", "Speed / TorchRec")
+    return markdown.sourced(markdown.grid(head, rows), result)
+
+
+def kills_table(result: dict[str, Any]) -> str:
+    ours, theirs = (result[part] for part in KILLED)
+    rows: list[tuple[Any, ...]] = [
+        (name, one["with kills"]["mean"], one["kills"], one["repeated_steps"], round(one["recovery"]["worst"], 1))
+        for name, one in (("paramserver", ours), (f"TorchRec, checkpoint every {CHECKPOINT_STEPS} steps", theirs))
+    ]
+    rate, interval = failures.ddp(theirs["costs"], PERIOD_S)
+    rows.append((f"TorchRec, calculated for its best interval of {interval} steps", rate, None, None, None))
+    own, other = ours["costs"], theirs["costs"]
+    words = failures.break_even_words({"paramserver": own, "DDP": other}).replace("DDP", "TorchRec")
+    costs = (
+        f"A mean step takes {1e3 * own['step_s']:.0f} ms, and a kill costs {own['restart_s']:.1f} s. With TorchRec, a "
+        f"step takes {1e3 * other['step_s']:.0f} ms, a checkpoint {other['save_s']:.1f} s, and a kill costs "
+        f"{other['restart_s']:.1f} s plus the repeated steps. Calculated from these, {words}."
+    )
+    head = ("System", "Useful steps per minute", "Kills", "Repeated steps", "Longest time to a new step, s")
+    return markdown.sourced([*markdown.grid(head, rows), "", costs], result)
+
+
+def headline(result: dict[str, Any]) -> str:
+    ddp, torchrec = (speed(result["26"], "collection", peer) for peer in ("ddp", "torchrec"))
+    return (
+        "- **[Recommenders](docs/benchmarks/tables.md#a-whole-step-of-a-recommender).** A whole step with 26 embedding "
+        f"tables and two workers runs at {ddp:.2f} times the speed of DDP, and {torchrec:.2f} times the speed of "
+        "TorchRec. Neither of those replicates a step or writes it to disk."
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parts = [*SIZES, *KILLED]
+    parser.add_argument("--only", nargs="+", choices=parts, default=parts, help="keep the other parts in --out")
+    parser.add_argument("--turns", type=int, default=3, help="[3]")
+    parser.add_argument("--kills", type=int, default=2, help="[2]")
+    parser.add_argument("--out", metavar="FILE", type=Path, help="write the JSON here too")
+    options = parser.parse_args()
+    os.environ["OMP_NUM_THREADS"] = "1"
+    found = json.loads(options.out.read_text()) if options.out and options.out.exists() else {}
+    found |= {"command": "python -m benchmarks.tables.dlrm", "machine": machine.machine()}
+    found |= {"versions": machine.versions(), "peers": {one: metadata.version(one) for one in ("torch", "torchrec")}}
+    for part in options.only:
+        found[part] = {}
+        for turn in range(1 if part in KILLED else options.turns):
+            if part in KILLED:
+                found[part] = with_kills(KILLED[part], options.kills)
+            else:
+                for system in SIZES[part][1][:: -1 if turn % 2 else 1]:
+                    found[part].setdefault(system, []).append(step_ms(system, part))
+            print(part, json.dumps(found[part]), flush=True)
+            if options.out:
+                results.save(found, options.out)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # This removes the servers and their directories.
+    main()
