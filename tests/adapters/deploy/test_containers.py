@@ -27,11 +27,11 @@ def output_of(done):
 @pytest.fixture
 def podman():
     with daemons() as running:
-        running.run("podman", "network", "create", "private")
+        running.run("podman", "network", "create", "cluster")
         try:
             yield lambda *words: output_of(running.attempt("podman", *words))
         finally:
-            for words in (["rm", "--all", "--time=0"], ["volume", "rm", "--all"], ["network", "rm", "private"]):
+            for words in (["rm", "--all", "--time=0"], ["volume", "rm", "--all"], ["network", "rm", "cluster"]):
                 running.attempt("podman", *words, "--force")
 
 
@@ -39,7 +39,7 @@ def start(podman, name, *arguments):
     service = SERVICES[name]
     flags = [f"--env={key}={value}" for key, value in service.get("environment", {}).items()]
     flags += [f"--volume={volume}" for volume in service["volumes"]]
-    flags += ["--detach", "--replace", "--pull=never", "--network=private", f"--name={name}"]
+    flags += ["--detach", "--replace", "--pull=never", "--network=cluster", f"--name={name}"]
     podman("run", *flags, service["image"], *service["command"], *arguments)
 
 
