@@ -64,9 +64,7 @@ class Link:
         """
         self.device = devices.get(device) if isinstance(device, str) else device
         if device == "auto" and self.device.problem:
-            warnings.warn(
-                f"computing with NumPy, because {self.device.problem}", RuntimeWarning, stacklevel=2
-            )
+            warnings.warn(f"computing with NumPy, because {self.device.problem}", RuntimeWarning, stacklevel=2)
         if loss_scale is not None and model.spec.non_finite is not NonFinite.SKIP:
             raise InvalidArgument(
                 f"loss_scale cannot be used with a model whose policy is {model.spec.non_finite.name.lower()}",
