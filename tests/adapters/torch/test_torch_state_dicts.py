@@ -1,5 +1,6 @@
 """A script's own checkpoints move between plain PyTorch and the servers, and do not break restarts."""
 
+import contextlib
 import copy
 from functools import partial
 
@@ -161,13 +162,31 @@ def sharded_leg(servers, directory, steps):
     return net.first.weight.full_tensor().detach()
 
 
-def test_fsdp2_moves_through_distributed_checkpoints(one_server, tmp_path):
-    processes = Processes(2, tmp_path)
-    try:
-        legs = [("", (0, 2)), (one_server, (2, 3)), (one_server, (2, 4)), ("", (4, 6)), ("", (0, 6))]
-        *_, found, expected = (
-            processes.run(sharded_leg, servers=servers, directory=str(tmp_path), steps=steps) for servers, steps in legs
-        )
-    finally:
-        processes.close()
+def sharded_epochs(servers, epochs):
+    net = fully_shard(Net())
+    with Job(servers).wrap(ADAMW(groups_of(net)), net, name="epochs") as optimizer:
+        optimizer.track(loader=(loader := StatefulDataLoader(range(2))), seen=(seen := []))
+        for epoch in optimizer.epochs(epochs):
+            for index in loader:
+                step_once(net, optimizer, int(index))
+                seen.append(epoch)
+    return seen
+
+
+@pytest.fixture(scope="module")
+def processes(tmp_path_factory):
+    with contextlib.closing(Processes(2, tmp_path_factory.mktemp("group"))) as started:
+        yield started
+
+
+def test_fsdp2_moves_through_distributed_checkpoints(processes, one_server, tmp_path):
+    legs = [("", (0, 2)), (one_server, (2, 3)), (one_server, (2, 4)), ("", (4, 6)), ("", (0, 6))]
+    *_, found, expected = (
+        processes.run(sharded_leg, servers=servers, directory=str(tmp_path), steps=steps) for servers, steps in legs
+    )
     torch.testing.assert_close(found, expected)
+
+
+def test_a_process_group_resumes_its_epochs_and_plain_values(processes, one_server):
+    processes.run(sharded_epochs, servers=one_server, epochs=1)
+    assert processes.run(sharded_epochs, servers=one_server, epochs=2) == [[0, 0, 1, 1]] * 2
