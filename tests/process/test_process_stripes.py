@@ -92,6 +92,17 @@ def test_weights_from_a_follower_on_this_host_are_those_of_the_leader(cluster, m
         assert groups >= followed & {group for group, route in client.leaders().items() if route.address != here}
 
 
+def test_more_groups_than_servers_do_not_prevent_reads_from_this_host(monkeypatch):
+    monkeypatch.setattr(Engine, "nearby_bytes_min", sum(one.nbytes for one in INITIAL.values()))
+    with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "3"))) as one:
+        with paramserver.connect(one.endpoints, timeout=100) as client:
+            monkeypatch.setattr(client._replicas, "has_local_follower", lambda *_: True)
+            groups, fetch = set(), Engine._fetch_nearby
+            monkeypatch.setattr(Engine, "_fetch_nearby", lambda *given: groups.add(given[2]) or fetch(*given))
+            train(opened(client, "many groups"), 2)
+            assert len(groups) == 3
+
+
 def test_only_addresses_of_this_machine_are_local():
     assert on_this_host(["127.0.0.1:7101", "localhost:7102", "a..b:7103"]) == {"127.0.0.1:7101", "localhost:7102"}
 

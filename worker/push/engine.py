@@ -117,6 +117,7 @@ class Engine:
     nearby_bytes_min = 2 << 20
     """A shard of at least this many bytes is read from a follower on this machine, if there is one. A follower learns
     of a commit a few milliseconds after the leader. For a smaller shard, that delay outweighs the faster transfer.
+    The shards that one server leads count together, because they share its link and their delays overlap.
     """
 
     def __init__(
@@ -315,7 +316,8 @@ class Engine:
         if replicas is None or not synchronous or (route := self._routes.get(shard.group)) is None:
             return False
         reachable = filter(self._network.reachable, self._cluster.addresses(shard.group))
-        large = shard.count * self.model.spec.block_bytes >= self.nearby_bytes_min
+        shards_per_server = max(1.0, len(self.model.shards) / max(1, len(self._cluster.nodes)))
+        large = shards_per_server * shard.count * self.model.spec.block_bytes >= self.nearby_bytes_min
         return large and replicas.has_local_follower(reachable, route.address)
 
     def _group_step(self, number: int, **step: Any) -> GroupStep:
