@@ -189,3 +189,11 @@ def test_reading_ahead_of_a_tracked_loader_is_rejected(client):
         net.prefetch(batch(int(following)))
         with pytest.raises(FailedPrecondition, match="restart would skip a batch"):
             step(net, optimizer, batch(int(now)))
+
+
+def test_torchrecs_rows_are_not_dropped_silently_after_the_conversion():
+    table = EmbeddingBagConfig(name="user", num_embeddings=5, embedding_dim=4, feature_names=["user"])
+    net = torch.nn.Sequential(torchrec.EmbeddingBagCollection([table]))
+    saved = net.state_dict()
+    with pytest.raises(RuntimeError, match="before convert_collections"):
+        convert_collections(net).load_state_dict(saved, strict=False)

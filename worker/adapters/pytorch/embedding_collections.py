@@ -106,6 +106,12 @@ class _Collection(torch.nn.Module):
             found[stored] = keys
         return found
 
+    def _load_from_state_dict(self, state_dict: Mapping[str, Any], prefix: str, *arguments: Any) -> None:
+        """Reject TorchRec's rows, which `strict=False` would otherwise drop."""
+        super()._load_from_state_dict(state_dict, prefix, *arguments)
+        rows = (key for key in state_dict if key.startswith((f"{prefix}embedding_bags.", f"{prefix}embeddings.")))
+        arguments[-1].extend(f"{key} cannot be loaded: load the checkpoint before convert_collections" for key in rows)
+
     def prefetch(self, features: Any) -> None:
         """Announce the next step's batch, so that the current step returns its rows. Call this before `step()`.
 
@@ -288,7 +294,8 @@ def _converted(old: Any, options: Mapping[str, Any]) -> _Collection:
     bags = hasattr(old, "embedding_bags")
     weights = {name: one.weight for name, one in (old.embedding_bags if bags else old.embeddings).items()}
     if any(hasattr(one, "_optimizer_classes") for one in weights.values()):
-        raise InvalidArgument("a table has an optimizer in its backward pass", "remove it, and pass optimizer= here")
+        hint = "remove apply_optimizer_in_backward, and pass optimizer= to convert_collections"
+        raise InvalidArgument("a table has an optimizer in its backward pass", hint)
     if len({one.requires_grad for one in weights.values()}) > 1:
         raise InvalidArgument("only some tables of a collection are frozen", "move them to a collection of their own")
     first, given = next(iter(weights.values())), old.embedding_bag_configs() if bags else old.embedding_configs()

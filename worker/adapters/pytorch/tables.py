@@ -29,7 +29,7 @@ from paramserver.worker.api.model import Model
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
-_OWN_OPTIMIZER = "give the table its own optimizer, such as Embedding(..., optimizer=paramserver.adagrad(0.05))"
+_OWN_OPTIMIZER = "give the table its own optimizer, by creating it with optimizer=paramserver.adagrad(0.05)"
 
 
 class ModuleTables:
@@ -66,7 +66,7 @@ class ModuleTables:
         at = next((at for at, one in enumerate(groups) if any(p is module.touched for p in one["params"])), None)
         if at is None and module.optimizer is None:
             if module.touched.requires_grad:
-                hint = f"add its parameters() to the optimizer, freeze it, or {_OWN_OPTIMIZER}"
+                hint = f"create the optimizer afterwards and with its parameters(), freeze it, or {_OWN_OPTIMIZER}"
                 raise InvalidArgument(f"table {name!r} has no optimizer", hint)
             return sgd(0.0)
         group = groups[at or 0]
