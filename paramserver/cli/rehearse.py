@@ -121,7 +121,7 @@ def _report(expected: Trace, found: Trace, unsteady: Items) -> int:
             print(f"The script resumes wrongly: the run with kills differs {_where(key, wrong)}")
             print("Likely cause:", _CAUSES[kind].format(", ".join(sorted(one[1] for one in items if one[0] == kind))))
             if variables:
-                print(f"These differ too: {_named(variables)}")
+                print(f"These differ too, so put them into a dict for track() or Run: {_named(variables)}")
             return codes.CHECK_FAILED
     # A rank can be killed after the servers have applied a step that it has not recorded, so compare only the ends.
     if (last := max(found, default=(0,))[0]) != max(expected)[0]:

@@ -201,6 +201,8 @@ class Job:
         if code == 0 or self.code is not None or local in self._due:
             self._retire(worker, code)
         elif self._restarts >= plan.max_restarts:
+            if self._restarts:
+                self._say("read the output before the first restart, because later errors may only be its consequences")
             self.fail(128 - code if code < 0 else code, f"{how}: restart limit of {plan.max_restarts} reached,")
         else:
             self._restarts += 1

@@ -340,7 +340,9 @@ class Participant(abc.ABC):
             )
         self._overrides_weights = own or step >= current
         self.outdated, self._checked = True, False
-        log.warning("model %r resumes from the servers, not from the loaded checkpoint", self.model.name)
+        log.warning(
+            "model %r resumes from the servers, not from the loaded checkpoint of step %s", self.model.name, step
+        )
         return False
 
     def accept_earlier_load(self, updates: int) -> None:
