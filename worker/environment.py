@@ -16,6 +16,7 @@ from paramserver.worker.errors import InvalidArgument
 
 SERVERS = "PARAMSERVER_SERVERS"
 SESSION = "PARAMSERVER_SESSION"
+NO_SPAWN = "remove mp.spawn, call its function with int(os.environ['RANK']), and use `paramserver launch -n N`"
 LAUNCH = "PARAMSERVER_LAUNCH"
 """Identifies one run of `paramserver launch`. It is equal for all ranks, and stays the same when a rank restarts."""
 TRANSPORT = "PARAMSERVER_TRANSPORT"

@@ -36,6 +36,7 @@ from typing import Any
 from paramserver.common.file_names import sibling
 from paramserver.common.names import composed
 from paramserver.common.textfiles import TextFileError, decoded
+from paramserver.worker.environment import NO_SPAWN, SESSION
 from paramserver.worker.errors import SessionFileError
 
 log = logging.getLogger("paramserver")
@@ -228,10 +229,10 @@ def _take_lock(path: Path) -> int:
                 f"session file {path} is in use by another client of this process",
                 "call paramserver.connect() once, and pass that client to each optimizer as servers=",
             ) from None
-        if "PARAMSERVER_SESSION" in os.environ and multiprocessing.parent_process() is not None:
+        if SESSION in os.environ and multiprocessing.parent_process() is not None:
             raise SessionFileError(
                 f"session file {path} belongs to one rank, but the script has spawned processes that all use it",
-                "remove mp.spawn, call its function with int(os.environ['RANK']), and use `paramserver launch -n N`",
+                NO_SPAWN,
             ) from None
         raise SessionFileError(
             f"session file {path} is in use by another process",

@@ -8,7 +8,9 @@ import signal
 import sys
 
 import pytest
+import torch
 
+import paramserver.torch
 from paramserver.lab.cluster import Cluster
 from tests.unit.cli.launchers import ROOT, Launcher
 
@@ -95,6 +97,13 @@ def test_only_the_process_group_of_the_failed_worker_restarts(tmp_path, cluster)
     assert (len(digests), len(set(digests))) == (4, 1)
     assert (tmp_path / "runs-groups").read_text() == "x" * 6
     assert "restart 1" not in first.output
+
+
+def test_a_rank_that_the_script_has_spawned_is_rejected(monkeypatch):
+    monkeypatch.setenv("PARAMSERVER_RANKS", "1")
+    monkeypatch.setattr("multiprocessing.parent_process", object)
+    with pytest.raises(paramserver.errors.FailedPrecondition, match=r"remove mp\.spawn"):
+        torch.distributed.init_process_group("paramserver", rank=0, world_size=2)
 
 
 HANGS = """

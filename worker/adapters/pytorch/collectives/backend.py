@@ -7,6 +7,7 @@ from the same inputs, so all ranks get bit-identical results.
 from __future__ import annotations
 
 import functools
+import multiprocessing
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -22,7 +23,7 @@ from paramserver.worker.adapters.pytorch.collectives import NAME, unsupported
 from paramserver.worker.adapters.pytorch.collectives.exchange import CollectiveExchange, check_size
 from paramserver.worker.adapters.pytorch.settings import RESTART_TIMEOUT_S
 from paramserver.worker.api import model_steps
-from paramserver.worker.environment import LAUNCH, rank_from_environment
+from paramserver.worker.environment import LAUNCH, NO_SPAWN, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
@@ -264,6 +265,8 @@ def register() -> None:
     def meet(url: str, rank: int = -1, world_size: int = -1, **options: Any) -> Iterator[tuple[dist.Store, int, int]]:
         if sys._getframe(1).f_locals.get("backend") != NAME:
             return rendezvous(url, rank, world_size, **options)
+        if multiprocessing.parent_process() and world_size > int(os.environ.get("PARAMSERVER_RANKS") or world_size):
+            raise FailedPrecondition(f"the script spawns {world_size} ranks that the launcher does not know", NO_SPAWN)
         given = (None if one < 0 else one for one in (rank, world_size))
         return iter([(_STORE, *rank_from_environment(next(given), next(given)))])
 
