@@ -44,6 +44,8 @@ class LineForwarder:
         self._printed_s = time.monotonic()
 
     def feed(self, data: bytes) -> None:
+        if not self._rest:
+            self._printed_s = time.monotonic()
         # A nested bar of tqdm moves the cursor up after each update, and down again before the next.
         text = re.sub(rb"(?:\x1b\[A)+\n+", b"\r", self._rest + data)
         *lines, self._rest = text.split(b"\n")
