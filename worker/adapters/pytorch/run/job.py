@@ -54,6 +54,8 @@ TIMEOUT_S = 600.0
 STALL_S = 30.0
 """An upload is abandoned after this long without progress."""
 CLOSE_S = 2.0
+RELEASE_S = 10.0
+"""How long `close` tries to release the lease, which expires after about the same time."""
 RETRY_S = 0.5
 _GROUP_TIMEOUT = timedelta(days=1)
 """A rank may evaluate for hours while the others wait. Detecting hangs is left to the script's own process group."""
@@ -118,7 +120,7 @@ class Job:
 
     def _take_over(self) -> tuple[int, bytes] | None:
         newest = once_free(lambda: self._call(self._writer.start()))
-        self._closing.callback(lambda: calls_of(self._client).closed or self._call(self._writer.close(), CLOSE_S))
+        self._closing.callback(lambda: calls_of(self._client).closed or self._call(self._writer.close(), RELEASE_S))
         return None if newest is None else (newest.weights, newest.digest)
 
     def _open_version(self, model: int, digest: bytes) -> None:
