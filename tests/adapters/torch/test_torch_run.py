@@ -269,6 +269,19 @@ def test_a_superseded_job_cannot_write_even_after_its_successor_has_ended(server
     assert stored_step(name, servers) == 2
 
 
+def test_one_extension_of_a_dead_jobs_lease_is_not_taken_for_a_live_job(servers, name, monkeypatch):
+    start, leases = RunWriter.start, [5000, 9000, 8000]
+
+    async def start_after_an_election(writer):
+        if leases:
+            raise errors.RankTaken("taken", "", holder="old", lease_ends_ms=leases.pop(0))
+        return await start(writer)
+
+    monkeypatch.setattr(RunWriter, "start", start_after_an_election)
+    complete_run(name, servers, linear())
+    assert stored_step(name, servers) == 2
+
+
 def test_training_continues_without_servers_but_a_start_fails(name, caplog, monkeypatch):
     job = linear()
     with Cluster(1) as cluster, Run(name, servers=cluster.endpoints, every=2, **job) as run:
