@@ -85,6 +85,7 @@ class Coordinator:
         self.port = 0
         """The port for the other launchers. A job on one machine has none."""
         self._plan, self._timeout_s = plan, timeout_s
+        self._selector: selectors.BaseSelector | None = None
         self._listener: socket.socket | None = None
         self._store: socket.socket | None = None
         """Reserves the current incarnation's MASTER_PORT."""
@@ -119,6 +120,8 @@ class Coordinator:
 
     def serve(self) -> None:
         """Handle all new connections and messages, without blocking."""
+        if self._selector is None:  # other launchers can connect before `attach`, and wait in the listener's backlog
+            return
         self.start_the_others()
         with contextlib.suppress(OSError):
             while self._listener is not None:
