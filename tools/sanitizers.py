@@ -41,7 +41,15 @@ def main() -> int:
             "PYTHONMALLOC": "malloc",
         }
         # With pytest's default capture, a sanitizer's report would be lost when it ends the process.
-        command = [sys.executable, "-m", "pytest", "--capture=sys", "--timeout=0", "tests/unit/kernels", *sys.argv[1:]]
+        command = [
+            sys.executable,
+            "-m",
+            "pytest",
+            "--capture=sys",
+            "--timeout=0",
+            "tests/unit/numerics/kernels",
+            *sys.argv[1:],
+        ]
         return subprocess.run(command, cwd=copy, env=environment, check=False).returncode
 
 

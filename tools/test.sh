@@ -7,7 +7,7 @@
 set -u
 cd "$(dirname "$0")/.."
 
-waiting=(tests/whole tests/process) # The longest tests are in tests/whole, so it comes first.
+waiting=(tests/end_to_end tests/process) # The longest tests are in tests/end_to_end, so it comes first.
 marks="not slow and not long"
 if [ "${1:-}" = slow ]; then marks="slow and not long"; fi
 

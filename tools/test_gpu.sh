@@ -4,4 +4,4 @@
 set -eu
 cd "$(dirname "$0")/.."
 export OMP_NUM_THREADS=1 PARAMSERVER_GPU=1
-exec "${GPU_PYTHON:-.venv-gpu/bin/python}" -m pytest tests/unit/device tests/adapters/gpu "$@"
+exec "${GPU_PYTHON:-.venv-gpu/bin/python}" -m pytest tests/unit/worker/device tests/adapters/gpu "$@"

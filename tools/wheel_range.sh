@@ -25,7 +25,7 @@ for environment in python*; do
     for builder in python*; do
         echo "built by $builder, run by $environment"
         pip "$environment" install --no-compile --no-deps --force-reinstall "$builder"/dist/*.whl
-        "$environment/bin/python" -m pytest -q --import-mode=importlib --confcutdir tests/unit/kernels \
-            tests/unit/kernels/test_kernels_{bits,fuzz}.py | tail -n 20
+        "$environment/bin/python" -m pytest -q --import-mode=importlib --confcutdir tests/unit/numerics/kernels \
+            tests/unit/numerics/kernels/test_kernels_{bits,fuzz}.py | tail -n 20
     done
 done

@@ -61,7 +61,7 @@ def _device(stand_in: bool) -> Iterator[devices.Device]:
     if not stand_in:
         yield devices.get("cupy")
         return
-    from tests.unit.device.standin import installed
+    from tests.unit.worker.device.standin import installed
 
     with installed():
         yield devices.get("cupy")

@@ -29,7 +29,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from tests.process.small import SMALL
 from tests.unit import skipping
-from tests.unit.catalogue.shape import FakeCluster
+from tests.unit.server.catalogue.shape import FakeCluster
 
 PRECONDITION = "FAILED_PRECONDITION"
 

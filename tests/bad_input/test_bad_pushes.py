@@ -15,7 +15,7 @@ from paramserver.consensus.runtime.interface import ReadIndex, Refused
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import Codec, encode
 from paramserver.wire.frames import PushFrame, PushKind
-from tests.unit.shard.kit import PLACEMENT, Node, Rank, expected_weights, hello, same_bits, started
+from tests.unit.server.shard.kit import PLACEMENT, Node, Rank, expected_weights, hello, same_bits, started
 
 
 def goes_on(node: Node, spec: Any) -> None:

@@ -28,7 +28,7 @@ from paramserver.consensus.core.interface import (
     VoteRequest,
     VoteResponse,
 )
-from tests.unit.core.harness import Host, entry, follower, leader, meta
+from tests.unit.consensus.core.harness import Host, entry, follower, leader, meta
 
 HUGE = 2**64 - 1
 FOUR = Configuration((1, 2, 3), learners=(4,), next_replica=5)

@@ -22,7 +22,7 @@ from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.records import Kind, find_headers
 from paramserver.consensus.storage.wal.segments import segment_numbers, segment_path
 from paramserver.consensus.storage.wal.wal import Wal
-from tests.storage.logs import append, entries
+from tests.unit.consensus.storage.logs import append, entries
 
 CLUSTER = b"c" * 16
 OPTIONS = WalOptions(segment_bytes=128 << 10, reserve_bytes=16 << 10, open_copy_bytes_max=0)

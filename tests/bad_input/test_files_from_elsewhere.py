@@ -16,7 +16,7 @@ from paramserver.consensus.storage.interface import GroupAppend
 from paramserver.consensus.storage.snapshots import SnapshotDamaged, SnapshotFiles
 from paramserver.consensus.storage.wal.wal import Wal
 from tests.bad_input.test_data_folder_files import CLUSTER, CONFIGURATION, OPTIONS, call, called, files
-from tests.storage.logs import append, entries
+from tests.unit.consensus.storage.logs import append, entries
 
 
 def node_folder(path: Path, *, node: int, cluster: bytes = CLUSTER, index: int = 20) -> str:

@@ -17,7 +17,7 @@ from paramserver.consensus.core.interface import (
     VoteRequest,
 )
 from paramserver.consensus.transport.interface import ROWS_MAX, AsleepRow, Envelope, NodeHeartbeat, NodeHeartbeatAnswer
-from tests.unit.runtime.cluster import Cluster, Node
+from tests.unit.consensus.runtime.cluster import Cluster, Node
 
 HUGE = 2**63
 

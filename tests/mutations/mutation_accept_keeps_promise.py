@@ -5,7 +5,7 @@ from paramserver.consensus.core.paxos import PaxosCore
 
 NAME = "accept_keeps_promise"
 HAZARD = "42: Paxos: accepting entries does not raise the promise"
-CAUGHT_BY = ["tests/unit/core/test_core_paxos.py::test_an_acceptor_that_accepted_a_ballot_rejects_lower_ones"]
+CAUGHT_BY = ["tests/unit/consensus/core/test_core_paxos.py::test_an_acceptor_that_accepted_a_ballot_rejects_lower_ones"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,10 +5,10 @@ from paramserver.consensus.core.replica.follower import Follower
 NAME = "ack_before_flush"
 HAZARD = "4: a follower acknowledges before its own write is durable"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_follower.py::test_entries_are_acknowledged_only_once_durable",
-    "tests/unit/core/test_core_follower.py::test_duplicate_of_what_is_being_written_is_not_acknowledged",
-    "tests/unit/core/test_core_follower.py::test_empty_request_behind_what_is_being_written_is_not_acknowledged",
-    "tests/unit/core/test_core_follower.py::test_heartbeat_answer_speaks_of_the_flushed_cursor",
+    "tests/unit/consensus/core/test_core_follower.py::test_entries_are_acknowledged_only_once_durable",
+    "tests/unit/consensus/core/test_core_follower.py::test_duplicate_of_what_is_being_written_is_not_acknowledged",
+    "tests/unit/consensus/core/test_core_follower.py::test_empty_request_behind_what_is_being_written_is_not_acknowledged",
+    "tests/unit/consensus/core/test_core_follower.py::test_heartbeat_answer_speaks_of_the_flushed_cursor",
 ]
 
 

@@ -10,7 +10,7 @@ from paramserver.consensus.core.replica.commit import Commit
 NAME = "alone_commits_unsynced"
 HAZARD = "8: a one-node cluster acknowledges before the log is synced"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_election.py::test_single_voter_elects_itself_and_commits_only_what_is_durable",
+    "tests/unit/consensus/core/test_core_election.py::test_single_voter_elects_itself_and_commits_only_what_is_durable",
 ]
 
 

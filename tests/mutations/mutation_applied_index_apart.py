@@ -11,8 +11,8 @@ from paramserver.consensus.storage.snapshots import SnapshotFiles
 NAME = "applied_index_apart"
 HAZARD = "9: the applied index stored apart from the state it describes"
 CAUGHT_BY = [
-    "tests/storage/test_snapshot_files.py::test_the_state_and_the_index_it_goes_up_to_never_part[stop]",
-    "tests/storage/test_snapshot_files.py::test_the_state_and_the_index_it_goes_up_to_never_part[fail]",
+    "tests/unit/consensus/storage/test_snapshot_files.py::test_the_state_and_the_index_it_goes_up_to_never_part[stop]",
+    "tests/unit/consensus/storage/test_snapshot_files.py::test_the_state_and_the_index_it_goes_up_to_never_part[fail]",
 ]
 
 _decode_meta = snapshots.decode_meta

@@ -7,7 +7,7 @@ from paramserver.server.shard.leader import ShardLeader
 NAME = "asynchronous_save_without_pause"
 HAZARD = "39: a checkpoint of an asynchronous model mixes several moments (Y4)"
 CAUGHT_BY = [
-    "tests/unit/shard/test_shard_async.py::test_a_paused_leader_admits_no_push_until_it_resumes",
+    "tests/unit/server/shard/test_shard_async.py::test_a_paused_leader_admits_no_push_until_it_resumes",
 ]
 
 

@@ -9,9 +9,9 @@ from paramserver.consensus.transport.queues import SendQueue
 NAME = "control_over_bulk"
 HAZARD = "30: heartbeats stuck behind a large entry start elections"
 CAUGHT_BY = [
-    "tests/unit/transport/test_grpc_transport.py::test_heartbeats_do_not_wait_behind_payload",
-    "tests/unit/transport/test_grpc_cluster.py::test_a_held_bulk_connection_starts_no_election",
-    "tests/unit/transport/test_grpc_cluster.py::test_votes_go_on_while_bulk_connections_are_held",
+    "tests/unit/consensus/transport/test_grpc_transport.py::test_heartbeats_do_not_wait_behind_payload",
+    "tests/unit/consensus/transport/test_grpc_cluster.py::test_a_held_bulk_connection_starts_no_election",
+    "tests/unit/consensus/transport/test_grpc_cluster.py::test_votes_go_on_while_bulk_connections_are_held",
 ]
 
 

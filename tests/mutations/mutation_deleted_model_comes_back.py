@@ -7,8 +7,8 @@ from paramserver.server.shard.deleted_models import Deleted
 NAME = "deleted_model_comes_back"
 HAZARD = "41: second half, what was deleted is brought back by a command sent long before"
 CAUGHT_BY = [
-    "tests/unit/shard/test_shard_loading.py::test_a_deleted_shard_is_gone_and_does_not_come_back",
-    "tests/unit/shard/test_shard_loading.py::test_a_model_that_is_on_its_way_into_the_group_still_comes",
+    "tests/unit/server/shard/test_shard_loading.py::test_a_deleted_shard_is_gone_and_does_not_come_back",
+    "tests/unit/server/shard/test_shard_loading.py::test_a_model_that_is_on_its_way_into_the_group_still_comes",
 ]
 
 

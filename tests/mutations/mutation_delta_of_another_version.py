@@ -9,7 +9,7 @@ from paramserver.server.catalogue.state import VersionRecord
 NAME = "delta_of_another_version"
 HAZARD = "37: in the form of a delta that is applied to other weights than it was made from (P5)"
 CAUGHT_BY = [
-    "tests/unit/catalogue/test_catalogue_publishing.py::test_what_is_kept_is_bounded_and_deltas_lead_to_the_newest"
+    "tests/unit/server/catalogue/test_catalogue_publishing.py::test_what_is_kept_is_bounded_and_deltas_lead_to_the_newest"
 ]
 
 

@@ -8,7 +8,9 @@ from paramserver.server.catalogue.locks.leases import LockLeases
 
 NAME = "ending_lock_renewed"
 HAZARD = "33: a lease is renewed while its expiry is being committed (L2)"
-CAUGHT_BY = ["tests/unit/catalogue/test_catalogue_locks.py::test_a_claim_is_not_renewed_once_its_end_was_proposed"]
+CAUGHT_BY = [
+    "tests/unit/server/catalogue/test_catalogue_locks.py::test_a_claim_is_not_renewed_once_its_end_was_proposed"
+]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from paramserver.consensus.core.replica.reconfiguration import Reconfiguration
 NAME = "fresh_leader_counts_the_dead"
 HAZARD = "18: a new leader changes members before it knows how the group is"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_membership.py::test_a_new_leader_does_not_take_for_alive_who_never_answered_it",
+    "tests/unit/consensus/core/test_core_membership.py::test_a_new_leader_does_not_take_for_alive_who_never_answered_it",
 ]
 
 

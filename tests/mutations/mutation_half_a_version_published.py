@@ -7,7 +7,7 @@ from paramserver.server.catalogue.models.lifecycle import Lifecycle
 NAME = "half_a_version_published"
 HAZARD = "37: in the form of weights that are published before all of them have come (P1)"
 CAUGHT_BY = [
-    "tests/unit/catalogue/test_catalogue_publishing.py::test_a_version_is_published_when_every_group_has_all_of_it"
+    "tests/unit/server/catalogue/test_catalogue_publishing.py::test_a_version_is_published_when_every_group_has_all_of_it"
 ]
 
 

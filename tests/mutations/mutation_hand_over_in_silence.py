@@ -8,8 +8,8 @@ from paramserver.consensus.core.raft import RaftCore
 NAME = "hand_over_in_silence"
 HAZARD = "16: the disk stalls while heartbeats go on; the hand-over fails, and the group stands still for ever"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_transfer.py::test_the_observable_state_shows_a_hand_over_and_its_end",
-    "tests/unit/runtime/test_runtime_members.py::test_the_owner_hears_of_a_hand_over_that_a_stalled_disk_began",
+    "tests/unit/consensus/core/test_core_transfer.py::test_the_observable_state_shows_a_hand_over_and_its_end",
+    "tests/unit/consensus/runtime/test_runtime_members.py::test_the_owner_hears_of_a_hand_over_that_a_stalled_disk_began",
 ]
 
 

@@ -10,7 +10,7 @@ from paramserver.consensus.storage.wal.records import Kind, Record
 
 NAME = "hard_state_after_entries"
 HAZARD = "7: term and vote written after the entries of that term"
-CAUGHT_BY = ["tests/storage/test_crash_points.py::test_entries_of_a_term_never_precede_its_hard_state"]
+CAUGHT_BY = ["tests/unit/consensus/storage/test_crash_points.py::test_entries_of_a_term_never_precede_its_hard_state"]
 
 _records_of = wal.records_of
 

@@ -12,8 +12,8 @@ from paramserver.consensus.core.replica.replication import Replication
 NAME = "leader_commits_alone"
 HAZARD = "10: quorum arithmetic that commits without a quorum"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_replication.py::test_late_acknowledgement_of_an_earlier_term_does_not_count",
-    "tests/unit/core/test_core_replication.py::test_learners_are_served_but_do_not_count",
+    "tests/unit/consensus/core/test_core_replication.py::test_late_acknowledgement_of_an_earlier_term_does_not_count",
+    "tests/unit/consensus/core/test_core_replication.py::test_learners_are_served_but_do_not_count",
 ]
 
 

@@ -7,8 +7,8 @@ from paramserver.consensus.core.replica.replication import Replication
 NAME = "leader_without_quorum_goes_on"
 HAZARD = "12: a leader without a quorum keeps the belief of those it still reaches alive"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_quiescence.py::test_leader_whom_nobody_answers_stops_renewing",
-    "tests/unit/core/test_core_quiescence.py::test_bridge_is_free_of_a_leader_without_a_quorum",
+    "tests/unit/consensus/core/test_core_quiescence.py::test_leader_whom_nobody_answers_stops_renewing",
+    "tests/unit/consensus/core/test_core_quiescence.py::test_bridge_is_free_of_a_leader_without_a_quorum",
 ]
 
 

@@ -5,7 +5,7 @@ from paramserver.consensus.core.paxos.proposer import Proposer
 NAME = "leads_before_recovery"
 HAZARD = "47: Paxos: a proposer leads and serves reads before it has fetched the log"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_paxos.py::test_a_proposer_neither_leads_nor_reads_before_it_has_recovered_the_log"
+    "tests/unit/consensus/core/test_core_paxos.py::test_a_proposer_neither_leads_nor_reads_before_it_has_recovered_the_log"
 ]
 
 

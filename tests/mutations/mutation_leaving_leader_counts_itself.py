@@ -10,7 +10,7 @@ NAME = "leaving_leader_counts_itself"
 HAZARD = "10: an index commits without a quorum, for a leader that is no voter any more counts itself"
 CAUGHT_BY = [
     "tests/paper/test_paper_membership.py::test_6_a_leader_that_is_not_in_the_new_configuration_does_not_count_itself",
-    "tests/unit/core/test_core_membership.py::test_a_leader_that_leaves_does_not_count_itself",
+    "tests/unit/consensus/core/test_core_membership.py::test_a_leader_that_leaves_does_not_count_itself",
 ]
 
 

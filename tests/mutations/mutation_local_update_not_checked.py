@@ -6,7 +6,7 @@ from paramserver.worker.push.local_update import BlockState, LocalStep
 
 NAME = "local_update_not_checked"
 HAZARD = "35: a worker continues from a sum that the servers did not apply (S20)"
-CAUGHT_BY = ["tests/unit/shard/test_shard_staging.py::test_a_worker_keeps_its_update_only_if_the_digest_matches"]
+CAUGHT_BY = ["tests/unit/server/shard/test_shard_staging.py::test_a_worker_keeps_its_update_only_if_the_digest_matches"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

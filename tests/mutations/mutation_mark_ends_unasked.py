@@ -6,7 +6,7 @@ from paramserver.consensus.core.replica.rejoin import Rejoin
 
 NAME = "mark_ends_unasked"
 HAZARD = "23: a replica that lost everything counts again before any leader told it what it must hold"
-CAUGHT_BY = ["tests/unit/core/test_core_rejoin.py::test_without_a_leader_it_stays_forgetful_whatever_is_left"]
+CAUGHT_BY = ["tests/unit/consensus/core/test_core_rejoin.py::test_without_a_leader_it_stays_forgetful_whatever_is_left"]
 
 
 def due(self: Rejoin) -> bool:

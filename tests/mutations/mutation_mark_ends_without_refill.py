@@ -5,7 +5,7 @@ from paramserver.consensus.core.replica.rejoin import Rejoin
 NAME = "mark_ends_without_refill"
 HAZARD = "23: a replica that lost entries counts again before it holds all that its leader had (W7 forgetful-replicas)"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_rejoin.py::test_it_counts_again_once_it_holds_what_the_leader_named",
+    "tests/unit/consensus/core/test_core_rejoin.py::test_it_counts_again_once_it_holds_what_the_leader_named",
 ]
 
 

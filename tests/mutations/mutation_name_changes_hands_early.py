@@ -10,7 +10,7 @@ from paramserver.server.catalogue.state import ModelRecord
 NAME = "name_changes_hands_early"
 HAZARD = "41: first half, in the form of a load: who opens the name gets a model that a dead loader never fills (M1)"
 CAUGHT_BY = [
-    "tests/unit/catalogue/test_catalogue_models.py::test_a_load_leaves_the_generation_before_alone_until_it_is_open"
+    "tests/unit/server/catalogue/test_catalogue_models.py::test_a_load_leaves_the_generation_before_alone_until_it_is_open"
 ]
 
 

@@ -8,7 +8,7 @@ from paramserver.server.shard.state import Shard
 
 NAME = "old_generation_accepted"
 HAZARD = "41: first half, a model created again accepts the old one's late pushes"
-CAUGHT_BY = ["tests/unit/shard/test_shard_machine.py::test_updates_that_do_not_fit_are_refused_without_effect"]
+CAUGHT_BY = ["tests/unit/server/shard/test_shard_machine.py::test_updates_that_do_not_fit_are_refused_without_effect"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

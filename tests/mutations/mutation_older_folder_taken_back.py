@@ -7,7 +7,7 @@ from paramserver.consensus.transport.grpc.introduction import Introductions
 NAME = "older_folder_taken_back"
 HAZARD = "7: term and vote go back with an older copy of the folder"
 CAUGHT_BY = [
-    "tests/unit/transport/test_grpc_transport.py::test_a_folder_that_was_put_back_is_refused_with_the_repair",
+    "tests/unit/consensus/transport/test_grpc_transport.py::test_a_folder_that_was_put_back_is_refused_with_the_repair",
 ]
 
 

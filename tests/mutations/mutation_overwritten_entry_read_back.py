@@ -7,7 +7,7 @@ from paramserver.consensus.storage.wal.live_entries import LiveLog
 NAME = "overwritten_entry_read_back"
 HAZARD = "5: a read that began before an entry was overwritten is answered from what took its place"
 CAUGHT_BY = [
-    "tests/storage/test_log_reading.py::test_what_was_superseded_released_or_covered_is_not_there",
+    "tests/unit/consensus/storage/test_log_reading.py::test_what_was_superseded_released_or_covered_is_not_there",
 ]
 
 

@@ -6,8 +6,8 @@ from paramserver.consensus.core.replica.durability import Durability
 NAME = "promise_not_durable"
 HAZARD = "43: Paxos: a promise is sent before it is durable, so a restart reuses the ballot"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_paxos.py::test_a_promise_is_sent_only_when_it_is_durable",
-    "tests/unit/core/test_core_paxos.py::test_a_proposer_prepares_only_a_durable_ballot",
+    "tests/unit/consensus/core/test_core_paxos.py::test_a_promise_is_sent_only_when_it_is_durable",
+    "tests/unit/consensus/core/test_core_paxos.py::test_a_proposer_prepares_only_a_durable_ballot",
 ]
 
 

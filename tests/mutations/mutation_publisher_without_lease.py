@@ -7,7 +7,7 @@ from paramserver.server.catalogue.publishing import versions
 NAME = "publisher_without_lease"
 HAZARD = "41: first half, in the form of a publisher that is taken for the one that came after it (P3)"
 CAUGHT_BY = [
-    "tests/unit/catalogue/test_catalogue_publishing.py::test_who_lost_the_lease_publishes_nothing_and_what_it_sent_goes"
+    "tests/unit/server/catalogue/test_catalogue_publishing.py::test_who_lost_the_lease_publishes_nothing_and_what_it_sent_goes"
 ]
 
 

@@ -10,7 +10,7 @@ from paramserver.server.shard.results import StatusResult
 NAME = "rank_granted_before_its_view"
 HAZARD = "35: in another form: a new leader acts on what was there before, not on what it decided (S9)"
 CAUGHT_BY = [
-    "tests/unit/shard/test_shard_machine.py::test_what_was_applied_is_answered_again_without_a_log",
+    "tests/unit/server/shard/test_shard_machine.py::test_what_was_applied_is_answered_again_without_a_log",
 ]
 
 

@@ -7,8 +7,8 @@ from paramserver.consensus.storage.wal import entry_reader
 NAME = "read_back_unverified"
 HAZARD = "40: what lies in a recycled segment is taken for the entry that lay there"
 CAUGHT_BY = [
-    "tests/storage/test_log_reading.py::test_a_segment_may_be_recycled_under_a_reader",
-    "tests/storage/test_log_reading.py::test_damage_is_never_handed_out",
+    "tests/unit/consensus/storage/test_log_reading.py::test_a_segment_may_be_recycled_under_a_reader",
+    "tests/unit/consensus/storage/test_log_reading.py::test_damage_is_never_handed_out",
 ]
 
 

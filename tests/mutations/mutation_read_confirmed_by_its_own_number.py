@@ -7,7 +7,7 @@ from paramserver.consensus.core.replica.reads import Reads
 NAME = "read_confirmed_by_its_own_number"
 HAZARD = "13: reads confirmed by a stale leader because the token came from the client and repeated"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_reads.py::test_number_that_a_reader_chose_again_gets_no_old_answer",
+    "tests/unit/consensus/core/test_core_reads.py::test_number_that_a_reader_chose_again_gets_no_old_answer",
 ]
 
 

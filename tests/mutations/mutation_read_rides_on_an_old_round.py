@@ -7,8 +7,8 @@ from paramserver.consensus.core.replica.reads import Reads
 NAME = "read_rides_on_an_old_round"
 HAZARD = "15: a process paused past the election timeout and resumed answers stale reads"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_reads.py::test_reads_do_not_ride_on_old_confirmations",
-    "tests/unit/core/test_core_random_reads.py::test_reads_never_go_back",
+    "tests/unit/consensus/core/test_core_reads.py::test_reads_do_not_ride_on_old_confirmations",
+    "tests/unit/consensus/core/test_core_random_reads.py::test_reads_never_go_back",
 ]
 
 

@@ -9,7 +9,7 @@ from paramserver.server.rpc.pull import PullRequirement, PullService
 NAME = "reads_of_unconfirmed_state"
 HAZARD = "15: a process paused past the election timeout and resumed answers stale reads"
 CAUGHT_BY = [
-    "tests/unit/rpc/test_rpc_reads.py::test_a_linearizable_pull_serves_nothing_before_it_is_confirmed",
+    "tests/unit/server/rpc/test_rpc_reads.py::test_a_linearizable_pull_serves_nothing_before_it_is_confirmed",
     "tests/simulation/test_simulation_system.py::test_reads_that_must_be_new_are_answered_and_miss_nothing",
 ]
 

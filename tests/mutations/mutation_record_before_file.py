@@ -8,7 +8,7 @@ NAME = "record_before_file"
 HAZARD = "24: snapshot saved and its record written in the wrong order"
 CAUGHT_BY = [
     (
-        "tests/unit/runtime/test_runtime_snapshots.py"
+        "tests/unit/consensus/runtime/test_runtime_snapshots.py"
         "::test_the_file_is_durable_before_its_record_and_its_record_before_the_log_is_released"
     )
 ]

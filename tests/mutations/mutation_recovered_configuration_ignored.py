@@ -6,7 +6,9 @@ from paramserver.consensus.core.paxos.recovery import LogRecovery
 
 NAME = "recovered_configuration_ignored"
 HAZARD = "51: Paxos: promises are not counted again under a recovered configuration"
-CAUGHT_BY = ["tests/unit/core/test_core_paxos.py::test_promises_are_counted_again_under_a_recovered_configuration"]
+CAUGHT_BY = [
+    "tests/unit/consensus/core/test_core_paxos.py::test_promises_are_counted_again_under_a_recovered_configuration"
+]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from paramserver.consensus.storage.wal import records
 
 NAME = "recycled_records_verify"
 HAZARD = "40: recycled log segments whose old records still verify"
-CAUGHT_BY = ["tests/storage/test_damage.py::test_records_of_another_place_never_verify"]
+CAUGHT_BY = ["tests/unit/consensus/storage/test_damage.py::test_records_of_another_place_never_verify"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ HAZARD = (
 )
 CAUGHT_BY = [
     "tests/simulation/test_simulation_replicated.py::test_a_stopped_machine_is_filled_again_before_it_counts",
-    "tests/storage/test_life_mark.py::test_a_stopped_machine_may_have_forgotten_and_stays_marked",
+    "tests/unit/consensus/storage/test_life_mark.py::test_a_stopped_machine_may_have_forgotten_and_stays_marked",
 ]
 
 

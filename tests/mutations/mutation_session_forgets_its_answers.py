@@ -9,7 +9,7 @@ HAZARD = "31: a retry after a timeout applies twice, at group 0"
 CAUGHT_BY = [
     "tests/paper/test_paper_sessions.py::test_6_3_a_command_in_the_log_twice_is_executed_once",
     "tests/paper/test_paper_sessions.py::test_6_3_the_state_machine_keeps_the_response_and_gives_it_again",
-    "tests/unit/catalogue/test_catalogue_machine.py::test_a_command_sent_again_has_no_second_effect",
+    "tests/unit/server/catalogue/test_catalogue_machine.py::test_a_command_sent_again_has_no_second_effect",
 ]
 
 

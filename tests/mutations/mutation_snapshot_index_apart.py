@@ -8,7 +8,7 @@ from paramserver.consensus.runtime.snapshots.writer import SnapshotWriter
 NAME = "snapshot_index_apart"
 HAZARD = "9: the applied index stored apart from the state it describes"
 CAUGHT_BY = [
-    "tests/unit/runtime/test_runtime_snapshots.py::test_the_index_of_a_snapshot_is_that_of_the_state_it_describes"
+    "tests/unit/consensus/runtime/test_runtime_snapshots.py::test_the_index_of_a_snapshot_is_that_of_the_state_it_describes"
 ]
 
 

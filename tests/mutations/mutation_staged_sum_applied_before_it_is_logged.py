@@ -6,7 +6,7 @@ from paramserver.server.shard.staging import ReleasedSums
 
 NAME = "staged_sum_applied_before_it_is_logged"
 HAZARD = "34: a release applies another sum than the one whose norm it carries (S19)"
-CAUGHT_BY = ["tests/unit/shard/test_shard_staging.py::test_a_new_leader_applies_the_sums_that_it_staged_itself"]
+CAUGHT_BY = ["tests/unit/server/shard/test_shard_staging.py::test_a_new_leader_applies_the_sums_that_it_staged_itself"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

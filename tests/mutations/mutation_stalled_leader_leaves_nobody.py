@@ -7,7 +7,7 @@ from paramserver.consensus.core.replica.transfer import Transfer
 NAME = "stalled_leader_leaves_nobody"
 HAZARD = "16: a disk stalls, and the group is left without anybody who could lead"
 CAUGHT_BY = [
-    "tests/unit/core/test_core_transfer.py::test_stalled_leader_that_those_who_are_left_need_keeps_trying",
+    "tests/unit/consensus/core/test_core_transfer.py::test_stalled_leader_that_those_who_are_left_need_keeps_trying",
 ]
 
 

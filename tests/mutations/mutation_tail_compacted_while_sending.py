@@ -8,10 +8,10 @@ NAME = "tail_compacted_while_sending"
 HAZARD = "25: the log tail is compacted while a transfer runs"
 CAUGHT_BY = [
     (
-        "tests/unit/runtime/test_runtime_snapshots.py"
+        "tests/unit/consensus/runtime/test_runtime_snapshots.py"
         "::test_the_log_a_receiver_will_need_is_kept_while_it_is_sent_a_snapshot"
     ),
-    "tests/unit/runtime/test_snapshot_transfer.py::test_the_log_and_the_file_are_kept_for_a_peer_that_may_go_on",
+    "tests/unit/consensus/runtime/test_snapshot_transfer.py::test_the_log_and_the_file_are_kept_for_a_peer_that_may_go_on",
 ]
 
 

@@ -8,7 +8,7 @@ from paramserver.consensus.storage.snapshots import SnapshotFile
 NAME = "transfer_starts_over"
 HAZARD = "25: the sender starts over for ever instead of resuming by (snapshot id, offset)"
 CAUGHT_BY = [
-    "tests/unit/runtime/test_snapshot_transfer.py::test_a_receiver_that_was_killed_goes_on_with_what_it_holds",
+    "tests/unit/consensus/runtime/test_snapshot_transfer.py::test_a_receiver_that_was_killed_goes_on_with_what_it_holds",
 ]
 
 

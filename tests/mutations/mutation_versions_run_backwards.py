@@ -12,7 +12,7 @@ from paramserver.server.catalogue.state import ModelRecord, VersionRecord
 
 NAME = "versions_run_backwards"
 HAZARD = "31: in the form of a version that is published late, over a newer one (P2)"
-CAUGHT_BY = ["tests/unit/catalogue/test_catalogue_publishing.py::test_versions_only_rise_and_two_are_kept"]
+CAUGHT_BY = ["tests/unit/server/catalogue/test_catalogue_publishing.py::test_versions_only_rise_and_two_are_kept"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

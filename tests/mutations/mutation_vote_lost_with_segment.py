@@ -10,7 +10,7 @@ from paramserver.consensus.storage.wal.tables import GroupRow
 
 NAME = "vote_lost_with_segment"
 HAZARD = "40: votes lost with a recycled segment"
-CAUGHT_BY = ["tests/storage/test_wal.py::test_votes_outlive_the_segment_they_were_written_to"]
+CAUGHT_BY = ["tests/unit/consensus/storage/test_wal.py::test_votes_outlive_the_segment_they_were_written_to"]
 
 _row = LiveLog.row
 

@@ -9,7 +9,7 @@ from paramserver.server.shard import open_sum
 NAME = "weight_counted_twice"
 HAZARD = "38: in another form: a mean over other weights than those that group 0 decided (E5)"
 CAUGHT_BY = [
-    "tests/unit/shard/test_shard_rounds.py::test_a_round_is_the_mean_by_weight",
+    "tests/unit/server/shard/test_shard_rounds.py::test_a_round_is_the_mean_by_weight",
     "tests/simulation/test_simulation_rounds.py::test_members_come_and_go_and_rounds_go_on",
 ]
 

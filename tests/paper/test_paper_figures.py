@@ -6,7 +6,7 @@ import pytest
 from paramserver.consensus.core.errors import NotLeader
 from paramserver.consensus.core.interface import Configuration, Role
 from paramserver.consensus.core.raft import RaftConfig
-from tests.unit.core.harness import (
+from tests.unit.consensus.core.harness import (
     AppendRequest,
     AppendResponse,
     Cluster,

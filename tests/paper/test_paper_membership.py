@@ -17,7 +17,7 @@ from paramserver.consensus.core.interface import (
     VoteResponse,
 )
 from paramserver.consensus.core.invariants import SafetyChecker
-from tests.unit.core.harness import Cluster, Host, configuration_entry, entry, follower, leader, of
+from tests.unit.consensus.core.harness import Cluster, Host, configuration_entry, entry, follower, leader, of
 
 OLD = Configuration((1, 2, 3), learners=(4, 5), next_replica=6)
 JOINT = Configuration((3, 4, 5), outgoing=(1, 2, 3), next_replica=6)

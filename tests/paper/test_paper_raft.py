@@ -7,7 +7,7 @@ import random
 import pytest
 
 from paramserver.consensus.core.interface import Configuration, EntryKind, Role
-from tests.unit.core.harness import (
+from tests.unit.consensus.core.harness import (
     THREE,
     AppendRequest,
     AppendResponse,

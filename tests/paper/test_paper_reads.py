@@ -2,7 +2,7 @@
 There are no lease reads (6.4.1): they contradict the closed-connection hint (R2 linearizable-reads)."""
 
 from paramserver.consensus.core.interface import ReadRequest, ReadResponse, ReadResult, Role
-from tests.unit.core.harness import Cluster, Heartbeat, Host, follower, leader, of, only
+from tests.unit.consensus.core.harness import Cluster, Heartbeat, Host, follower, leader, of, only
 
 
 def serving() -> Host:

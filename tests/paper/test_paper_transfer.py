@@ -4,7 +4,16 @@ import pytest
 
 from paramserver.consensus.core.errors import Busy
 from paramserver.consensus.core.interface import CampaignNow, Role
-from tests.unit.core.harness import AppendRequest, Cluster, VoteRequest, VoteResponse, follower, leader, of, only
+from tests.unit.consensus.core.harness import (
+    AppendRequest,
+    Cluster,
+    VoteRequest,
+    VoteResponse,
+    follower,
+    leader,
+    of,
+    only,
+)
 
 
 def settled_cluster() -> Cluster:

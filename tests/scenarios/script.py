@@ -52,7 +52,7 @@ from paramserver.consensus.core.interface import (
     VoteResponse,
 )
 from paramserver.consensus.core.raft import RaftConfig, RaftCore
-from tests.unit.core.harness import Disk, Lowest
+from tests.unit.consensus.core.harness import Disk, Lowest
 
 CONFIG = RaftConfig(quiesce_after_ms=1000)
 

@@ -1,6 +1,6 @@
 """The device path on a GPU: the bits of NumPy, what memory that runs out and a broken kernel end with, training.
 
-`make test-gpu` runs this and all of tests/unit/device with real streams.
+`make test-gpu` runs this and all of tests/unit/worker/device with real streams.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from paramserver.worker.api.link import Link
 from paramserver.worker.bundled.training import train as loop
 from paramserver.worker.bundled.training.config import TrainConfig
 from paramserver.worker.bundled.training.train import train
-from tests.unit.device.helpers import SPIN, SPIN_CYCLES
 from tests.unit.worker import fake
+from tests.unit.worker.device.helpers import SPIN, SPIN_CYCLES
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, model_of
 
@@ -112,7 +112,7 @@ def test_memory_that_runs_out_is_an_error_after_which_the_same_step_is_computed(
 
 BROKEN = """
 import cupy, numpy as np
-from tests.unit.device.helpers import SPIN, SPIN_CYCLES
+from tests.unit.worker.device.helpers import SPIN, SPIN_CYCLES
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, client_of, gradients, model_of
 from paramserver.worker import device as devices

@@ -12,7 +12,7 @@ from typing import Any
 import cupy
 
 from paramserver.worker.device.guard import _COMPILER, _MODULES, _OF_CUDA
-from tests.unit.device.standin.install import installed
+from tests.unit.worker.device.standin.install import installed
 
 Parameter = inspect.Parameter
 

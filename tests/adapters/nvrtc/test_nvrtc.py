@@ -10,8 +10,8 @@ import pytest
 from cupy.cuda import compiler
 
 from paramserver.worker.device import kernels
-from tests.unit.device.helpers import SPIN
-from tests.unit.device.standin.compiled import SIGNATURES
+from tests.unit.worker.device.helpers import SPIN
+from tests.unit.worker.device.standin.compiled import SIGNATURES
 
 ARCHITECTURES = {"V100": 70, "T4": 75, "A100": 80, "A10": 86, "L4": 89, "H100": 90, "B200": 100, "RTX5090": 120}
 CUPY_OPTIONS = ("-ftz=true", "--device-as-default-execution-space")

@@ -16,7 +16,7 @@ from paramserver.consensus.storage.interface import GroupAppend, Recovery
 from paramserver.consensus.storage.wal.records import Kind, find_headers
 from paramserver.consensus.storage.wal.segments import segment_numbers, segment_path
 from paramserver.consensus.storage.wal.wal import Wal
-from tests.storage.logs import OPTIONS, append
+from tests.unit.consensus.storage.logs import OPTIONS, append
 
 CLUSTER = b"c" * 16
 WORDS = ("wal", "accept-loss")

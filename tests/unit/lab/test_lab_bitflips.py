@@ -17,7 +17,7 @@ from paramserver.lab.bitflips import NothingToFlip, bitflip_snapshot, bitflip_wa
 from paramserver.processes.errors import ProcessError
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import Disk
-from tests.storage.logs import append
+from tests.unit.consensus.storage.logs import append
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from paramserver.consensus.storage.wal.records import Kind, find_headers
 from paramserver.consensus.storage.wal.segments import segment_numbers, segment_path
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import Disk
-from tests.storage.logs import append
+from tests.unit.consensus.storage.logs import append
 
 
 def start(config: NodeConfig) -> Disk:

@@ -8,7 +8,7 @@ import numpy as np
 
 import paramserver
 from paramserver.worker.tables.arrays import like, pair_of
-from tests.unit.device.helpers import KINDS, device_of
+from tests.unit.worker.device.helpers import KINDS, device_of
 
 
 def test_cupy_keys_and_gradients_are_read_and_rows_return_to_their_device():

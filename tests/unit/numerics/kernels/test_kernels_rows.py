@@ -1,0 +1,90 @@
+"""The C loops of tables give the bits of NumPy, and reject arguments that would leave their buffers."""
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.numerics import kernels
+from paramserver.numerics.tables.batches import RowGradients, merged, summed
+from paramserver.numerics.tables.keys import distinct, hashed
+from paramserver.numerics.tables.optimizers import Formula, RowUpdateRule
+from paramserver.server.shard.tables.store.arrays import RowArrays
+from tests.unit.server.shard.rows.rows_helpers import OPTIMIZERS, pages_of, spec_of, whole
+
+SPECIAL = np.array([0.0, -0.0, np.inf, -np.inf, np.nan, -np.nan, 1e-42, 3e38, -1e-20], np.float32)
+
+
+def trained(optimizer, dim):
+    """Everything that can be seen of a run with three ranks, unaligned batches and special values."""
+    options = {"admit_after": 1 + dim % 2, "expire_after_steps": 3, "init_scale": 0.1 * (dim != 7)}
+    spec, draw, seen = spec_of(dim, optimizer, max_rows=70, buckets=1, **options), np.random.default_rng(dim), []
+    store = whole(spec)
+    for step in range(8):
+        batches = []
+        for _ in range(3):
+            keys = draw.integers(-90, 90, draw.integers(0, 60) * (step != 2))
+            gradients = draw.standard_normal((len(keys), dim), np.float32)
+            gradients[::9, -1] = draw.choice(SPECIAL, len(gradients[::9]))
+            batches.append(summed(spec, found := distinct(keys), gradients))
+            seen.append(found.expand(store.lookup(found.hashes)[1]).tobytes())
+        unaligned = memoryview(b"".join([b" ", *merged(spec, batches).buffers()]))[1:]
+        store.apply([RowGradients.decode(spec, unaligned)], 1 + step % 3, (None, 0.3, 0.0)[step % 3])
+        seen += [store.digest(), store.lookup(hashed(np.arange(-90, 90)), step)[1].tobytes()]
+    with store.view() as view:
+        assert view.intact()
+        copy = whole(spec, store.step)
+        for page in pages_of(view, state=dim % 2):
+            copy.load(page)
+            seen += [page.encode(), copy.digest()]
+    return seen
+
+
+@pytest.mark.parametrize("optimizer", [*OPTIMIZERS, paramserver.adam(0.1, weight_decay=0.1)], ids=lambda one: one.kind)
+def test_training_is_bit_identical_to_numpy(native, monkeypatch, optimizer):
+    dims = (1, 7, 32, 45)
+    found = [trained(optimizer, dim) for dim in dims]
+    monkeypatch.setattr(kernels, "native", None)
+    assert found == [trained(optimizer, dim) for dim in dims]
+
+
+def test_arguments_that_would_leave_a_buffer_are_rejected(native):
+    arrays = RowArrays(spec_of(4, paramserver.sgd(0.1)), 10)
+    table, cells, stored = arrays._native, arrays.index.cells, arrays.hashes
+    hashes, steps, rows = hashed(np.arange(3)), np.zeros(3, np.int64), np.arange(3, dtype=np.int32)
+    values, sgd, batch = (
+        np.zeros((3, 4), np.float32),
+        RowUpdateRule(Formula.SGD, 1, 1),
+        (hashes, np.zeros(12, np.float32), None),
+    )
+    calls = [
+        (native.rows_find, cells, stored, hashes, rows[:2]),
+        (native.rows_find, cells[:0], stored, hashes, rows.copy()),
+        (native.rows_find, np.full(4, 11, np.int32), stored, hashes, rows.copy()),
+        (native.rows_find, np.ones(4, np.int32), stored + np.uint64(5), hashes, rows.copy()),
+        (native.rows_add, np.ones(4, np.int32), stored, rows),
+        (native.rows_gather, table, rows, hashes, values[:2]),
+        (native.rows_gather, (*table[:4], 5, 0, 1.0), rows, hashes, np.zeros((3, 5), np.float32)),
+        (native.rows_gather, (arrays.values[:9], *table[1:]), rows, hashes, values),
+        (native.rows_insert, table, rows, hashes, steps, None, 8),
+        (native.rows_update, table, RowUpdateRule(Formula.ADAM, 1, 1), 0, rows, hashes, values, values.copy()),
+        (native.rows_update, table, (5, *sgd[1:]), 0, rows, hashes, values, values.copy()),
+        (native.rows_fingerprint, table[3], hashes, steps, values[:2]),
+        (native.rows_distinct, hashes, hashes[:2].copy(), rows.copy()),
+        (native.rows_take, 0, values, rows, values.copy()),
+        (native.rows_merge, 4, batch, batch, (hashes.copy(), values, None)),
+    ]
+    for row in (-2, 10, 2**31 - 1):
+        bad = np.array([0, 1, row], np.int32)
+        calls += [
+            (native.rows_add, cells, stored, bad),
+            (native.rows_gather, table, bad, hashes, values),
+            (native.rows_insert, table, bad, hashes, steps, None, 4),
+            (native.rows_update, table, sgd, 0, bad, hashes, values, values.copy()),
+            (native.rows_take, 4, arrays.values, bad, values),
+            (native.rows_add_at, 4, arrays.values, bad, values),
+        ]
+    for function, *arguments in calls:
+        with pytest.raises(ValueError):
+            function(*arguments)
+    assert not arrays.values.any()
+    assert not cells.any()

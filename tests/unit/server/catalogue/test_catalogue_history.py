@@ -1,0 +1,51 @@
+"""What a restored model was before: its rounds and epochs go on, and never back."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from paramserver.common.errors import Reason
+from paramserver.model.spec import Mode
+from paramserver.server.catalogue.backups.history import restore
+from paramserver.server.catalogue.commands import CommandEnvelope, RestoreHistory, decode, encode
+from paramserver.server.catalogue.rounds.rosters import set_roster
+from paramserver.server.catalogue.state import Member, RoundRecord, VersionRecord
+from tests.unit.server.catalogue.test_catalogue_rounds import MODEL, after, member, roster
+
+ROUNDS = tuple(RoundRecord(number, 5 + 2 * number, (Member(0, 0, 30), Member(2, 0, 10)), (1,)) for number in range(3))
+HISTORY = RestoreHistory(1, 1, ROUNDS)
+VERSIONS = tuple(VersionRecord(epoch, version, b"d", b"l", version, 9) for epoch, version in ((1, 3), (2, 5)))
+PUBLISHED = replace(MODEL, spec=replace(MODEL.spec, mode=Mode.PUBLISHED), published=VERSIONS)
+
+
+def test_a_command_is_read_as_it_was_written() -> None:
+    for command in (HISTORY, RestoreHistory(1, 1, epochs=(1, 7))):
+        assert decode(encode(CommandEnvelope(command))).command == command
+
+
+def test_rounds_go_on_behind_those_of_before() -> None:
+    restored, answer = restore(MODEL, HISTORY)
+    assert (answer.ok, restored.rounds, restored.view.number) == (True, ROUNDS, 9)
+    assert restore(restored, HISTORY) == (restored, answer)
+    late, refused = set_roster(restored, roster(member(0), member(1)))
+    assert (late, refused.reason) == (restored, Reason.STALE_EPOCH)
+    after_it = after(restored, roster(member(0), member(1), round_=3, view=9))
+    assert [one.view for one in after_it.rounds] == [5, 7, 9, 10]
+
+
+def test_rounds_that_were_made_here_stay() -> None:
+    trained = after(MODEL, roster(member(0), member(1)))
+    fixed = replace(MODEL, spec=replace(MODEL.spec, mode=Mode.FIXED))
+    for model in (trained, fixed):
+        assert restore(model, HISTORY)[0] == model
+        assert restore(model, HISTORY)[1].reason == Reason.CONFLICT
+    assert restore(MODEL, RestoreHistory(1, 1, ROUNDS[::-1]))[1].reason == Reason.INVALID
+
+
+def test_epochs_never_go_back() -> None:
+    restored, answer = restore(PUBLISHED, RestoreHistory(1, 1, epochs=(4, 4)))
+    assert answer.ok
+    assert [(one.epoch, one.version) for one in restored.published] == [(4, 3), (4, 5)]
+    for epochs in ((1, 1), (5, 4), (0, 3)):
+        assert restore(PUBLISHED, RestoreHistory(1, 1, epochs=epochs))[1].reason == Reason.INVALID
+    assert restore(PUBLISHED, RestoreHistory(1, 1, epochs=(7,)))[1].reason == Reason.CONFLICT

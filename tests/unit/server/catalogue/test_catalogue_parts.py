@@ -1,0 +1,138 @@
+"""The parts of one whole as group 0 keeps them: they go back together, and stay as long as readers have the whole (P1
+whole-versions)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from paramserver.common.errors import Reason
+from paramserver.server.catalogue.commands import RollBack
+from paramserver.server.catalogue.machine import CatalogueMachine
+from tests.unit.server.catalogue.test_catalogue_leader import SECRET, World, refused, run
+from tests.unit.server.catalogue.test_catalogue_publishing import Publishing
+
+STORED = Path(__file__).parents[3] / "compat" / "catalogue-parts.snapshot"
+
+
+class Whole:
+    """Two parts of "p", and the whole, whose publisher has part 0, too."""
+
+    def __init__(self, world: World) -> None:
+        self.parts = [Publishing(world, 0, f"p@part{at}") for at in range(2)]
+        self.whole = Publishing(world, 0)
+
+    async def started(self, *versions: int) -> Whole:
+        for one in (*self.parts, self.whole):
+            one.session = await one.world.leader.open_session(one.name.ljust(16).encode(), SECRET, one.name)
+            await one.started()
+        for version in versions:
+            await self.publish(version)
+        return self
+
+    async def publish(self, version: int) -> None:
+        for part in self.parts:
+            await part.publish(version)
+        await self.whole.publish(version, parts=2)
+
+    def versions(self) -> list[list[tuple[int, int]]]:
+        return [one.versions() for one in (self.whole, *self.parts)]
+
+
+def test_all_parts_go_back_with_the_first_call() -> None:
+    async def story(world: World) -> None:
+        one = await Whole(world).started(1, 2)
+        first, second = one.parts
+        await first.publish(3)
+        await second.roll_back(1)
+        assert one.versions() == [[(2, 1)], [(2, 1)], [(2, 1)]]
+        assert (await refused(first.publish(4))).reason is Reason.STALE_LEASE
+        assert (await refused(one.whole.publish(4))).reason is Reason.STALE_LEASE
+        await second.publish(2)
+        await first.started()
+        assert (await first.roll_back(1)).rollbacks == 1, "it says that it knows, and changes nothing"
+        assert one.versions() == [[(2, 1)], [(2, 1)], [(2, 1), (2, 2)]]
+        assert (await second.roll_back(1)).rollbacks == 2
+        assert one.versions() == [[(2, 1)], [(2, 1)], [(3, 1)]]
+
+    run(story)
+
+
+def test_a_rollback_to_the_newest_version_stops_who_is_ahead() -> None:
+    async def story(world: World) -> None:
+        one = await Whole(world).started(1)
+        first, second = one.parts
+        weights = await first.staged(2)
+        await second.roll_back(1)
+        assert (await refused(first.publish(2, weights=weights))).reason is Reason.STALE_LEASE
+        assert one.versions() == [[(1, 1)]] * 3
+
+    run(story)
+
+
+def test_a_whole_version_has_all_its_parts_for_as_long_as_it_is_there() -> None:
+    async def story(world: World) -> None:
+        one = await Whole(world).started(1, 2)
+        await one.parts[0].publish(3)
+        assert "part 1 of 'p' does not have version 3" in (await refused(one.whole.publish(3, parts=2))).message
+        for version in range(4, 9):
+            await one.parts[0].publish(version)
+        assert one.parts[0].versions() == [(1, 1), (1, 2), (1, 7), (1, 8)], "readers have 1 and 2"
+
+    run(story)
+
+
+def test_while_an_older_server_runs_each_part_goes_back_alone() -> None:
+    async def story(world: World) -> None:
+        one = await Whole(world).started(1, 2)
+        world.older = [2]
+        await one.parts[1].roll_back(1)
+        assert one.versions() == [[(1, 1), (1, 2)], [(1, 1), (1, 2)], [(2, 1)]]
+
+    run(story)
+
+
+def test_a_stored_snapshot_is_read() -> None:
+    """As a server wrote it: a whole and two parts that went back to version 1."""
+    copy = CatalogueMachine((1, 2, 3))
+    copy.restore(iter([memoryview(STORED.read_bytes())]))
+    for name in ("p", "p@part0", "p@part1"):
+        found = copy.named(name)
+        assert found is not None
+        assert (found.rollbacks, [one.version for one in found.published]) == (1, [1])
+    assert b"".join(map(bytes, copy.snapshot())) == STORED.read_bytes()
+
+
+async def discard(part: Publishing) -> None:
+    command = RollBack(part.model.model, 1, part.lease_epoch, 2**64 - 1, discard=True)
+    await part.world.leader.lifecycle.roll_back(part.caller(), command)
+
+
+@pytest.mark.parametrize("visible", [(), (1,)])
+def test_parts_that_readers_cannot_see_are_discarded(visible: tuple[int, ...]) -> None:
+    async def story(world: World) -> None:
+        one = await Whole(world).started(*visible)
+        first, second = one.parts
+        await first.publish(2)
+        await second.publish(2)
+        in_flight = await second.staged(3)
+        await discard(first)
+        assert one.versions() == [[(epoch, version) for version in visible] for epoch in (1, 2, 2)]
+        assert (await refused(second.publish(3, weights=in_flight))).reason is Reason.STALE_LEASE
+        assert (await refused(discard(second))).reason is Reason.STALE_LEASE
+        assert (await second.started()).model.rollbacks == 0
+        await one.publish(2)
+
+    run(story)
+
+
+def test_nothing_is_discarded_while_an_older_server_runs() -> None:
+    async def story(world: World) -> None:
+        one = await Whole(world).started(1)
+        await one.parts[1].publish(2)
+        world.older = [2]
+        assert "node 2 may be unable to discard parts" in (await refused(discard(one.parts[0]))).message
+        assert one.parts[1].versions() == [(1, 1), (1, 2)]
+
+    run(story)

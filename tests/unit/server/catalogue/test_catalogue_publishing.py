@@ -1,0 +1,351 @@
+"""Published versions as group 0 decides them (P1 whole-versions, P2 never-backwards, P3 one-publisher)."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from paramserver.common.errors import Reason, Refusal
+from paramserver.consensus.runtime.interface import Outcome
+from paramserver.server.catalogue import snapshots
+from paramserver.server.catalogue.commands import (
+    CommandEnvelope,
+    ExpireLease,
+    PublishVersion,
+    RollBack,
+    TakeCut,
+    decode,
+    encode,
+)
+from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.publishing.versions import _kept, available
+from paramserver.server.catalogue.reconciler import ShardReply
+from paramserver.server.catalogue.sessions import SessionProof
+from paramserver.server.catalogue.state import ModelRecord, VersionRecord
+from paramserver.server.shard.commands import CheckpointOrigin, OpenShard
+from paramserver.worker.publish.staging import weights_spec
+from tests.unit.server.catalogue.test_catalogue_leader import SECRET, World, refused, run
+
+DIGEST, LAYOUT = b"d" * 16, b"l" * 16
+STORED = Path(__file__).parents[3] / "compat" / "catalogue-published.snapshot"
+
+
+class Publishing:
+    """A publisher, with the calls that a client makes."""
+
+    def __init__(self, world: World, session: int, name: str = "p") -> None:
+        self.world = world
+        self.session = session
+        self.name = name
+        self.rollbacks = 0
+        self.sequence = 100
+        self.lease_epoch = 0
+        self.model: ModelRecord
+
+    def caller(self) -> SessionProof:
+        self.sequence += 1
+        return SessionProof(self.session, self.sequence, SECRET)
+
+    async def started(self) -> Publishing:
+        lifecycle = self.world.leader.lifecycle
+        self.model = await lifecycle.create_model(self.caller(), weights_spec(self.name, 1, 4096))
+        if not self.model.open:
+            claim = await lifecycle.claim_initialization(self.caller(), self.model.model, 1)
+            await lifecycle.open_model(self.caller(), self.model.model, 1, claim.epoch)
+        self.lease_epoch = (await self.world.leader.claim_rank(self.caller(), self.model.model, 1, 0)).lease_epoch
+        return self
+
+    async def staged(self, version: int) -> ModelRecord:
+        spec = weights_spec(f"{self.name}@{version}", 5000, 4096)
+        return await self.world.leader.lifecycle.load_model(self.caller(), spec, CheckpointOrigin(version, ()))
+
+    async def publish(
+        self, version: int, *, weights: ModelRecord | None = None, layout: bytes = LAYOUT, parts: int = 0
+    ) -> ModelRecord:
+        weights = weights or await self.staged(version)
+        command = PublishVersion(
+            model=self.model.model,
+            generation=1,
+            lease_epoch=self.lease_epoch,
+            weights=weights.model,
+            weights_epoch=weights.initialization.epoch,
+            version=version,
+            digest=DIGEST,
+            layout=layout,
+            size=20_000,
+            keep=2,
+            parts=parts,
+        )
+        return await self.world.leader.lifecycle.publish(self.caller(), command)
+
+    async def roll_back(self, version: int) -> ModelRecord:
+        command = RollBack(self.model.model, 1, self.lease_epoch, version, self.rollbacks)
+        model = await self.world.leader.lifecycle.roll_back(self.caller(), command)
+        self.rollbacks = model.rollbacks
+        return model
+
+    def versions(self) -> list[tuple[int, int]]:
+        return [(one.epoch, one.version) for one in self.world.machine.models[self.model.model].published]
+
+
+def names(world: World) -> set[str]:
+    return {model.spec.name for model in world.machine.models.values()}
+
+
+def test_versions_only_rise_and_two_are_kept() -> None:
+    async def story(world: World) -> None:
+        publisher = await Publishing(world, world.session).started()
+        for version in (3, 5, 9):
+            await publisher.publish(version)
+        assert publisher.versions() == [(1, 5), (1, 9)]
+        assert names(world) == {"p", "p@5", "p@9"}
+        late = await publisher.staged(8)
+        assert (
+            "version 8 of 'p' is not above the newest, 9" in (await refused(publisher.publish(8, weights=late))).message
+        )
+        assert publisher.versions() == [(1, 5), (1, 9)]
+        await publisher.publish(10, layout=b"other layout 16b")
+        assert publisher.versions() == [(1, 9), (2, 10)]
+        await publisher.roll_back(9)
+        assert publisher.versions() == [(3, 9)]
+        assert "not kept; there are: 9" in (await refused(publisher.roll_back(5))).message
+        assert (await publisher.roll_back(9)).published[-1].epoch == 3
+
+    run(story)
+
+
+def test_a_version_that_came_as_a_delta_gets_its_whole_later() -> None:
+    async def story(world: World) -> None:
+        publisher = await Publishing(world, world.session).started()
+        await publisher.publish(1)
+
+        async def lead_on(version: int, **more: int) -> ModelRecord:
+            delta = await publisher.staged(version)
+            command = PublishVersion(
+                model=publisher.model.model,
+                generation=1,
+                lease_epoch=publisher.lease_epoch,
+                weights=0,
+                weights_epoch=0,
+                version=version,
+                digest=DIGEST,
+                layout=LAYOUT,
+                size=20_000,
+                keep=1,
+                delta=delta.model,
+                delta_epoch=delta.initialization.epoch,
+                delta_size=10,
+                keep_deltas=1,
+                **more,
+            )
+            return await world.leader.lifecycle.publish(publisher.caller(), command)
+
+        await lead_on(2)
+        assert names(world) == {"p", "p@1", "p@2"}
+        whole = await publisher.staged(20)
+        made = await lead_on(3, later_whole=whole.model, later_epoch=whole.initialization.epoch, later_version=2)
+        assert [(one.version, one.weights > 0, one.delta > 0) for one in made.published] == [
+            (2, True, False),
+            (3, False, True),
+        ]
+        assert names(world) == {"p", "p@3", "p@20"}
+        gone = await publisher.staged(21)
+        await lead_on(4, later_whole=gone.model, later_epoch=gone.initialization.epoch, later_version=1)
+        assert "p@21" not in names(world), "that version is not kept any more"
+
+    run(story)
+
+
+def test_a_version_is_published_when_every_group_has_all_of_it() -> None:
+    async def story(world: World) -> None:
+        publisher = await Publishing(world, world.session).started()
+        weights = await publisher.staged(1)
+        world.answer = lambda group, command: (
+            ShardReply(False, message="block 3 has no value")
+            if isinstance(command, OpenShard) and command.model == weights.model
+            else world.well(group, command)
+        )
+        assert "block 3 has no value" in (await refused(publisher.publish(1, weights=weights))).message
+        assert publisher.versions() == []
+        world.answer = world.well
+        await publisher.publish(1, weights=weights)
+        assert publisher.versions() == [(1, 1)]
+
+    run(story)
+
+
+def test_who_lost_the_lease_publishes_nothing_and_what_it_sent_goes() -> None:
+    async def story(world: World) -> None:
+        first = await Publishing(world, world.session).started()
+        await first.publish(1)
+        weights = await first.staged(2)
+        other = Publishing(world, await world.leader.open_session(b"e" * 16, SECRET, "bert"))
+        with pytest.raises(Refusal, match="rank 0"):
+            await other.started()
+        await world.propose(encode(CommandEnvelope(ExpireLease(first.model.model, 0, first.lease_epoch))))
+        assert "p@2" in names(world)
+        assert (await refused(first.publish(2, weights=weights))).reason is Reason.STALE_LEASE
+        await other.started()
+        assert names(world) == {"p", "p@1"}
+        assert (await refused(first.publish(2, weights=weights))).reason is Reason.NOT_FOUND
+        assert (await refused(first.roll_back(1))).reason is Reason.STALE_LEASE
+        await other.publish(2)
+        assert other.versions() == [(1, 1), (1, 2)]
+
+    run(story)
+
+
+def test_versions_are_in_the_snapshot_and_go_with_their_model() -> None:
+    async def story(world: World) -> None:
+        publisher = await Publishing(world, world.session).started()
+        await publisher.publish(1)
+        await publisher.staged(2)
+        copy = CatalogueMachine((1, 2, 3))
+        copy.restore(memoryview(chunk) for chunk in list(world.machine.snapshot()))
+        assert copy.models == world.machine.models
+        version = world.machine.named("p@1")
+        assert version is not None
+        lifecycle = world.leader.lifecycle
+        refusal = await refused(lifecycle.delete_model(publisher.caller(), version.model, 1, force=True))
+        assert "'p@1' is a version of 'p'" in refusal.message
+        await lifecycle.delete_model(publisher.caller(), publisher.model.model, 1, force=True)
+        assert names(world) == set()
+
+    run(story)
+
+
+def test_what_is_being_read_stays_until_nobody_says_so() -> None:
+    async def story(world: World) -> None:
+        publisher = await Publishing(world, world.session).started()
+        await publisher.publish(1)
+        for others in range(-4, 0):
+            world.leader.hold(others)
+        world.leader.hold(world.machine.models[publisher.model.model].published[0].weights)
+        for version in (2, 3, 4):
+            await publisher.publish(version)
+        assert publisher.versions() == [(1, 1), (1, 3), (1, 4)]
+        world.leader._held = dict.fromkeys(world.leader._held, 0)  # its time is over
+        await publisher.publish(5)
+        assert publisher.versions() == [(1, 4), (1, 5)]
+        assert names(world) == {"p", "p@4", "p@5"}
+
+    run(story)
+
+
+def test_what_a_cut_needs_stays_whoever_reads_and_publishes_meanwhile() -> None:
+    """A backup began anew for ever: readers of older versions came first, and a version that was published while the
+    leader took note of the cut replaced the one in it."""
+
+    async def story(world: World) -> None:
+        publisher = await Publishing(world, world.session).started()
+        for version in range(1, 7):
+            await publisher.publish(version)
+            world.leader.hold(world.machine.models[publisher.model.model].published[-1].weights)
+        later = {version: await publisher.staged(version) for version in range(7, 10)}
+        propose = world.leader._propose
+
+        async def answered_late(payload: bytes) -> Outcome:
+            outcome = await propose(payload)
+            for _ in range(20):
+                await asyncio.sleep(0)
+            return outcome
+
+        world.leader._propose = answered_late
+        cutting = asyncio.create_task(world.leader._take_cut(TakeCut(world.session, ())))
+        await asyncio.sleep(0)
+        world.leader._propose = propose
+        for version, weights in later.items():
+            await publisher.publish(version, weights=weights)
+        await cutting
+        assert (1, 6) in publisher.versions()
+
+    run(story)
+
+
+def test_a_stored_snapshot_is_read() -> None:
+    """As a server wrote it: two whole versions, and a delta from the first to the second."""
+    copy = CatalogueMachine((1, 2, 3))
+    copy.restore(iter([memoryview(STORED.read_bytes())]))
+    published = copy.named("p")
+    assert published is not None
+    assert published.published == (
+        VersionRecord(1, 1, DIGEST, LAYOUT, weights=2, size=20_000),
+        VersionRecord(1, 2, DIGEST, LAYOUT, weights=4, size=20_000, delta=3, delta_size=40),
+    )
+    assert b"".join(map(bytes, copy.snapshot())) == STORED.read_bytes()
+
+
+def test_a_reader_waits_for_the_next_version_and_not_for_ever() -> None:
+    async def story(world: World) -> None:
+        publisher = await Publishing(world, world.session).started()
+        await publisher.publish(1)
+        await world.leader.newer_published("p", (1, 1), 1)
+        waiting = asyncio.create_task(world.leader.newer_published("p", (1, 1), 2000))
+        await asyncio.sleep(0)
+        assert not waiting.done()
+        await publisher.publish(2)
+        await waiting
+        waiting = asyncio.create_task(world.leader.newer_published("p", (1, 2), 2000))
+        await asyncio.sleep(0)
+        world.leader.deposed(2)
+        assert (await refused(waiting)).reason is Reason.NOT_LEADER
+
+    run(story)
+
+
+def test_an_older_server_keeps_weights_from_being_published() -> None:
+    async def story(world: World) -> None:
+        world.older = [2]
+        refusal = await refused(Publishing(world, world.session).started())
+        assert "needs published, which node 2 may lack: " in refusal.message
+
+    run(story)
+
+
+def test_what_is_kept_is_bounded_and_deltas_lead_to_the_newest() -> None:
+    """P4 bounded-versions."""
+    held = tuple(
+        VersionRecord(1, at, DIGEST, LAYOUT, weights=2 * at, size=100, delta=2 * at + 1, delta_size=10)
+        for at in range(1, 7)
+    )
+
+    def kept(keep: int, deltas: int, size: int = 0, there: tuple[VersionRecord, ...] = held) -> list[str]:
+        command = PublishVersion(1, 1, 1, 1, 1, 1, DIGEST, LAYOUT, 1, keep, keep_deltas=deltas, keep_bytes=size)
+        return [f"{one.version}{'w' * bool(one.weights)}{'d' * bool(one.delta)}" for one in _kept(there, command)]
+
+    assert kept(2, 0) == ["5w", "6w"]
+    assert kept(1, 3) == ["3", "4d", "5d", "6wd"]
+    assert kept(2, 10) == ["1d", "2d", "3d", "4d", "5wd", "6wd"]
+    assert kept(2, 10, 125) == ["4", "5d", "6wd"]
+    assert kept(2, 10, 1) == ["6w"], "the newest stays"
+    resting = (held[0], *(replace(one, weights=0) for one in held[1:5]), held[5])
+    assert kept(1, 0, there=resting[:5]) == ["1w", "2d", "3d", "4d", "5d"], "with what it rests on"
+    assert kept(1, 2, 1, there=resting[:3]) == ["1w", "2d", "3d"]
+    alone = (*resting[:5], replace(held[5], delta=0, delta_size=0))
+    assert kept(2, 0, there=alone) == ["1w", "2d", "3d", "4d", "5d", "6w"], "two that anybody can get"
+    assert kept(1, 10, there=alone) == ["6w"]
+    without = (*held[:4], replace(held[4], delta=0, delta_size=0), held[5])
+    assert kept(1, 10, there=without) == ["5", "6wd"]
+    reading = PublishVersion(1, 1, 1, 1, 1, 1, DIGEST, LAYOUT, 1, 1, held=(4).to_bytes(8, "little"))
+    assert [one.version for one in _kept(held, reading)] == [2, 6]
+    assert [one.version for one in _kept(held, replace(reading, keep_bytes=150))] == [6]
+
+
+def test_commands_come_back_as_they_were() -> None:
+    for command in (PublishVersion(1, 2, 3, 4, 5, 6, DIGEST, LAYOUT, 7, 8), RollBack(1, 2, 3, 4)):
+        envelope = CommandEnvelope(command, 5, 6, SECRET)
+        assert decode(encode(envelope)) == envelope
+    assert snapshots.FORMAT == 4
+
+
+def test_a_version_that_is_held_by_its_delta_stays_when_its_whole_has_come() -> None:
+    command: Any = SimpleNamespace(keep=1, keep_deltas=2, keep_bytes=0, held=(202).to_bytes(8, "little"))
+    kept: tuple[VersionRecord, ...] = (VersionRecord(1, 1, b"", b"", 101, 1000, 0, 0),)
+    for version in range(2, 10):
+        kept = _kept((*kept, VersionRecord(1, version, b"", b"", 100 + version, 1000, 200 + version, 10)), command)
+    assert list(available(kept)) == [2, 9]

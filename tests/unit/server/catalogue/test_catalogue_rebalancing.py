@@ -1,0 +1,275 @@
+"""Rebalances, drains and memory checks at the metadata group's leader, on a mock cluster."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+import paramserver
+from paramserver.common.errors import Reason, Refusal
+from paramserver.server.catalogue.commands import CommandEnvelope, CreateModel
+from paramserver.server.catalogue.models.lifecycle import MemoryAdmission
+from paramserver.server.catalogue.models.sharding import ShardingRule
+from paramserver.server.catalogue.placement.administration import (
+    Administration,
+    DrainNode,
+    MoveReplica,
+    ReplaceNode,
+    TransferTo,
+)
+from paramserver.server.catalogue.placement.rebalancing import Rebalance
+from paramserver.server.catalogue.placement.records import Reshape
+from paramserver.server.rpc.limits import Limits
+from paramserver.server.rpc.stream_capacity import StreamCapacity
+from tests.unit import skipping
+from tests.unit.server.catalogue.shape import SECRET, FakeCluster
+from tests.unit.server.shard.kit import model_spec
+
+GB = 10**9
+
+
+def cluster_of(nodes, groups=0, added=()):
+    cluster = FakeCluster(nodes, groups)
+    cluster.reshape(Reshape("add", tuple(map(cluster.start, added))))
+    return cluster
+
+
+def dense(name, gigabytes):
+    """An AdamW model whose three replicas need that much memory each."""
+    return paramserver.Spec({"w": (int(gigabytes * GB) // 20,)}, paramserver.adamw(0.1)).named(name)
+
+
+def create(cluster, spec):
+    cluster.sequence += 1
+    assert cluster.apply(CommandEnvelope(CreateModel(spec), cluster.session, cluster.sequence, SECRET)).ok
+
+
+def administration(cluster):
+    return Administration(cluster.machine, cluster, cluster.mover(), b"c")
+
+
+async def request(cluster, admin, wanted):
+    async def commit(reshape):
+        answer = cluster.reshape(reshape)
+        assert answer.ok, answer
+        return answer
+
+    while True:
+        try:
+            async with admin.turn(wanted):
+                plan = await admin.plan(wanted)
+                await admin.carry_out(plan, commit)
+                return plan
+        except Refusal as refusal:
+            if refusal.reason is not Reason.NOT_READY:
+                raise
+
+
+def finish(cluster, *wanted, requests=200):
+    """Run the requests concurrently until they are complete, or interrupt them after that many rounds."""
+
+    async def repeat(admin, one):
+        for _ in range(requests):
+            plan = await request(cluster, admin, one)
+            await asyncio.sleep(1)
+            if plan.progress is None or plan.progress.settled:
+                return True
+        return False
+
+    async def story():
+        admin = administration(cluster)
+        admin.mover.poke()
+        try:
+            finished.extend(await asyncio.gather(*(repeat(admin, one) for one in wanted)))
+        finally:
+            admin.mover.end()
+
+    finished = []
+    skipping.run(story())
+    return all(finished)
+
+
+def rejected(cluster, wanted):
+    before = cluster.placement
+    with pytest.raises(Refusal) as caught:
+        asyncio.run(administration(cluster).plan(wanted))
+    assert cluster.placement == before
+    return f"{caught.value.message} ({caught.value.hint})"
+
+
+def leaders(cluster):
+    return Counter(cluster.observed(group).leader_node for group in cluster.groups if group)
+
+
+def stored(cluster):
+    return {node: len(cluster.replicas[uuid]) for node, uuid in cluster.folders.items()}
+
+
+def test_one_server_grows_to_three_replicas():
+    cluster = cluster_of(1, 3, added=(2, 3))
+    assert finish(cluster, Rebalance())
+    assert [cluster.nodes_of(group) for group in range(4)] == [{1, 2, 3}] * 4
+    assert leaders(cluster) == {1: 1, 2: 1, 3: 1}
+    cluster.check()
+
+
+def test_a_dry_run_lists_the_moves_that_are_then_made():
+    cluster = cluster_of(3, 6, added=(4, 5, 6))
+    plan = asyncio.run(administration(cluster).plan(Rebalance(), dry_run=True))
+    assert sum("replica" in step for step in plan.steps) == plan.progress.moves_left == 11
+    assert "node 6: holds 3 data groups, leads 1, needs 0.00 GB" in plan.progress.outcome
+    assert finish(cluster, Rebalance())
+    assert cluster.placement.next_move == 12
+
+
+def test_two_rebalances_at_once_make_each_move_once():
+    cluster = cluster_of(3, 6, added=(4, 5, 6))
+    assert not finish(cluster, Rebalance(), requests=1)
+    assert finish(cluster, Rebalance(), Rebalance())
+    assert (cluster.placement.next_move, set(leaders(cluster).values())) == (12, {1})
+    cluster.check()
+
+
+@pytest.mark.parametrize("drains", [[Rebalance((4, 5, 6), drain_only=True)], [DrainNode(n) for n in (6, 5, 4)]])
+def test_six_servers_shrink_to_three_even_if_the_metadata_leader_leaves(drains):
+    cluster = cluster_of(6)
+    assert finish(cluster, TransferTo(0, 5))
+    assert all(finish(cluster, one) for one in drains)
+    assert stored(cluster) == {1: 7, 2: 7, 3: 7, 4: 0, 5: 0, 6: 0}
+    cluster.check()
+
+
+def test_a_former_voter_that_was_down_is_deleted_by_the_next_rebalance():
+    cluster = cluster_of(5)
+    cluster.down = {5}
+    assert finish(cluster, Rebalance((5,)))
+    cluster.down = set()
+    assert finish(cluster, Rebalance())
+    assert stored(cluster)[5] == 0
+
+
+def test_a_target_that_dies_is_named_and_can_be_drained():
+    cluster = cluster_of(3, 6, added=(4, 5))
+    cluster.slow = {5}
+    assert not finish(cluster, Rebalance(), requests=2)
+    cluster.down = {5}
+    assert "node 5 does not respond" in (message := rejected(cluster, Rebalance()))
+    assert "paramserver rebalance --drain 5" in message
+    assert finish(cluster, Rebalance((5,)))
+    assert all(len(cluster.nodes_of(group) - {5}) == 3 for group in cluster.groups)
+    cluster.check()
+
+
+def test_too_few_zones_or_nodes_and_older_servers_are_rejected():
+    cluster = cluster_of(3, added=(4,))
+    assert "leaves only 2 running nodes: add a node first" in rejected(cluster, Rebalance((3, 4)))
+    assert "node 9 does not exist" in rejected(cluster, Rebalance((9,)))
+    cluster.older = {2}
+    assert "node 2 is an older version" in rejected(cluster, Rebalance())
+    cluster.older, cluster.zones = set(), {1: "a", 2: "a", 3: "a", 4: "b"}
+    assert "too few zones: a group needs 3" in rejected(cluster, Rebalance())
+    assert finish(cluster, Rebalance(allow_shared_zones=True))
+    assert all(4 in cluster.nodes_of(group) for group in cluster.groups)
+
+
+def test_the_drain_of_one_node_keeps_zones_apart():
+    cluster = cluster_of(3, added=(4, 5))
+    cluster.zones = {1: "a", 2: "b", 3: "c", 4: "a", 5: "c"}
+    assert finish(cluster, DrainNode(3))
+    assert all(cluster.nodes_of(group) == {1, 2, 5} for group in cluster.groups)
+
+
+@pytest.mark.parametrize("wanted", [DrainNode(1), Rebalance((1,)), Rebalance((1,), True)], ids=repr)
+def test_the_metadata_group_shrinks_if_five_voters_would_no_longer_survive_the_loss_of_a_zone(wanted):
+    cluster = cluster_of(5, added=(6,))
+    cluster.zones = dict(enumerate("aabbcb", 1))
+    assert finish(cluster, wanted)
+    assert sorted(cluster.zones[node] for node in cluster.nodes_of(0)) == ["a", "b", "c"]
+    cluster.check()
+
+
+def test_the_metadata_group_keeps_five_voters_that_three_zones_can_hold():
+    cluster = cluster_of(5, added=(6,))
+    cluster.zones = dict(enumerate("aabbcc", 1))
+    assert finish(cluster, DrainNode(1))
+    assert cluster.nodes_of(0) == {2, 3, 4, 5, 6}
+
+
+@pytest.mark.parametrize("wanted", [DrainNode(3), Rebalance((3,)), Rebalance((3,), True), ReplaceNode(3, 4)], ids=repr)
+def test_replicas_do_not_move_to_a_node_with_too_little_memory(wanted):
+    cluster = cluster_of(3, added=(4,))
+    create(cluster, dense("m", 3))
+    cluster.memory = {4: 2 * GB}
+    assert "node 4 would need 2.2 GB and has 2.0 GB" in rejected(cluster, wanted)
+
+
+def test_a_move_counts_the_replicas_that_are_on_their_way():
+    cluster = cluster_of(3, added=(4,))
+    create(cluster, dense("m", 3))
+    cluster.memory, cluster.slow = {4: 2 * GB}, {4}
+    finish(cluster, MoveReplica(1, 3, 4))
+    assert "too little memory for a replica of group 2 (1.00 GB)" in rejected(cluster, MoveReplica(2, 3, 4))
+    cluster.memory = dict.fromkeys(range(1, 5), 2 * GB)
+    assert "and no other node has room" in rejected(cluster, Rebalance())
+
+
+def plan_with_streams(cluster, wanted, streams_max):
+    capacity = StreamCapacity(Limits(streams_max=streams_max), cluster.nodes_of)
+    admin = Administration(cluster.machine, cluster, cluster.mover(), b"c", capacity.check_shrinking)
+    return asyncio.run(admin.plan(wanted))
+
+
+@pytest.mark.parametrize("wanted", [DrainNode(4), Rebalance((4,)), Rebalance((4,), True)], ids=repr)
+def test_a_drain_must_leave_enough_streams_unless_the_node_is_down(wanted):
+    cluster = cluster_of(4)
+    create(cluster, model_spec(ranks=100, blocks=4))
+    assert plan_with_streams(cluster, wanted, 200).reshape.moves
+    with pytest.raises(Refusal, match=r"3 remaining nodes: 100 ranks .* need 200 push streams .* --streams-max is 199"):
+        plan_with_streams(cluster, wanted, 199)
+    cluster.down, cluster.groups[4].leader = {4}, 1
+    assert plan_with_streams(cluster, wanted, 199).reshape.moves
+
+
+def test_a_cluster_with_too_few_streams_can_grow():
+    cluster = cluster_of(3, 12, added=(4,))
+    create(cluster, model_spec(ranks=100, blocks=12))
+    assert plan_with_streams(cluster, Rebalance(), 100).reshape.moves
+
+
+def admit(cluster, spec, admission=None):
+    admission = admission or MemoryAdmission(cluster.machine, administration(cluster).survey, lambda: 0)
+    asyncio.run(admission.check(spec, cluster.machine.shards_for(spec, ShardingRule.BY_BYTES)))
+
+
+def test_a_model_needs_memory_only_on_the_nodes_of_its_groups():
+    cluster = cluster_of(6)
+    cluster.memory = dict.fromkeys(range(1, 7), 4 * GB)
+    table = paramserver.table(32, paramserver.adagrad(0.1), max_rows=10**7)
+    tables = paramserver.Spec({}, paramserver.sgd(1.0), tables={"ids": table}).named("tables")
+    admit(cluster, dense("m", 6))
+    admit(cluster, tables)
+    with pytest.raises(
+        Refusal, match=r"400,000,000 parameters, at 20 bytes each, need 4.0 GB on node 1, which has 4.0"
+    ):
+        admit(cluster, dense("m", 8))
+    create(cluster, dense("m", 6))
+    with pytest.raises(Refusal, match=r"'ids' .* needs 1.4 GB on node 1, .* of which other models may take 3.0 GB"):
+        admit(cluster, tables)
+    with pytest.raises(Refusal, match="does not fit"):
+        admit(cluster, dense("m", 6))  # A load needs room for both generations.
+
+
+def test_dense_models_rarely_wait_for_a_survey():
+    cluster, surveys = cluster_of(3), []
+
+    def survey():
+        surveys.append(1)
+        return administration(cluster).survey()
+
+    admission = MemoryAdmission(cluster.machine, survey, lambda: 0)
+    for gigabytes, expected in ((0.01, 0), (1, 1), (2, 1)):
+        admit(cluster, dense("m", gigabytes), admission)
+        assert len(surveys) == expected
+    cluster.reshape(Reshape("add", (cluster.start(4),)))
+    admit(cluster, dense("m", 1), admission)
+    assert len(surveys) == 2

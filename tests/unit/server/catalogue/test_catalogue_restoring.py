@@ -1,0 +1,74 @@
+"""What group 0's leader takes back from a backup, and what it refuses: nothing is changed then."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import patch
+
+from paramserver.common.errors import Reason
+from paramserver.server.catalogue import protos
+from paramserver.server.catalogue.state import AccessToken, TokenRole
+from paramserver.server.rpc.backup import BackupService
+from paramserver.v1 import paramserver_pb2 as pb
+from tests.unit.server.catalogue.test_catalogue_leader import World, refused, run
+
+ADMIN = AccessToken("aa", bytes(range(32)), TokenRole.ADMIN)
+ENDING = AccessToken("bb", bytes(32), TokenRole.ADMIN, ends_s=1_800_000_000)
+READER = AccessToken("cc", bytes(32), TokenRole.READER, "run1*")
+
+
+def request(*tokens: AccessToken, **more: Any) -> pb.RestoreRequest:
+    return pb.RestoreRequest(tokens=map(protos.from_token, tokens), **more)
+
+
+def test_tokens_are_restored_the_first_one_being_who_can_make_the_others() -> None:
+    async def story(world: World) -> None:
+        service = BackupService(world.leader, world.machine, secured=True)
+
+        async def told(token: AccessToken) -> tuple[int, ...]:
+            await world.leader.commit(token)
+            return (3,)
+
+        with patch.object(world.leader, "change_token", told):
+            assert await service.restore(request(ENDING, READER, ADMIN, check_only=True)) == pb.RestoreResponse()
+            assert not world.machine.placement.tokens
+            for _ in range(2):
+                assert (await service.restore(request(ENDING, READER, ADMIN))).behind == [3]
+                assert list(world.machine.placement.tokens.values()) == [ADMIN, ENDING, READER]
+        backup = await service.backup(pb.BackupRequest())
+        assert [protos.to_token(one) for one in backup.tokens] == [ADMIN, ENDING, READER]
+
+    run(story)
+
+
+def test_tokens_that_would_lock_people_out_are_refused() -> None:
+    async def story(world: World) -> None:
+        service = BackupService(world.leader, world.machine, secured=True)
+        assert "no non-expiring admin token" in (await refused(service.restore(request(ENDING, READER)))).message
+        await world.leader.commit(ADMIN)
+        own = await refused(service.restore(request(AccessToken("dd", bytes(32), TokenRole.ADMIN))))
+        assert own.message == "the cluster already has access tokens, such as aa"
+        plain = BackupService(world.leader, world.machine, secured=False)
+        assert "without certificates" in (await refused(plain.restore(request(ADMIN)))).message
+        unknown = pb.RestoreRequest(tokens=[pb.AccessToken(token="aa", role=9)])
+        assert (await refused(service.restore(unknown))).field == "tokens.role"
+        assert list(world.machine.placement.tokens.values()) == [ADMIN]
+
+    run(story)
+
+
+def test_history_is_restored_once_all_nodes_know_the_command() -> None:
+    async def story(world: World) -> None:
+        service = BackupService(world.leader, world.machine, secured=False)
+        model = await world.opened()
+        history = pb.RestoreHistory(model=model.model, generation=1, rounds=[pb.RoundRecord(round=0, view=2)])
+        world.older = [2]
+        older = await refused(service.restore(pb.RestoreRequest(history=history)))
+        assert older.message.startswith("an older version may be running on node 2:")
+        world.older = []
+        fixed = await refused(service.restore(pb.RestoreRequest(history=history)))
+        assert fixed.reason is Reason.CONFLICT
+        history.rounds[0].view = 2**63
+        assert (await refused(service.restore(pb.RestoreRequest(history=history)))).reason is Reason.INVALID
+
+    run(story)

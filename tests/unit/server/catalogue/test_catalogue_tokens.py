@@ -1,0 +1,70 @@
+"""Access tokens in group 0's state: made and revoked once, told to every node, and kept by snapshots."""
+
+from pathlib import Path
+
+from paramserver.common.errors import Reason
+from paramserver.server.catalogue import commands, protos, snapshots
+from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.placement.records import Placement
+from paramserver.server.catalogue.state import AccessToken, TokenRole
+from paramserver.server.catalogue.tokens import records
+from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken, change
+
+ADMIN = AccessToken("aa", bytes(range(32)), TokenRole.ADMIN)
+WORKER = AccessToken("bb", bytes(32), TokenRole.WORKER, "run1*", 1_800_000_000)
+STORED = Path(__file__).parents[3] / "compat" / "catalogue-5.snapshot"
+"""As a server wrote it that had both."""
+
+
+def with_both() -> Placement:
+    placement = Placement()
+    for token in (ADMIN, WORKER):
+        placement, answer = change(placement, token)
+        assert answer.ok
+    return placement
+
+
+def written(placement: Placement) -> bytes:
+    return b"".join(
+        map(bytes, snapshots.write(next_model=1, next_session=1, placement=placement, sessions=(), models=()))
+    )
+
+
+def test_each_change_is_told_to_every_node_and_made_once() -> None:
+    placement = with_both()
+    assert placement.directory == Placement().directory + 2
+    assert [protos.to_token(one) for one in protos.from_directory(placement).tokens] == [ADMIN, WORKER]
+    assert change(placement, ADMIN) == (placement, records.CommandResult(ok=True))
+    left, answer = change(placement, RevokeToken("aa"))
+    assert (answer.ok, list(left.tokens), left.directory) == (True, ["bb"], placement.directory + 1)
+    assert change(left, RevokeToken("aa")) == (left, records.CommandResult(ok=True))
+
+
+def test_what_is_no_token_changes_nothing() -> None:
+    placement = with_both()
+    wrong = {
+        Reason.ALREADY_EXISTS: AccessToken("aa", bytes(32), TokenRole.ADMIN),
+        Reason.INVALID: AccessToken("cc", b"short", TokenRole.READER),
+    }
+    for reason, token in wrong.items():
+        same, answer = change(placement, token)
+        assert (same, answer.reason) == (placement, reason)
+    for number in range(TOKENS_MAX):
+        placement, answer = change(placement, AccessToken(str(number), bytes(32), TokenRole.READER))
+    assert answer.reason == Reason.TOO_LARGE
+
+
+def test_commands_are_read_as_they_were_written() -> None:
+    for command in (ADMIN, WORKER, RevokeToken("aa")):
+        assert commands.decode(commands.encode(commands.CommandEnvelope(command))).command == command
+
+
+def test_snapshots_hold_them_and_are_as_before_without() -> None:
+    raw = written(with_both())
+    assert snapshots.read([raw]).placement == with_both()
+    assert snapshots.read([STORED.read_bytes()]).placement == with_both()
+    machine = CatalogueMachine((1,))
+    machine.restore(iter([memoryview(raw)]))
+    assert b"".join(map(bytes, machine.snapshot())) == raw
+    header = next(snapshots._records([written(Placement())])).header
+    assert (header.format, next(snapshots._records([raw])).header.format) == (4, 5)

@@ -1,0 +1,125 @@
+"""Data connections that share the server's polling threads."""
+
+import asyncio
+import contextlib
+import os
+import queue
+import threading
+
+import pytest
+
+from paramserver.admin import certificates
+from paramserver.net.lane_threads import LaneCallbacks
+from paramserver.net.lanes import Lane, LaneBroken
+from paramserver.net.tls import certificates_of
+from paramserver.net.tls_socket import secure
+from paramserver.server.rpc.lane_threads import DEDICATED_MAX, POLLERS, LaneThreadPool
+from tests.unit.consensus.transport.test_transport_tls import HOST, files
+from tests.unit.server.rpc.test_rpc_lanes import connected
+
+WAIT_S = 60
+
+
+class Served:
+    """A client's lane, and what the server's end of it reports."""
+
+    def __init__(self, pool, ends):
+        self.client, server = ends
+        self.frames, self.ends = queue.SimpleQueue(), queue.SimpleQueue()
+        callbacks = LaneCallbacks(
+            received=lambda *frame: self.frames.put(frame), sent=lambda: None, ended=self.ends.put
+        )
+        self.carrier = pool.carrier(server, callbacks)
+        self.carrier.start()
+
+    def echo(self, frames):
+        """All frames are sent before the first is taken, so that they wait in the socket."""
+        sender = threading.Thread(target=lambda: [self.client.send(*frame) for frame in frames])
+        sender.start()
+        for frame in frames:
+            self.carrier.send(*self.frames.get(timeout=WAIT_S))
+            assert self.client.receive() == frame
+            self.carrier.taken()
+        sender.join()
+
+    def close(self):
+        self.carrier.close()
+        self.client.close()
+
+
+@contextlib.contextmanager
+def serving(dedicated_max=0):
+    pool, served = LaneThreadPool(dedicated_max), []
+
+    def serve(ends):
+        served.append(Served(pool, ends))
+        return served[-1]
+
+    try:
+        yield serve
+    finally:
+        for one in served:
+            one.close()
+        pool.close()
+
+
+FRAMES = [(b"empty", b""), (b"", b"x"), (b"block", os.urandom(2 << 20)), (b"small", b"1234"), (b"last", b"5")]
+
+
+def test_threads_do_not_grow_with_the_lanes():
+    before = set(threading.enumerate())
+    with serving(DEDICATED_MAX) as serve:
+        for one in [serve(connected()) for _ in range(3 * DEDICATED_MAX)]:
+            one.echo(FRAMES[:2])
+        assert len(set(threading.enumerate()) - before) == 2 * DEDICATED_MAX + POLLERS
+
+
+def test_stalled_clients_delay_no_other():
+    with serving() as serve:
+        for _ in range(POLLERS):
+            stalled = serve(connected(room=4096))
+            stalled.client.connection.sendall(b"LF")
+            for _ in range(8):
+                stalled.carrier.send(*FRAMES[2])
+        serve(connected()).echo(FRAMES)
+
+
+def test_frames_pass_under_tls(tmp_path):
+    certificates.create(tmp_path, [HOST], days=1)
+    loaded = certificates_of(files(tmp_path)).current()
+    sockets = [lane.connection for lane in connected()]
+
+    async def handshake():
+        for one in sockets:
+            one.setblocking(False)
+        return await asyncio.gather(secure(sockets[0], loaded.client, HOST), secure(sockets[1], loaded.server))
+
+    with serving() as serve:
+        serve([Lane(one) for one in asyncio.run(handshake())]).echo(FRAMES)
+
+
+@pytest.mark.parametrize(
+    ("data", "finish", "why"),
+    [
+        (b"", True, None),
+        (b"LF", True, "ended within"),
+        (b"LF", False, "stalled"),
+        (b"GET / HT", False, "not a frame"),
+    ],
+)
+def test_the_end_of_a_lane_is_reported_with_its_reason(data, finish, why):
+    with serving() as serve:
+        served = serve(connected(stall_ms=0 if finish else 50))
+        served.client.connection.sendall(data)
+        if finish:
+            served.client.finish()
+        problem = served.ends.get(timeout=WAIT_S)
+        assert problem is None if why is None else isinstance(problem, LaneBroken) and why in str(problem)
+
+
+def test_a_client_that_reads_nothing_is_ended():
+    with serving() as serve:
+        served = serve(connected(room=4096, stall_ms=50))
+        for _ in range(32):
+            served.carrier.send(*FRAMES[2])
+        assert isinstance(served.ends.get(timeout=WAIT_S), OSError)

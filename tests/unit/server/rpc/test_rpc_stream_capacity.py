@@ -1,0 +1,75 @@
+"""Models and ranks whose push streams cannot all be open at once are rejected."""
+
+import contextvars
+from types import SimpleNamespace
+
+import pytest
+
+from paramserver.common.errors import Refusal
+from paramserver.model.spec import Mode
+from paramserver.server.catalogue.state import Lease
+from paramserver.server.rpc.admission import IDENTITY
+from paramserver.server.rpc.limits import Limits
+from paramserver.server.rpc.stream_capacity import StreamCapacity
+from tests.unit.server.shard.kit import model_spec
+
+GROUPS = tuple(range(1, 49))
+
+
+def capacity(nodes=1, **limits):
+    return StreamCapacity(Limits(**{"streams_max": 384} | limits), lambda _: range(nodes))
+
+
+def model(**spec):
+    made = model_spec(blocks=48, **spec)
+    return SimpleNamespace(model=1, spec=made, groups=GROUPS, leases=[Lease()] * made.ranks)
+
+
+def claim(checks, of, rank, identity):
+    def run():
+        IDENTITY.set(identity)
+        with checks.claiming(of, rank):
+            of.leases[rank] = Lease(epoch=1, session=1, held=True)
+
+    contextvars.copy_context().run(run)
+
+
+def test_a_new_model_needs_a_stream_per_rank_and_group_that_a_node_leads():
+    capacity().check_new(model_spec(ranks=8, blocks=48), GROUPS)
+    capacity().check_new(model_spec(ranks=128, blocks=3), GROUPS)
+    capacity(nodes=3).check_new(model_spec(ranks=24, blocks=48), GROUPS)
+    with pytest.raises(
+        Refusal, match=r"9 ranks .* need 432 push streams .* 48 of its groups, but --streams-max is 384"
+    ):
+        capacity().check_new(model_spec(ranks=9, blocks=48), GROUPS)
+    with pytest.raises(Refusal, match="--calls-max is 100"):
+        capacity(calls_max=100).check_new(model_spec(ranks=8, blocks=48), GROUPS)
+
+
+def test_the_ranks_of_one_identity_must_fit_in_its_share():
+    checks, fixed = capacity(), model(ranks=6)
+    for rank in (0, 1, 2, 3, 4, 4):
+        claim(checks, fixed, rank, "job")
+    with pytest.raises(Refusal, match=r"288 push streams .* 257 of --streams-max 384"):
+        claim(checks, fixed, 5, "job")
+    claim(checks, fixed, 5, "another host")
+
+
+def test_an_elastic_model_rejects_only_the_worker_that_is_one_too_many():
+    checks, elastic = capacity(identity_percent=100), model(ranks=64, mode=Mode.ELASTIC)
+    checks.check_new(elastic.spec, GROUPS)
+    for rank in range(7):
+        claim(checks, elastic, rank, "job")
+    with checks.claiming(elastic, 7), pytest.raises(Refusal, match="9 ranks"):
+        claim(checks, elastic, 8, "job")
+    claim(checks, elastic, 8, "job")
+
+
+def test_a_drain_must_leave_enough_streams_for_the_ranks_of_each_identity():
+    checks, elastic = capacity(nodes=3), model(ranks=64, mode=Mode.ELASTIC)
+    for rank in range(10):
+        claim(checks, elastic, rank, "job")
+    checks.check_shrinking(elastic, 3, 2)
+    claim(checks, elastic, 10, "job")
+    with pytest.raises(Refusal, match=r"11 ranks of job .* 264 push streams .* 257 of --streams-max 384"):
+        checks.check_shrinking(elastic, 3, 2)

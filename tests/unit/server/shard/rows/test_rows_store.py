@@ -1,0 +1,198 @@
+"""The row store: steps, limits, admission, expiry and independence of the parts."""
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.numerics.tables.keys import hashed, initial_rows, unhashed
+from paramserver.server.shard.tables.store import snapshots
+from paramserver.server.shard.tables.store.index import Index
+from paramserver.server.shard.tables.store.row_store import RowStore, StepGone
+from tests.unit.server.shard.rows.rows_helpers import (
+    OPTIMIZERS,
+    Parts,
+    batch_of,
+    drawn,
+    pages_of,
+    restored,
+    rows_of,
+    spec_of,
+    whole,
+)
+
+BUSY = {"max_rows": 80, "admit_after": 2, "expire_after_steps": 9}
+
+
+@pytest.mark.parametrize("capacity", [1, 7, 300])
+def test_the_index_agrees_with_a_dict_through_insertions_and_removals(capacity):
+    draw, index, known = np.random.default_rng(capacity), Index(capacity), {}
+    universe = hashed(np.arange(3 * capacity))
+    for _ in range(100):
+        free = sorted(set(range(capacity)) - set(known.values()))
+        new = [one for one in draw.permutation(universe).tolist() if one not in known][: len(free)]
+        index.hashes[free] = np.array(new, np.uint64)
+        index.add(np.array(free, np.int32))
+        known.update(zip(new, free, strict=True))
+        index.remove(np.array([known.pop(one) for one in list(known) if draw.random() < 0.4], np.int32))
+        assert index.find(universe).tolist() == [known.get(one, -1) for one in universe.tolist()]
+        assert np.count_nonzero(index.cells) == len(known)
+
+
+@pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=lambda optimizer: optimizer.kind)
+def test_results_do_not_depend_on_parts_or_pieces(optimizer):
+    spec, draw = spec_of(11, optimizer, **BUSY), np.random.default_rng(1)
+    one, three, many = Parts(spec, 1), Parts(spec, 3), Parts(spec, 11)
+    for _ in range(25):
+        batch = drawn(spec, draw, 600)
+        one.apply(batch, divisor=3)
+        three.apply(batch, 900, divisor=3)
+        many.apply(batch, divisor=3)
+    assert one.state() == three.state() == many.state()
+    assert all(one.state()[1]), "every counter took part"
+
+
+def test_a_lookup_changes_nothing_and_reads_the_current_or_previous_step():
+    spec, draw = spec_of(**BUSY), np.random.default_rng(2)
+    store, hashes = whole(spec), hashed(np.arange(-500, 500))
+    seen = store.lookup(hashes)[1]
+    assert seen.tobytes() == initial_rows(spec, hashes).tobytes()
+    assert store.digest() == whole(spec).digest()
+    for step in range(30):
+        store.skip() if step % 7 == 6 else store.apply([drawn(spec, draw)])
+        assert store.lookup(hashes, step)[1].tobytes() == seen.tobytes()
+        version, seen = store.lookup(hashes)
+        assert version == step + 1
+    assert store.counters.evicted
+    for step in (28, 31):
+        with pytest.raises(StepGone, match="is at step 30"):
+            store.lookup(hashes, step)
+
+
+def test_a_small_table_holds_exactly_max_rows_and_keeps_training_them():
+    spec = spec_of(max_rows=100, buckets=None, optimizer=paramserver.sgd(1.0), init_scale=0)
+    store = whole(spec)
+    store.apply([batch_of(spec, range(99))])
+    assert not store.full
+    store.apply([batch_of(spec, range(150))])
+    assert (store.full, store.counters.rows, store.counters.rejected) == (True, 100, 50)
+    weights = store.lookup(hashed(np.arange(150)))[1][:, 0].tolist()
+    assert (weights[:99], sorted(weights[99:])) == ([-2] * 99, [-1] + [0] * 50)
+
+
+@pytest.mark.parametrize("max_rows", [32_768, 70_000, 300_000])
+def test_max_rows_keys_fit_into_a_large_table_and_at_most_five_percent_more(max_rows):
+    spec = spec_of(1, paramserver.sgd(1.0), max_rows=max_rows, buckets=None)
+    store = whole(spec)
+    store.apply([batch_of(spec, np.arange(max_rows))])
+    assert (store.counters.rows, store.full) == (max_rows, False)
+    store.apply([batch_of(spec, -np.arange(max_rows // 4))])
+    assert store.full
+    assert store.counters.rows <= 1.05 * max_rows
+
+
+def test_a_key_gets_its_row_at_its_nth_occurrence():
+    spec = spec_of(admit_after=3, expire_after_steps=2)
+    store = whole(spec)
+    for keys, expected in [([1, 2, 3, 3, 3], {3}), ([1, 2, 2], {2, 3}), ([1], {1, 2}), ([3], {1})]:
+        store.apply([batch_of(spec, keys)])
+        assert set(rows_of(store)) == expected
+
+
+def test_rare_keys_do_not_saturate_the_admission_filter():
+    spec = spec_of(1, max_rows=20_000, admit_after=2)
+    store = whole(spec)
+    for step in range(100):
+        store.apply([batch_of(spec, [-1, *range(2000 * step, 2000 * step + 2000)])])
+    assert -1 in rows_of(store)
+    assert store.counters.rows < 0.05 * 200_000
+
+
+@pytest.mark.parametrize("after", [1, 5, 70])
+def test_a_row_expires_exactly_after_so_many_steps_and_starts_again(after):
+    spec, draw = (
+        spec_of(expire_after_steps=after, optimizer=paramserver.sgd(1.0), init_scale=0),
+        np.random.default_rng(3),
+    )
+    store, last, sums = whole(spec), {}, np.zeros(200)
+    for step in range(220):
+        keys = np.unique(draw.integers(0, 200, 4)).tolist()
+        store.apply([batch_of(spec, keys)])
+        sums[keys] -= 1
+        last.update(dict.fromkeys(keys, step))
+        for key in [key for key, when in last.items() if when <= step - after]:
+            del last[key]
+            sums[key] = 0
+        assert store.counters.rows == len(last)
+        assert store.lookup(hashed(np.arange(200)))[1][:, 0].tolist() == sums.tolist()
+    assert store.counters.evicted
+
+
+def test_keys_of_another_part_or_out_of_order_change_nothing():
+    spec = spec_of()
+    store, batch = RowStore(spec, range(4)), batch_of(spec, range(100))
+    before = store.digest()
+    for pieces in ([batch], [batch[5:10], batch[:5]], [batch[:5], batch[4:8]]):
+        with pytest.raises(ValueError, match="table 'ids'"):
+            store.apply(pieces)
+    assert store.digest() == before
+
+
+def test_a_restored_part_continues_like_the_original():
+    spec, draw = spec_of(optimizer=OPTIMIZERS[3], **BUSY), np.random.default_rng(4)
+    store, hashes = whole(spec), hashed(np.arange(-500, 500))
+    for _ in range(20):
+        store.apply([drawn(spec, draw)])
+    copy = restored(store, b"".join(snapshots.dump(store.view())))
+    assert not store.views
+    assert copy.lookup(hashes, 19)[1].tobytes() == store.lookup(hashes, 19)[1].tobytes()
+    for _ in range(20):
+        batch = drawn(spec, draw)
+        store.apply([batch])
+        copy.apply([batch])
+        assert copy.digest() == store.digest()
+    with store.view() as one, copy.view() as other:
+        assert one.page(since=5).encode() == other.page(since=5).encode()
+
+
+def test_a_corrupt_or_truncated_snapshot_is_rejected():
+    spec = spec_of()
+    store = whole(spec)
+    store.apply([batch_of(spec, range(50))])
+    data = b"".join(snapshots.dump(store.view()))
+    for at in range(1, 50 * (16 + 4 * spec.width), 97):
+        corrupt = bytearray(data)
+        corrupt[-at] ^= 1
+        for bad in (bytes(corrupt), data[:-at]):
+            with pytest.raises(ValueError, match=r"table 'ids'|too early"):
+                restored(store, bad)
+
+
+@pytest.mark.parametrize("parts", [1, 5])
+def test_pages_load_into_any_number_of_parts_and_training_continues(parts):
+    spec, draw = spec_of(optimizer=OPTIMIZERS[3], **BUSY), np.random.default_rng(5)
+    saved, loaded = Parts(spec, 3), Parts(spec, parts, step=15)
+    for _ in range(15):
+        saved.apply(drawn(spec, draw))
+    pages = [page for store in saved.stores for page in pages_of(store.view(), max_bytes=3000)]
+    loaded.load([*reversed(pages), *pages[:3]])
+    for _ in range(15):
+        batch = drawn(spec, draw)
+        saved.apply(batch)
+        loaded.apply(batch)
+    assert (loaded.state()[0], loaded.rows()) == (saved.state()[0], saved.rows())
+
+
+def test_rows_that_do_not_fit_are_rejected_before_any_is_loaded():
+    spec = spec_of()
+    source, small = whole(spec), whole(spec_of(max_rows=10, buckets=1), step=1)
+    source.apply([batch_of(spec, range(11))])
+    with pytest.raises(ValueError, match="do not fit into max_rows=10"):
+        small.load(source.view().page())
+    assert small.counters.rows == 0
+
+
+def test_extreme_keys_are_distinct_keys():
+    keys = [0, -1, 1, -(2**63), 2**63 - 1, *unhashed(np.array([0, 2**64 - 1], np.uint64)).tolist()]
+    table = Parts(spec_of(), 3)
+    table.apply(batch_of(table.spec, keys))
+    assert set(table.rows()) == set(keys)

@@ -1,0 +1,245 @@
+"""A shard with a table, driven by hand: pieces, holds, pins, snapshots, corruption, and frames that no client sends."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
+from paramserver.consensus.storage.errors import StorageFull
+from paramserver.numerics.codecs import Codec
+from paramserver.server.rpc.tables import Lookup
+from paramserver.server.shard import streams
+from paramserver.server.shard.commands import HoldShard, PinShard, ReviseTables, SetRate, SetView, UnpinShard, encode
+from paramserver.server.shard.kinds import decode
+from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.options import LeaderOptions
+from paramserver.server.shard.results import Duplicate, RejectReason, Stored, Updated
+from paramserver.server.shard.tables.commands import encode_rows
+from paramserver.server.shard.tables.store import frozen
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.frames import PushKind
+from tests.unit.server.shard.kit import EPOCH, GROUP, MODEL, Log, Node, Rank, as_entry, flip, update_command, view_of
+from tests.unit.server.shard.table_state import (
+    COMPAT,
+    PART,
+    SPEC,
+    leading,
+    load_command,
+    opened_log,
+    push,
+    revised,
+    row_frames,
+    values,
+)
+
+OF_MODEL = {"model": MODEL, "generation": 1}
+
+
+def pieces(value: float = 1.0) -> list[memoryview]:
+    """The log entries of the part's step 0."""
+    node = leading()
+    push(Rank(node, SPEC), 0, row_frames(0, value))
+    return [entry.payload for entry, _ in node.log.pending[1:]]
+
+
+def applied(node: Node, *payloads) -> list[type]:
+    return [type(node.machine.apply(as_entry(payload))) for payload in payloads]
+
+
+def trained(node: Node, steps: range) -> None:
+    rank = Rank(node, SPEC)
+    for step in steps:
+        push(rank, step)
+        node.settle()
+
+
+def test_pieces_count_once_in_any_order_and_show_only_together():
+    node, (first, second, third) = leading(), pieces()
+    assert applied(node, third, third, first) == [Stored] * 3
+    assert values(node) == {0}
+    assert applied(node, second, second) == [Updated, Duplicate]
+    assert (values(node), values(node, version=0)) == ({-1}, {0})
+
+
+def test_pieces_of_another_attempt_discard_the_kept_ones():
+    node, old, new = leading(), pieces(1.0), pieces(2.0)
+    assert applied(node, *old[:2], new[2], *new[:2]) == [Stored] * 4 + [Updated]
+    assert values(node) == {-2}
+    node = leading()
+    applied(node, *old[:2], encode(SetView(**OF_MODEL, view=view_of(SPEC, 2))))
+    assert node.machine.apply(as_entry(old[2])).reason is RejectReason.VIEW
+
+
+def test_a_busy_log_and_a_hold_delay_all_pieces():
+    node = leading()
+    rank, node.log.busy = Rank(node, SPEC), True
+    push(rank, 0)
+    node.log.busy = False
+    node.log.add(HoldShard(**OF_MODEL, number=1, step=0))
+    node.apply()
+    node.settle()
+    assert node.versions() == [0, 0]
+    node.log.add(SetRate(**OF_MODEL, number=1, step=0, learning_rate=0.125))
+    node.apply()
+    assert len(node.log.pending) == 1 + 3
+    node.settle()
+    assert (rank.replies.seen, values(node)) == ([(0, 1, "APPLIED"), (PART, 1, "APPLIED")], {-0.25})
+
+
+def with_payload(frame, payload):
+    return replace(frame, payload=payload, crc=crc32c(payload), more=False)
+
+
+@pytest.mark.parametrize(
+    ("change", "reason", "words"),
+    [
+        (lambda frames: [replace(frames[0], crc=1), *frames[1:]], Reason.CHECKSUM, "CRC32C"),
+        (lambda frames: [frames[0], frames[2]], Reason.INVALID, "has a length of"),
+        (lambda frames: [frames[0], replace(frames[1], step=1)], Reason.INVALID, "the rest of the same gradient"),
+        (lambda frames: [replace(frames[0], block=0)], Reason.INVALID, "a block in one frame"),
+        (lambda frames: [replace(frames[0], block=2)], Reason.NOT_FOUND, "in this group"),
+        (lambda frames: [replace(frames[0], codec=Codec.BF16)], Reason.INVALID, "FP32 for the rows"),
+        (lambda frames: [with_payload(frames[0], b"")], Reason.INVALID, "cannot hold the lengths"),
+        (lambda frames: [frames[0]] * 5, Reason.TOO_LARGE, "bytes per step"),
+        (lambda _: row_frames(0, np.nan), Reason.NON_FINITE, "from rank 0 in table 'ids'"),
+    ],
+)
+def test_a_bad_contribution_is_rejected_and_can_be_sent_again(monkeypatch, change, reason, words):
+    monkeypatch.setattr(streams, "CONTRIBUTION_BYTES_MAX", 4 * SPEC.block_bytes)
+    node, frames = leading(), change(row_frames(0))
+    rank = Rank(node, SPEC)
+    push(rank, 0, frames)
+    node.settle()
+    assert (rank.replies.refusal.reason, node.versions()) == (reason, [1, 0])
+    assert words in rank.replies.refusal.message
+    trained(node, range(1))
+    assert values(node) == {-1}
+
+
+def test_malformed_commands_change_nothing():
+    node, piece = leading(), decode(pieces()[0])
+    for payload in (
+        encode_rows(replace(piece, pieces=1)),
+        encode_rows(replace(piece, piece=3)),
+        encode_rows(replace(piece, block=0)),
+        encode_rows(piece)[:100],
+        encode(update_command(SPEC, PART, 0, kind=PushKind.GRADIENT, values=None)),
+    ):
+        assert node.machine.apply(as_entry(payload)).reason is RejectReason.MALFORMED
+    assert (node.versions(), values(node)) == ([0, 0], {0})
+
+
+def test_only_the_rows_of_the_opening_epoch_count():
+    loads = [load_command(1, 1.0, EPOCH - 1), load_command(2, 2.0), load_command(3, 3.0, EPOCH - 1)]
+    node = leading(opened_log(*loads))
+    assert values(node, [1, 2, 3]) == {0, 2}
+    assert node.machine.apply(as_entry(load_command(4, 4.0))).reason is RejectReason.ALREADY_OPEN
+    assert values(leading(opened_log(loads[0])), [1]) == {0}
+
+
+def test_a_pin_keeps_its_version_until_it_ends():
+    node = leading()
+    node.log.add(PinShard(**OF_MODEL, number=1, step=2))
+    node.apply()
+    trained(node, range(5))
+    assert [values(node, version=version) for version in (1, 2, 3, 4)] == [None, {-2}, None, {-4}]
+    node.log.add(UnpinShard(**OF_MODEL, number=1))
+    node.apply()
+    assert (values(node, version=2), node.machine.shards[MODEL].stores[0].views) == (None, [])
+
+
+def test_a_snapshot_shows_its_step_while_training_continues():
+    node, other = leading(), Node(Log())
+    trained(node, range(2))
+    chunks = node.machine.snapshot()
+    trained(node, range(2, 4))
+    other.machine.restore(iter([memoryview(bytes(chunk)) for chunk in chunks]))
+    assert (other.versions(), values(other), values(other, version=1)) == ([2, 2], {-2}, {-1})
+    node.machine.snapshot()
+    node.machine.end_snapshot()
+    assert node.machine.shards[MODEL].stores[0].views == []
+
+
+def test_a_snapshot_that_cannot_save_old_rows_is_given_up_and_training_continues(monkeypatch, tmp_path):
+    monkeypatch.setattr(frozen, "MEMORY_BYTES", 0)
+    node = Node(opened_log())
+    node.machine._spill = tmp_path / "missing"
+    node.lead()
+    trained(node, range(1))
+    chunks = node.machine.snapshot()
+    trained(node, range(1, 2))
+    with pytest.raises(StorageFull, match="temporary file"):
+        list(chunks)
+    assert values(node) == {-2}
+
+
+@pytest.mark.parametrize("trains", [False, True], ids=["scrubbed", "updated"])
+def test_a_replica_with_a_corrupt_row_stops_serving(trains):
+    log, options = opened_log(), LeaderOptions(scrub_period_ms=1000)
+    leader, *followers = (Node(log, replica, options=options, voters=(1, 2, 3)) for replica in (1, 2, 3))
+    leader.lead()
+    for step in range(1 + trains):
+        trained(leader, range(step, step + 1))
+        for follower in followers:
+            follower.leader.leader_changed(1, 1)
+            follower.apply()
+            leader.leader.noted(follower.replica, follower.leader.note())
+        if step == 0:
+            flip(followers[0].machine.shards[MODEL].stores[0].arrays.values[7])
+    for replica, note in leader.reports:
+        followers[replica - 2].leader.noted(1, note)
+    for now_ms in () if trains else (0, 1000):
+        for node in (leader, *followers):
+            node.leader.tick(now_ms)
+    (reason,) = followers[0].distrusted
+    assert (
+        "a majority of the replicas has a different digest" if trains else "rows of table 'ids' changed in memory"
+    ) in reason
+    assert leader.distrusted == followers[1].distrusted == []
+
+
+def test_the_stored_commands_and_snapshot_give_the_same_state():
+    data, payloads = (COMPAT / "shard-6.commands").read_bytes(), []
+    while data:
+        end = 4 + int.from_bytes(data[:4], "little")
+        payloads, data = [*payloads, data[4:end]], data[end:]
+    replayed, restored, snapshot = Node(Log()), Node(Log()), (COMPAT / "shard-6.snapshot").read_bytes()
+    applied(replayed, *payloads[:-2])
+    restored.machine.restore(iter([memoryview(snapshot)]))
+    for node in (replayed, restored):
+        assert b"".join(map(bytes, node.machine.snapshot())) == snapshot
+        assert (node.versions(), values(node), values(node, [99])) == ([2, 1], {-1}, {5})
+        assert applied(node, *payloads[-2:]) == [Stored, Updated]
+        assert values(node) == {-2}
+    assert snapshot.startswith(b"PSSHARD\x06")
+    assert bytes(next(ShardMachine(GROUP).snapshot())).startswith(b"PSSHARD\x03")
+
+
+def test_revised_tables_have_their_own_snapshot_format():
+    node, snapshot = Node(Log()), (COMPAT / "shard-8.snapshot").read_bytes()
+    node.machine.restore(iter([memoryview(snapshot)]))
+    assert snapshot.startswith(b"PSSHARD\x08")
+    assert [(store.spec.max_rows, store.revised) for store in node.machine.shards[MODEL].stores] == [(200, True)]
+    assert values(node, [99]) == values(revised(), [99]) == {5}
+
+
+@pytest.mark.parametrize(("max_rows", "ok"), [((100,), True), ((5,), True), ((), False), ((2**40,), False)])
+def test_a_revision_that_changes_nothing_keeps_the_older_format(max_rows, ok):
+    node = leading()
+    assert node.machine.apply(as_entry(ReviseTables(**OF_MODEL, max_rows=max_rows))).ok == ok
+    assert bytes(next(node.machine.snapshot())).startswith(b"PSSHARD\x06")
+
+
+def test_a_follower_that_is_far_behind_rejects_a_lookup_instead_of_waiting():
+    follower = Node(opened_log())
+    follower.log.commit()
+    follower.apply()
+    request = pb.LookupRequest(group=GROUP, **OF_MODEL, block=PART, version=5)
+    with pytest.raises(Refusal, match="at version 0, far behind 5") as refused:
+        asyncio.run(anext(Lookup(request, None, {GROUP: follower.leader}, None).frames(None)))
+    assert refused.value.reason is Reason.NOT_READY

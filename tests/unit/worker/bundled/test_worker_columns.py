@@ -1,0 +1,106 @@
+"""`read_columns` returns what a file says, or names the line and the cause."""
+
+import csv
+import gzip
+import random
+import runpy
+from pathlib import Path
+
+import pytest
+
+import paramserver
+from paramserver.errors import InvalidArgument
+from paramserver.worker.bundled.data import delimited
+
+EXPECTED = [(7, 1250), (8, 3)]
+FILES = {
+    "plain": "item,value\n7,1250\n8,3\n",
+    "pandas": ",Value,note,ITEM\n0,1250.0,a,7\n1,3.0,,8.0",
+    "semicolons": "sep=;\r\nSales, 2024;\r\n\r\nitem;value\r\n7;1.250,00\r\n;\r\n8;3,0\r\n",
+    "savetxt": "# item value\n7.000000000000000000e+00  1.25e+03\n8 3\n",
+    "line breaks": 'note,item,value\n"a\n\n9,""9"",9\nb",7,1250\n"",8,"3"\n',
+    "long cell": f'item,value,note\n7,1250,"{"x" * 200_000}"\n8,3,5" disk\n',
+    "spaces": 'item , value\n "7" , "1 250" \n8 , 3\n',
+    "colons": 'item::note::value\n7::"a::b"::1250\n8::c::3\n',
+    "other separators in cells": "item,value,genres\n7,1250,a|b|c;d;e\n8,3,a|b|c;d;e\n",
+    "concatenated": "\ufeffitem,value\n7,1250\n# part 2\n\ufeffitem,value\n8,3\n",
+    "trailing separators": "item,value\n7,1250,\n8,3,\n",
+    "UTF-16": "item\tvalue\n7\t1250\n8\t3\n".encode("utf-16"),
+    "gzip": gzip.compress(b"item|value|note\n7|1250|caf\xe9\n8|3\n"),
+}
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(content, columns=None, **options):
+        (path := tmp_path / "data.csv").write_bytes(content.encode() if isinstance(content, str) else content)
+        return paramserver.read_columns(path, columns or {"item": int, "value": int}, **options)
+
+    return read
+
+
+@pytest.mark.parametrize("content", FILES.values(), ids=FILES)
+def test_ordinary_files(read, content):
+    assert read(content) == EXPECTED
+
+
+def test_columns_are_chosen_by_name_or_position(read):
+    assert read("Product ID,amount\n7,1250\n8,3", names={"item": ["sku", "product_id"], "value": "amount"}) == EXPECTED
+    assert read("item,value,Value\n7,0,1250\n8,0,3", names={"value": "Value"}) == EXPECTED
+    assert read(",0,1\n0,7,1250\n1,8,3", names={"item": "0", "value": "1"}) == EXPECTED
+    assert read("Sales\n1250;x;7\n3;y;8\n", positions=[3, 1]) == EXPECTED
+    assert read("item,value\n") == []
+    assert read("id\n#a\n007\n", {"id": str}) == [("#a",), ("007",)]
+    assert read("x;y\n1.250;2,5\n1,234.5;-.5", {"x": float, "y": float}) == [(1.25, 2.5), (1234.5, -0.5)]
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "cause"),
+    [
+        ("", {}, "no rows"),
+        ("7,1250\n8,3\n", {}, "no header names a column for item"),
+        ("item,amount\n7,1250\n", {"positions": [1, 2]}, r"for value \(value\); line 1 has 'item', 'amount'"),
+        (",0,1\n0,7,1250\n", {"positions": [2, 3]}, "no header names"),
+        ("7\n8,3\n9,4\n", {"positions": [1, 2]}, "line 1 has 1 cells"),
+        ("7,n/a\n8,3\n", {"positions": [1, 2]}, "line 1: value is 'n/a'"),
+        ("day item value note\n1 7 1250 a\n8 3 4\n", {}, "line 3 has 3 cells"),
+        ("7,1250\n", {"positions": [0, 1]}, "from 1"),
+        ("item,value,value\n7,1,2\n", {}, "value could be any of"),
+        ("item,value\n7,1\n", {"names": {"item": "value"}}, "chosen twice"),
+        ("7,1250\nitem,value\n8,3\n", {}, "line 1 holds data"),
+        ("item,value\n7,1\n8,1,250\n", {}, "line 3 has 3 cells"),
+        ("item,value,note\n7,1,\n8,1,250,\n", {}, "line 3 has 4 cells"),
+        ("item,value\n7,1\n8\n", {}, "line 3 has 1 cells"),
+        ("item,value\n7,\n", {}, "line 2: value is '': the cell is empty"),
+        ("item,value\n7,1250.5\n", {}, "whole number"),
+        ("item,value\n7,nan\n", {}, "expected a number"),
+        ('item,value\n7,"1,250"\n', {}, "decimal or a thousands separator"),
+        ("item;value\n7;1.000\n", {}, "decimal or a thousands separator"),
+        ("item,value\n9.78014E+12,1\n", {}, "may have lost digits"),
+        ("item,value\n9007199254740992.0,1\n", {}, "may have lost digits"),
+        ('item,value,note\n7,1,"a\n8,2,"b\n', {}, "line 2 opens a quotation mark"),
+        ('item,value,note\n7,1,"a\nb"\n8,x,c\n', {}, "line 4: value is 'x'"),
+        (b"PK\x03\x04", {}, "Excel"),
+    ],
+)
+def test_what_would_be_a_guess_is_rejected(read, content, options, cause):
+    with pytest.raises(InvalidArgument, match=cause):
+        read(content, **options)
+
+
+@pytest.mark.parametrize("separator", [",", "\t", " "])
+def test_rows_are_those_that_the_csv_module_wrote(tmp_path, separator):
+    draw = random.Random(1)
+    table = [["x" + "".join(draw.choices('a,"\n \t', k=draw.randrange(5))) + "y" for _ in range(3)] for _ in range(500)]
+    with (tmp_path / "a").open("w", newline="") as file:
+        quoting = csv.QUOTE_ALL if separator == " " else csv.QUOTE_MINIMAL
+        csv.writer(file, delimiter=separator, quoting=quoting).writerows(table)
+    assert [cells for _, cells in delimited.rows(tmp_path / "a", separator)] == table
+
+
+def test_the_statistics_example_uses_it(tmp_path):
+    example = runpy.run_path(str(Path(__file__).parents[4] / "examples" / "mapreduce_stats.py"))["read"]
+    (path := tmp_path / "a.csv").write_text(";sku;value\n0;7;1250.0\n")
+    assert example(path, {"item": "sku"}, None).tolist() == [[7, 1250]]
+    with pytest.raises(SystemExit, match="no header names a column for item"):
+        example(path, {}, None)

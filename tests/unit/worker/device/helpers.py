@@ -1,0 +1,96 @@
+"""Devices for tests: plain NumPy, the stand-in for CuPy, and, where PARAMSERVER_GPU is set, a GPU in its place."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec, NonFinite, TensorSpec
+from paramserver.numerics.optimizers import sgd
+from paramserver.worker import device as devices
+from paramserver.worker.device import dlpack
+from tests.unit.worker.device.standin import World, installed
+
+EARLY = {"cupy": (), "early work": (0,), "early copies": (1,)}
+"""Streams of the first backend that do at once what they are given: work is made first."""
+KINDS = ("numpy", "gpu") if os.environ.get("PARAMSERVER_GPU") else ("numpy", *EARLY)
+SPIN_CYCLES = 2_000_000
+SPIN = """
+extern "C" __global__ void spin(long long cycles) {
+    long long start = clock64();
+    while (clock64() - start < cycles) { }
+}
+"""
+"""About a millisecond."""
+
+
+@contextmanager
+def device_of(kind: str, **options: Any) -> Iterator[tuple[devices.Device, World | None]]:
+    if kind not in EARLY:
+        yield devices.get("numpy" if kind == "numpy" else "cupy"), None
+        return
+    with installed(early=EARLY[kind], **options) as world:
+        device = devices.get("cupy")
+        world.counts.clear()  # of the trial by which a device is chosen
+        yield device, world
+
+
+def layout_of(shapes: dict[str, tuple[int, ...]], non_finite: NonFinite = NonFinite.REJECT) -> Layout:
+    tensors = tuple(TensorSpec(name, shape) for name, shape in shapes.items())
+    return Layout(ModelSpec("m", tensors, sgd(0.5), 1, block_bytes=4096, non_finite=non_finite))
+
+
+def random_gradients(shapes: dict[str, tuple[int, ...]], seed: int = 1) -> dict[str, np.ndarray]:
+    draw = np.random.default_rng(seed)
+    return {name: draw.standard_normal(shape).astype(np.float32) for name, shape in shapes.items()}
+
+
+def late(world: World | None, device: devices.Device, values: np.ndarray) -> Any:
+    """An array whose kernel was given to the current stream and has not run."""
+    cupy = device.xp
+    if cupy is np:
+        return values.copy()
+    if world is None:
+        ready, array = cupy.asarray(values), cupy.zeros(values.shape, values.dtype)
+        cupy.RawKernel(SPIN, "spin")((1,), (1,), (np.int64(SPIN_CYCLES),))
+        array[...] = ready
+        return array
+    array, kept = cupy.empty(values.shape, values.dtype), values.copy()
+    cupy.cuda.get_current_stream().queue.give("backward", lambda: np.copyto(array._a, kept))
+    return array
+
+
+class Capsule:
+    """A tensor of another library on the device, of bfloat16, that says why where it can't be given out."""
+
+    def __init__(self, bits: np.ndarray, refusal: Exception | None = None) -> None:
+        self.bits, self.refusal = bits, refusal
+
+    def __dlpack_device__(self) -> tuple[int, int]:
+        return 2, 0
+
+    def __dlpack__(self, **options: Any) -> Any:
+        if self.refusal is not None:
+            raise self.refusal
+        capsule = self.bits.__dlpack__()
+        dlpack._tensor(capsule).code = dlpack._BFLOAT
+        return capsule
+
+
+class Foreign:
+    """An array of another library on the device."""
+
+    def __init__(self, array: Any) -> None:
+        self.array = array
+
+    def __dlpack_device__(self) -> tuple[int, int]:
+        return 2, 0
+
+    def __dlpack__(self, stream: int | None = None) -> Any:
+        assert stream == 1, "its library must have the current stream, here the null one, wait for its own"
+        return self.array

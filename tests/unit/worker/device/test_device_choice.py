@@ -1,0 +1,118 @@
+"""Which device "auto" and "cupy" give: one that computes, of several that of this rank."""
+
+from __future__ import annotations
+
+import threading
+import warnings
+
+import numpy as np
+import pytest
+
+from paramserver.worker import device as devices
+from paramserver.worker.api.link import Link
+from paramserver.worker.errors import InvalidArgument
+from tests.unit.worker.device.helpers import device_of, random_gradients
+from tests.unit.worker.device.standin import installed
+from tests.unit.worker.device.standin.world import CUDARuntimeError, OutOfMemoryError
+from tests.unit.worker.fake import FakeCluster
+from tests.unit.worker.helpers import SHAPES, client_of, model_of
+
+NO_CUBLAS = ImportError('Failure finding "libcublasLt.so.12": No such file: libcublasLt.so.12')
+"""What CuPy 14 raises at the first product where its wheel was installed alone."""
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "why", "hint"),
+    [
+        ("product", NO_CUBLAS, "libcublasLt.so.12", r"pip install 'paramserver\[gpu\]'"),
+        ("launch decode_bf16", RuntimeError('Failure finding "libnvrtc.so.12"'), "libnvrtc", r"paramserver\[gpu\]"),
+        ("launch decode_bf16", CUDARuntimeError(35), "cudaError35", "update NVIDIA's driver"),
+        ("launch decode_bf16", RuntimeError("line\n" * 1000), "RuntimeError: line line", "nvidia-smi"),
+        ("malloc", OutOfMemoryError(10, 20), "Out of memory", "the GPU is free"),
+    ],
+)
+def test_a_gpu_on_which_nothing_can_be_computed_is_left_alone_and_it_is_said_why(
+    call: str, error: Exception, why: str, hint: str
+) -> None:
+    for prefer in ("auto", "cupy"):
+        with installed() as world:
+            world.fail(call, error)
+            if prefer == "cupy":
+                with pytest.raises(InvalidArgument, match=f"device cupy: .*{why}.*{hint}"):
+                    devices.get(prefer)
+                continue
+            device = devices.get(prefer)
+            assert device.xp is np
+            assert why in device.description
+            assert "\n" not in device.description
+
+
+def test_a_link_without_the_gpu_that_was_expected_warns_and_one_without_cupy_does_not(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with client_of(FakeCluster()) as client:
+        model = model_of(client)
+        with installed() as world:
+            world.fail("product", NO_CUBLAS)
+            with pytest.warns(RuntimeWarning, match="computing with NumPy, because ImportError: .*libcublasLt"):
+                Link(model)
+        with warnings.catch_warnings(), monkeypatch.context() as patch:
+            warnings.simplefilter("error")
+            patch.setitem(__import__("sys").modules, "cupy", None)  # as if it was not installed
+            assert Link(model).device.xp is np
+
+
+@pytest.mark.parametrize(("local", "number"), [("0", 0), ("2", 2), ("5", 1), (None, 0)])
+def test_each_rank_of_a_machine_has_a_gpu_of_its_own(
+    local: str | None, number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """What the script makes with CuPy afterwards lies there too."""
+    monkeypatch.delenv("LOCAL_RANK", raising=False)
+    if local is not None:
+        monkeypatch.setenv("LOCAL_RANK", local)
+    with device_of("cupy", devices=4) as (device, _), client_of(FakeCluster()) as client:
+        assert device.number == number
+        assert device.description == f"stand-in, GPU {number} of 4"
+        model = model_of(client)
+        link = Link(model, device)
+        gradients = {name: device.xp.asarray(array) for name, array in random_gradients(SHAPES).items()}
+        assert {array.device.id for array in gradients.values()} == {number}
+        link.push_pull(gradients).result()
+        assert {array.device.id for array in link.load().values()} == {number}
+
+
+def test_a_gpu_that_the_script_chose_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    with installed(devices=4) as world:
+        world.device = 3
+        assert devices.get("cupy").number == 3
+
+
+def test_an_array_that_lies_on_another_gpu_is_named_with_the_way_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    with installed(devices=2) as world, client_of(FakeCluster()) as client:
+        import cupy
+
+        early = cupy.asarray(random_gradients(SHAPES)["a"])
+        link = Link(model_of(client))
+        words = r"tensor 'a': expected an array on device 1, received one on device 0; .*cupy\.cuda\.Device\(1\)"
+        with pytest.raises(InvalidArgument, match=words):
+            link.put("a", early)
+        assert world.device == 1
+
+
+def test_another_thread_finds_the_link_on_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """CUDA has a current device for each thread."""
+    monkeypatch.setenv("LOCAL_RANK", "2")
+    with device_of("cupy", devices=4) as (device, _), client_of(FakeCluster()) as client:
+        link = Link(model_of(client), device)
+        made: list[int] = []
+
+        def work() -> None:
+            link.push_pull({name: device.from_host(array) for name, array in random_gradients(SHAPES).items()}).result()
+            made.extend(array.device.id for array in link.load().values())
+
+        thread = threading.Thread(target=work)
+        thread.start()
+        thread.join()
+        assert set(made) == {2}
