@@ -10,23 +10,18 @@ from typing import Any
 
 import pytest
 
-from paramserver.cli.entry import run
-from paramserver.consensus.core.interface import Configuration, HardState, SnapshotMeta
+from paramserver.consensus.core.interface import HardState, SnapshotMeta
 from paramserver.consensus.storage import inspection
 from paramserver.consensus.storage.errors import StorageFailed
 from paramserver.consensus.storage.filesystem import DirectoryLock, OsFileSystem
 from paramserver.consensus.storage.identity import load_or_create
 from paramserver.consensus.storage.interface import Creation, FileSystem, GroupAppend
-from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.records import Kind, find_headers
 from paramserver.consensus.storage.wal.segments import segment_numbers, segment_path
 from paramserver.consensus.storage.wal.wal import Wal
+from tests.bad_input.data_directory_helpers import CLUSTER, CONFIGURATION, OPTIONS, call, called
 from tests.unit.consensus.storage.logs import append, entries
-
-CLUSTER = b"c" * 16
-OPTIONS = WalOptions(segment_bytes=128 << 10, reserve_bytes=16 << 10, open_copy_bytes_max=0)
-CONFIGURATION = Configuration((1, 2, 3), next_replica=4)
 
 
 @pytest.fixture
@@ -46,23 +41,6 @@ def folder(tmp_path: Path) -> str:
     wal.sync()
     wal.close()
     return path
-
-
-def files(folder: str) -> dict[str, bytes]:
-    return {str(path): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
-
-
-def call(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
-    before = files(words[2]) if os.path.isdir(words[2]) else {}
-    code = run(words)
-    assert not before or files(words[2]) == before, "looking changes nothing"
-    shown = capsys.readouterr()
-    return code, shown.out, shown.err
-
-
-def called(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, Any]:
-    code, out, _ = call(capsys, *words, "--json")
-    return code, json.loads(out)
 
 
 def flip(path: str, offset: int) -> None:

@@ -15,7 +15,7 @@ from paramserver.consensus.storage.inspection import inspect_log
 from paramserver.consensus.storage.interface import GroupAppend
 from paramserver.consensus.storage.snapshots import SnapshotDamaged, SnapshotFiles
 from paramserver.consensus.storage.wal.wal import Wal
-from tests.bad_input.test_data_folder_files import CLUSTER, CONFIGURATION, OPTIONS, call, called, files
+from tests.bad_input.data_directory_helpers import CLUSTER, CONFIGURATION, OPTIONS, call, called, files
 from tests.unit.consensus.storage.logs import append, entries
 
 

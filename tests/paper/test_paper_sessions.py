@@ -19,7 +19,7 @@ from paramserver.server.catalogue.sessions import ANSWERS_MAX, CommandResult
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Duplicate, Updated
 from tests.unit.consensus.core.harness import AppendRequest, Cluster, Host
-from tests.unit.server.catalogue.test_catalogue_machine import GROUPS, Driver, secret, spec
+from tests.unit.server.catalogue.machine_helpers import GROUPS, Driver, secret, spec
 from tests.unit.server.shard.kit import as_entry, model_spec, opening_commands, update_command
 
 CLAIM = ClaimRank(1, 1, 0)

@@ -20,15 +20,14 @@ from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.process import raw_client
+from tests.process.async_helpers import BLOCKS, count_up, counter, counts, one_more
 from tests.process.small import SMALL
-from tests.process.test_process_upgrade import CALM
+from tests.process.timeouts import CALM
 
-RANKS, BLOCKS = 4, 6
-ZEROS = {"w": np.zeros(BLOCKS * raw_client.BLOCK_ELEMENTS, np.float32)}
 WORKER = """
 import sys
 import paramserver
-from tests.process.test_process_async import RANKS, count_up
+from tests.process.async_helpers import RANKS, count_up
 servers, name, rank, steps, session = sys.argv[1:]
 with paramserver.connect(servers, timeout=100, session_file=session) as client:
     count_up(client.model(name, rank=int(rank)), int(steps))
@@ -45,41 +44,6 @@ def cluster():
 def client(cluster):
     with paramserver.connect(cluster.endpoints, timeout=100) as connected:
         yield connected
-
-
-def counter(client, name, mode, rank=None, ranks=RANKS, **options):
-    options = {"optimizer": paramserver.sgd(1.0), "block_bytes": 4096, "initial": ZEROS, **options}
-    return client.model(name, ZEROS, mode=mode, ranks=ranks, rank=rank, **options)
-
-
-def one_more(rank):
-    gradient = np.zeros_like(ZEROS["w"])
-    gradient[rank::RANKS] = -1
-    return {"w": gradient}
-
-
-def counts(weights):
-    """By block and rank."""
-    values = weights["w"].reshape(BLOCKS, -1, RANKS)
-    assert (values == values[:, :1]).all()
-    return values[:, 0].astype(int)
-
-
-def count_up(model, steps, after_step=lambda: None):
-    """Push until `steps`, and check every weights that are read against the mode's guarantees."""
-    weights = model.pull()
-    for step in model.steps(steps):
-        seen = counts(weights)
-        assert weights.clocks == tuple(seen.min(axis=0))
-        assert weights.versions == tuple(seen.sum(axis=1))
-        assert seen[:, model.rank].min() == step
-        assert model.spec.mode.name == "ASP" or seen.min() >= step - model.spec.staleness
-        if step % 3:
-            weights = model.push_pull(one_more(model.rank)).result()
-        else:
-            model.push(one_more(model.rank)).result()
-            weights = model.pull()
-        after_step()
 
 
 def newest(model):

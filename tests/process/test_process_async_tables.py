@@ -16,7 +16,7 @@ from paramserver.lab.simulation.table_reference import ReferenceTable
 from paramserver.worker.checkpoint import files
 from paramserver.worker.push.row_step import RowStep
 from tests.process.small import SMALL
-from tests.process.test_process_upgrade import CALM
+from tests.process.timeouts import CALM
 
 RANKS = 3
 KEYS = np.arange(2000)

@@ -26,7 +26,7 @@ from paramserver.net.tls import ACCESS_TOKEN
 from paramserver.processes.child import Child
 from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
-from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
+from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags
 from tests.process.training import PATIENT_S
 
 ELEMENTS, LATER = 20_000, 6

@@ -21,7 +21,7 @@ from paramserver.lab import records
 from paramserver.lab.cluster import Cluster, ServerOptions, WorkerOptions
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.process.raw_client import Client, block_of, detail, spec
-from tests.process.test_process_reads import Reader, numbers, opened, step
+from tests.process.reads_helpers import Reader, numbers, opened, step
 from tests.process.training import PATIENT_S
 
 GROUPS = range(4)

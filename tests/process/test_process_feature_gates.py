@@ -13,11 +13,11 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.model.spec import TensorSpec
 from paramserver.processes.child import Child
 from paramserver.worker.local_steps.opening import open_model
+from tests.process.async_helpers import count_up, counter
+from tests.process.locks_helpers import await_output
+from tests.process.param_groups_helpers import GRADIENTS, grouped, plain
 from tests.process.small import SMALL
-from tests.process.test_process_async import count_up, counter
-from tests.process.test_process_locks import await_output
-from tests.process.test_process_param_groups import GRADIENTS, grouped, plain
-from tests.process.test_process_upgrade import CALM
+from tests.process.timeouts import CALM
 
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 TABLES = {"ids": paramserver.table(2, paramserver.sgd(1.0), max_rows=10, init_scale=0.0)}

@@ -9,7 +9,7 @@ import paramserver
 from paramserver.errors import CheckpointError
 from paramserver.lab.cluster import Cluster
 from paramserver.worker.checkpoint import blocks, file_flat, files
-from tests.process.test_process_unfinished import COMPLETE, abandon, train
+from tests.process.unfinished_helpers import COMPLETE, abandon, train
 
 SUFFIXES = (".safetensors", ".npz")
 

@@ -20,8 +20,9 @@ from paramserver import aio, errors
 from paramserver.admin.requests import Admin
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.cluster.locks import list_locks
+from tests.process.locks_helpers import await_output
 from tests.process.small import SMALL
-from tests.process.test_process_upgrade import CALM
+from tests.process.timeouts import CALM
 
 OPTIONS = ServerOptions(flags=(*SMALL.flags, *CALM))
 SHORT_S = 3.0
@@ -70,10 +71,6 @@ def locked(cluster, name, *words):
 
 def servers(cluster):
     return "--servers", cluster.endpoints
-
-
-def await_output(cluster, child, text):
-    cluster.wait_for(lambda: text in child.output(), f"{child.name} to print {text}")
 
 
 def state_of(pid):

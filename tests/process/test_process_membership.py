@@ -2,8 +2,6 @@
 train: they end with the bits of the faultless run (I1 replica-identity to I3 state-in-its-own-log, C6 planned-transfer;
 Fault: membership changes with a crash at each stage, a wiped disk under an old identity)."""
 
-import contextlib
-import io
 import json
 from pathlib import Path
 
@@ -11,8 +9,8 @@ import pytest
 
 from paramserver.admin.requests import Admin
 from paramserver.admin.status import NodeSnapshot
-from paramserver.cli import entry
 from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster
+from tests.process.membership_helpers import do, homes
 from tests.process.training import CALM, PATIENT_S, Training
 
 STEPS = 70
@@ -23,26 +21,6 @@ def started(cluster: Cluster) -> Training:
     training = Training(cluster, STEPS, gated=True)
     training.until(3)
     return training
-
-
-def do(cluster: Cluster, *words: str) -> str:
-    """A command that ends well; what it said."""
-    said = io.StringIO()
-    with contextlib.redirect_stdout(said):
-        code = entry.run([*words, f"--timeout={PATIENT_S}", "--servers", cluster.running_endpoints])
-    assert code == 0, (words, said.getvalue())
-    return said.getvalue()
-
-
-def homes(cluster: Cluster) -> dict[int, set[int]]:
-    """group -> nodes that hold a member of it, as its leader says: a follower may lag."""
-
-    def listed() -> dict[int, set[int]] | None:
-        groups = json.loads(do(cluster, "group", "list", "--json").splitlines()[-1])["groups"]
-        found = {group["group"]: {member["node"] for member in group["members"]} for group in groups}
-        return found if all(group["leader_node"] for group in groups) else None
-
-    return cluster.wait_for(listed, "a list in which each group has a leader", poll_s=0.1)
 
 
 def states(cluster: Cluster) -> dict[int, str]:

@@ -15,7 +15,7 @@ import paramserver
 from paramserver.admin import certificates
 from paramserver.lab.cluster import Cluster
 from tests.process.small import SMALL
-from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags, shown_by
+from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags, shown_by
 from tests.process.training import PATIENT_S
 
 ONE = {"w": np.ones(10, np.float32)}

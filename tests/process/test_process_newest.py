@@ -10,7 +10,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.pull import puller
 from tests.process.raw_client import caught_up
 from tests.process.small import SMALL
-from tests.process.test_process_upgrade import CALM
+from tests.process.timeouts import CALM
 
 ZEROS, ONES = {"w": np.zeros(3, np.float32)}, {"w": np.ones(3, np.float32)}
 MODES = {"bsp": paramserver.bsp(), "asp": paramserver.asp()}

@@ -10,36 +10,15 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
+from tests.process.param_groups_helpers import GRADIENTS, ONES, grouped, plain
 from tests.process.small import SMALL
-from tests.process.test_process_upgrade import CALM
-
-ONES = {name: np.ones(size, np.float32) for name, size in (("w", 5000), ("count", 1), ("b", 7))}
-GRADIENTS = {"w": ONES["w"], "b": ONES["b"]}
+from tests.process.timeouts import CALM
 
 
 @pytest.fixture(scope="module")
 def cluster():
     with Cluster(options=ServerOptions(flags=(*SMALL.flags, *CALM))) as running:
         yield running
-
-
-def grouped(client, name, rank=0, ranks=1):
-    return client.model(
-        name,
-        ONES,
-        optimizer=paramserver.sgd(1.0, weight_decay=0.5),
-        param_groups=[{"params": ["b"], "weight_decay": 0.0}],
-        buffers=["count"],
-        max_grad_norm=1.0,
-        block_bytes=4096,
-        initial=ONES,
-        rank=rank,
-        ranks=ranks,
-    )
-
-
-def plain(client, name, rank=0, ranks=1):
-    return client.model(name, GRADIENTS, optimizer=paramserver.sgd(1.0), initial=GRADIENTS, rank=rank, ranks=ranks)
 
 
 def test_a_leader_that_is_killed_between_sum_and_apply_changes_nothing(cluster):

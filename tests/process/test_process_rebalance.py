@@ -16,7 +16,7 @@ from paramserver.errors import InvalidArgument
 from paramserver.lab import usage
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
-from tests.process.test_process_membership import do, homes
+from tests.process.membership_helpers import do, homes
 from tests.process.training import CALM, PATIENT_S, Training
 
 pytestmark = pytest.mark.timeout(300)

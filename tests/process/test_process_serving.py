@@ -12,7 +12,6 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -20,27 +19,11 @@ import pytest
 import paramserver
 from paramserver.cli import codes, entry
 from paramserver.lab.cluster import Cluster, wait_for
-from paramserver.processes.child import Child
 from paramserver.processes.ports import ReservedPorts
 from paramserver.worker.bundled.data import digits
 from paramserver.worker.bundled.training.mlp import Mlp
+from tests.process.serving_helpers import MODULE, await_ready, posted, serve
 from tests.process.small import SMALL
-
-MODULE = """
-import numpy as np
-
-class Values:
-    '''Answers with all values that there are in the weights: of one version they are all the same.'''
-
-    def __init__(self, weights):
-        self.weights = weights
-
-    def __call__(self, inputs):
-        return sorted({float(value) for array in self.weights.values() for value in np.unique(array)})
-
-def product(weights, inputs):
-    return np.asarray(inputs) @ weights["w"]
-"""
 
 
 def state(version: int) -> dict[str, np.ndarray]:
@@ -58,33 +41,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def client(cluster: Cluster) -> Iterator[paramserver.Client]:
     with paramserver.connect(cluster.endpoints, timeout=30) as connected:
         yield connected
-
-
-def serve(cluster: Cluster, folder: Path, port: int, *words: str) -> Child:
-    (folder / "served.py").write_text(MODULE)
-    command = [sys.executable, "-m", "paramserver", "serve", *words, "--listen", f"127.0.0.1:{port}"]
-    command += ["--servers", cluster.endpoints]
-    return cluster.start_child(f"serve at {port}", command, {"PYTHONPATH": str(folder)})
-
-
-def await_ready(*children: Child) -> None:
-    def ready() -> bool:
-        assert all(one.running for one in children), [one.last_words() for one in children]
-        return all("ready name=" in one.output() for one in children)
-
-    wait_for(ready, "every process serves", 60)
-
-
-def posted(port: int, body: str, connection: http.client.HTTPConnection | None = None) -> tuple[int, Any]:
-    to = connection or http.client.HTTPConnection("127.0.0.1", port, timeout=60)
-    try:
-        to.request("POST", "/predict", body)
-        answer = to.getresponse()
-        text = answer.read()
-        return answer.status, json.loads(text) if answer.status == 200 else text.decode()
-    finally:
-        if connection is None:
-            to.close()
 
 
 @pytest.mark.timeout(120)

@@ -18,9 +18,9 @@ from paramserver.cli import codes
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.net.tls import ACCESS_TOKEN
 from paramserver.processes.ports import ReservedPorts
+from tests.process.serving_helpers import await_ready, posted, serve
 from tests.process.small import SMALL
-from tests.process.test_process_serving import await_ready, posted, serve
-from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
+from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags
 
 
 def get(port: int, path: str) -> tuple[int, str]:

@@ -23,7 +23,7 @@ from paramserver.net.tls import ACCESS_TOKEN, certificates_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from tests.process.small import SMALL
-from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
+from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags
 
 PLACES = ("--calls-max", "96", "--connections-max", "96", "--identity-percent", "50")
 SHARE = 64

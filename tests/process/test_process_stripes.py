@@ -15,7 +15,7 @@ from paramserver.worker.api.model import steps_of
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.transport.this_host import on_this_host
 from tests.process.small import SMALL
-from tests.process.test_process_upgrade import CALM
+from tests.process.timeouts import CALM
 
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 INITIAL = {"w": np.linspace(-1, 1, 9000, dtype=np.float32), "b": np.ones(7, np.float32)}

@@ -12,7 +12,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.checkpoint import files, save
 from paramserver.worker.push.stream import GroupPusher
 from tests.process.small import SMALL
-from tests.process.test_process_upgrade import CALM
+from tests.process.timeouts import CALM
 
 COMPAT = Path(__file__).parents[1] / "compat" / "checkpoint-6.npz"
 DENSE = {name: np.ones(1024, np.float32) for name in "abc"}

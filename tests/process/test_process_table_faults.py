@@ -14,7 +14,7 @@ from tests.process import table_training
 from tests.process.small import SMALL
 from tests.process.step_gate import StepGate
 from tests.process.table_training import KEYS, NAME, STEPS, train
-from tests.process.test_process_upgrade import CALM
+from tests.process.timeouts import CALM
 
 OFTEN = ("--snapshot-log-bytes-min", "300000", "--snapshot-log-bytes-max", "300000")
 

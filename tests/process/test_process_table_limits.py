@@ -13,7 +13,7 @@ from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from tests.process.small import SMALL
-from tests.process.test_process_upgrade import CALM
+from tests.process.timeouts import CALM
 
 RELEASE = Path(__file__).parents[1] / "compat" / "release-652e0370.tar.xz"
 FLAGS = (*SMALL.flags, *CALM)

@@ -17,11 +17,11 @@ from paramserver import errors
 from paramserver.cli import codes
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.processes.ports import ReservedPorts
+from tests.process.metrics_helpers import get, samples
+from tests.process.serving_helpers import await_ready, posted
 from tests.process.small import SMALL
-from tests.process.test_process_serving import await_ready, posted
-from tests.process.test_process_tables import ONES, ones, opened, table
-from tests.process.test_process_upgrade import CALM
-from tests.process.test_process_watching import get, samples
+from tests.process.tables_helpers import ONES, ones, opened, table
+from tests.process.timeouts import CALM
 
 KEYS = np.arange(-50, 400)
 PREDICTOR = """

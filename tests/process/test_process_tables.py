@@ -15,10 +15,9 @@ from paramserver.lab.simulation.table_reference import ReferenceTable
 from paramserver.numerics.tables.keys import hashed, unhashed
 from paramserver.worker.tables import gradient
 from tests.process.small import SMALL
-from tests.process.test_process_upgrade import CALM
+from tests.process.tables_helpers import DIM, ONES, ones, opened, table
+from tests.process.timeouts import CALM
 
-DIM = 4
-ONES = {"w": np.ones(3, np.float32)}
 LOWEST, HIGHEST = np.iinfo(np.int64).min, np.iinfo(np.int64).max
 
 
@@ -32,20 +31,6 @@ def cluster():
 def client(cluster):
     with paramserver.connect(cluster.endpoints, timeout=100) as connected:
         yield connected
-
-
-def table(optimizer=None, dim=DIM, **options):
-    return paramserver.table(dim, optimizer or paramserver.sgd(1.0), **{"max_rows": 10_000, "buckets": 8, **options})
-
-
-def opened(client, name, rank=0, tables=None, **options):
-    """A model whose dense weights are ones, and whose rows are zeros until they are updated."""
-    tables = tables or {"ids": table(init_scale=0.0)}
-    return client.model(name, ONES, optimizer=paramserver.sgd(1.0), initial=ONES, rank=rank, tables=tables, **options)
-
-
-def ones(keys, value=1.0):
-    return {"ids": (keys, np.full((*np.shape(keys), DIM), value, np.float32))}
 
 
 def first_column(model, keys, **options):

@@ -29,27 +29,12 @@ from paramserver.server.security.clock import READ_CLOCK
 from paramserver.wire.frames import BlockFrame
 from paramserver.worker.transport.pull_lanes import PullLane
 from tests.process.small import SMALL
+from tests.process.tls_helpers import CLIENT, HOST, await_said, environment, files, flags, shown_by
 
-HOST = "127.0.0.1"
-CLIENT = "client"
 PAGE = Path(__file__).parents[2] / "docs" / "operate" / "security.md"
 ELEMENTS = 1_500_000
 ALERT = b"\x15"
 """How a refusal begins on the wire of TLS."""
-
-
-def files(folder: Path, name: str) -> Tls:
-    return Tls(str(folder / "ca.crt"), str(folder / f"{name}.crt"), str(folder / f"{name}.key"))
-
-
-def flags(shown: Tls) -> tuple[str, ...]:
-    return ("--tls-ca", str(shown.ca), "--tls-cert", str(shown.cert), "--tls-key", str(shown.key))
-
-
-def environment(shown: Tls | None) -> dict[str, str]:
-    """As commands and servers read it."""
-    values = ("", "", "") if shown is None else (str(shown.ca), str(shown.cert), str(shown.key))
-    return dict(zip(ENVIRONMENT, values, strict=True))
 
 
 @pytest.fixture(scope="module")
@@ -186,20 +171,6 @@ def listening(pid: int) -> list[int]:
     return sorted(set(found))  # a table that changes while it is read may show a line twice
 
 
-def shown_by(address: str, folder: Path) -> int:
-    """The serial number of the certificate that a server shows."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(folder / "ca.crt")
-    context.load_cert_chain(folder / "client.crt", folder / "client.key")
-    context.set_alpn_protocols(["h2"])
-    host, _, port = address.rpartition(":")
-    with socket.create_connection((host, int(port)), 60) as connection:
-        with context.wrap_socket(connection, server_hostname=host) as secured:
-            found = secured.getpeercert()
-            assert found is not None
-            return int(str(found["serialNumber"]), 16)
-
-
 def test_new_certificates_are_taken_up_while_it_trains(cluster: Cluster, folder: Path) -> None:
     before = shown_by(cluster.addresses[1], folder / "good")
     with paramserver.connect(cluster.endpoints) as client:
@@ -212,11 +183,6 @@ def test_new_certificates_are_taken_up_while_it_trains(cluster: Cluster, folder:
         for step, node in enumerate(cluster.servers, start=1):
             cluster.restart(node)
             assert model.push_pull({"w": np.ones(10, np.float32)}).result()["w"][0] == -step
-
-
-def await_said(cluster: Cluster, told: str) -> None:
-    """A client may know of a refusal before the server has written it down."""
-    cluster.wait_for(lambda: told in cluster.servers[1].output(), f"the server to say {told!r}")
 
 
 def refused(cluster: Cluster, shown: Tls | None) -> str:

@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 import tarfile
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,8 +16,6 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.admin import certificates
-from paramserver.admin.requests import Admin, RequestRejected
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.net.channels import open_channel
 from paramserver.net.tls import ACCESS_TOKEN, Tls, certificates_of
@@ -27,13 +24,15 @@ from paramserver.processes.ports import ReservedPorts
 from paramserver.server.config import TOKEN_TRUST_MS_MIN
 from paramserver.server.security import gate
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.process.raw_client import STEADY, caught_up
+from tests.process.raw_client import caught_up
 from tests.process.small import SMALL
-from tests.process.test_process_tls import CLIENT, HOST, await_said, environment, files, flags
+from tests.process.tls_helpers import CLIENT, HOST, await_said, environment, files, flags
+from tests.process.tokens_helpers import ONES, ZEROS, admin, await_known, made, refused
+from tests.process.tokens_helpers import cluster as cluster
+from tests.process.tokens_helpers import folder as folder
 
 PAGE = Path(__file__).parents[2] / "docs" / "operate" / "security.md"
 COLUMNS = ("reader", "worker", "admin", "node")
-ZEROS = {"w": np.zeros(10, np.float32)}
 STORED = (
     ("pst_71a741ff_lSgfgRpUdzsldphQ2StRb_HzarFECAmkTaqwptsNOtg", "/paramserver.v1.Admin/Reshape", False),
     ("pst_fbc7aec3_458B20vH38_ubJ-qWYoVyi8dU1gmD1ZirnpEA6iqzlY", "/paramserver.v1.Admin/Status", False),
@@ -41,54 +40,6 @@ STORED = (
     ("pst_fbc7aec3_another", "/paramserver.v1.Admin/Status", True),
 )
 """Tokens of the folder that is stored, what they call, and whether that is refused."""
-ONES = {"w": np.ones(10, np.float32)}
-
-
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    made: Path = tmp_path_factory.mktemp("certificates")
-    certificates.create(made, [HOST], days=2)
-    return made
-
-
-@pytest.fixture(scope="module")
-def cluster(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """What runs in this process shows an admin's token, unless it says otherwise."""
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in environment(files(folder, CLIENT)).items():
-            patch.setenv(name, value)
-        options = ServerOptions(
-            flags=(*SMALL.flags, *STEADY, *flags(files(folder, HOST))), environment={ACCESS_TOKEN: ""}
-        )
-        with Cluster(folder=tmp_path_factory.mktemp("guarded"), options=options) as running:
-            caught_up(running)
-            admin = Admin(list(running.addresses.values()))
-            with pytest.raises(RequestRejected, match="must be a non-expiring admin token"):
-                admin.create_token("worker")
-            patch.setenv(ACCESS_TOKEN, made(running, folder, "admin").access_token)
-            yield running
-
-
-def admin(cluster: Cluster) -> Admin:
-    return Admin(list(cluster.addresses.values()))
-
-
-def made(cluster: Cluster, folder: Path, role: str, **options: Any) -> Tls:
-    token, known = admin(cluster).create_token(role, **options)
-    shown = replace(files(folder, CLIENT), access_token=token)
-    await_known(cluster, shown, known.behind, holds=True)
-    return shown
-
-
-def await_known(cluster: Cluster, shown: Tls, behind: tuple[int, ...], *, holds: bool) -> None:
-    """The leader waits a second for the others, and names those that took longer. All others know at once."""
-
-    def knows(node: int) -> bool:
-        with open_channel(cluster.addresses[node], (), certificates_of(shown)) as channel:
-            return refused(channel, "/paramserver.v1.Admin/Status", False, False) is not holds
-
-    assert all(knows(node) for node in cluster.addresses if node not in behind)
-    cluster.wait_for(lambda: all(map(knows, behind)), f"nodes {behind} to hear of the token", poll_s=1.0)
 
 
 def secret_of(shown: Tls) -> str:
@@ -114,25 +65,6 @@ def methods() -> dict[str, tuple[str, bool, bool]]:
             streams = (method.client_streaming, method.server_streaming)
             found[f"{service.name}/{method.name}"] = (f"/{service.full_name}/{method.name}", *streams)
     return found
-
-
-def refused(channel: grpc.Channel, path: str, *streams: bool) -> bool:
-    """Whether the caller may not, whatever else is wrong with an empty request."""
-    call: Any
-    try:
-        if streams == (False, False):
-            channel.unary_unary(path)(b"", timeout=60)  # type: ignore[arg-type]
-        elif streams == (False, True):
-            call = channel.unary_stream(path)
-            next(call(b"", timeout=60))
-        else:
-            call = channel.stream_stream(path)
-            next(call(iter([b""]), timeout=60))
-    except grpc.RpcError as error:
-        return error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)  # type: ignore[attr-defined]
-    except StopIteration:
-        return False
-    return False
 
 
 def test_every_method_is_open_to_the_roles_that_the_docs_say(cluster: Cluster, folder: Path) -> None:

@@ -17,10 +17,9 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from paramserver.worker import Model
 from tests.process.small import SMALL
+from tests.process.timeouts import CALM
 
 RELEASE = Path(__file__).resolve().parents[1] / "compat/release-344465b.tar.xz"
-CALM = ("--election-timeout-ms", "1500", "--heartbeat-ms", "100", "--lease-ms", "60000")
-"""With one of three servers away, a busy machine would have the other two elect again and again, and end leases."""
 STEPS = 28
 STAGE = 4
 """Steps between two events."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import re
 import socket
@@ -14,10 +13,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
 import paramserver
 from paramserver.lab.cluster import PARAMSERVER, Cluster
+from tests.process.metrics_helpers import get, samples
 from tests.process.raw_client import STEADY, caught_up
 from tests.process.small import SMALL
 from tests.process.training import MODEL, RANKS, Training
@@ -34,16 +33,6 @@ def cluster() -> Iterator[Cluster]:
         running.await_workers(100)
         caught_up(running)
         yield running
-
-
-def get(cluster: Cluster, node: int, path: str, method: str = "GET", **headers: str) -> tuple[int, str]:
-    connection = http.client.HTTPConnection(cluster.metrics_addresses[node], timeout=20)
-    try:
-        connection.request(method, path, headers=headers)
-        answer = connection.getresponse()
-        return answer.status, answer.read().decode()
-    finally:
-        connection.close()
 
 
 def await_readiness(cluster: Cluster, status: int, text: str) -> None:
@@ -66,15 +55,6 @@ def await_state(cluster: Cluster, node: int, states: list[str]) -> Any:
         return state if [one["state"] for one in state["nodes"]] == states else None
 
     return cluster.wait_for(shown, f"nodes to be shown as {states}", poll_s=0.2)
-
-
-def samples(cluster: Cluster, node: int) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
-    status, text = get(cluster, node, "/metrics")
-    assert status == 200
-    found = [one for family in text_string_to_metric_families(text) for one in family.samples]
-    series = {(one.name, tuple(sorted(one.labels.items()))): one.value for one in found}
-    assert len(series) == len(found), "each series once"
-    return series
 
 
 def test_what_people_ask_for_is_there(cluster: Cluster) -> None:

@@ -13,8 +13,8 @@ from paramserver.net.channels import open_channel
 from paramserver.net.tls import ACCESS_TOKEN, certificates_of
 from tests.process.raw_client import STEADY, caught_up
 from tests.process.small import SMALL
-from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
-from tests.process.test_process_tokens import ONES, ZEROS, admin, made, refused
+from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags
+from tests.process.tokens_helpers import ONES, ZEROS, admin, made, refused
 
 DAY_S = 86_400
 

@@ -9,7 +9,7 @@ import transformers
 import paramserver.transformers
 from paramserver.torch import DistributedOptimizer
 from tests.adapters.devices import COUNT, DEVICE
-from tests.adapters.frameworks.test_transformers import rows, tiny
+from tests.adapters.frameworks.transformers_helpers import rows, tiny
 
 
 class Interrupt(transformers.TrainerCallback):

@@ -23,7 +23,7 @@ from tests.adapters.frameworks.lightning_job import Classifier, History, Kill, S
 from tests.adapters.new_process import new_process
 from tests.process.raw_client import caught_up
 from tests.process.small import SMALL
-from tests.process.test_process_upgrade import CALM
+from tests.process.timeouts import CALM
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
 

@@ -13,7 +13,7 @@ from benchmarks.recipe.optimizers import Lamb
 from paramserver.lab.cluster import Cluster
 from paramserver.lightning import ParamServerStrategy
 from tests.adapters.frameworks.lightning_job import Classifier, Samples
-from tests.adapters.frameworks.test_transformers import assert_close, history, make
+from tests.adapters.frameworks.transformers_helpers import assert_close, history, make
 from tests.adapters.new_process import new_process
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")

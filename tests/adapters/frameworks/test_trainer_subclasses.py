@@ -27,7 +27,7 @@ from paramserver.errors import InvalidArgument
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
 from paramserver.transformers import Trainer, TrainingArguments, fault_tolerant
-from tests.adapters.frameworks.test_transformers import ROOT, assert_close, history
+from tests.adapters.frameworks.transformers_helpers import ROOT, assert_close, history
 
 WORDS = ["one", "two", "three", "four", "five", "six", "seven", "eight"]
 SETTINGS = {

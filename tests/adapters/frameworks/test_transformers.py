@@ -22,17 +22,15 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
-import paramserver.transformers
 from benchmarks.common.gloo import exit_without_teardown
 from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
 from paramserver.transformers import Trainer, TrainingArguments
+from tests.adapters.frameworks.transformers_helpers import ROOT, assert_close, history, make, rows, tiny
 from tests.adapters.new_process import new_process
 
-ROOT = Path(__file__).parents[3]
 END_S = 500.0
-VOCABULARY = 32
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -43,60 +41,10 @@ def servers() -> Iterator[str]:
         yield cluster.endpoints
 
 
-def tiny(dropout: float) -> Any:
-    torch.manual_seed(0)
-    sizes = {"vocab_size": VOCABULARY, "n_positions": 16, "n_embd": 16, "n_layer": 1, "n_head": 2}
-    dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
-    return transformers.GPT2LMHeadModel(transformers.GPT2Config(bos_token_id=0, eos_token_id=0, **sizes, **dropouts))
-
-
-def rows(count: int) -> list[dict[str, Any]]:
-    """Sequences with different numbers of labels, so that a wrong token count changes the loss."""
-    tokens = torch.randint(VOCABULARY, (count, 12), generator=torch.Generator().manual_seed(count))
-    return [
-        {"input_ids": row, "labels": row.masked_fill(torch.arange(12) > 1 + index % 10, -100)}
-        for index, row in enumerate(tokens)
-    ]
-
-
 def noisy(features: list[dict[str, Any]]) -> dict[str, Any]:
     batch = transformers.default_data_collator(features)
     batch["input_ids"] = batch["input_ids"].masked_fill(torch.rand(batch["input_ids"].shape) < 0.2, 0)
     return batch
-
-
-def make(output: Path, *, stock: bool = False, dropout: float = 0.0, given: Any = None, **options: Any) -> Any:
-    """A trainer for two epochs. With two ranks an epoch has three steps, and the last of them has only one batch."""
-    defaults = {
-        "num_train_epochs": 2,
-        "per_device_train_batch_size": 2,
-        "gradient_accumulation_steps": 2,
-        "learning_rate": 1e-2,
-        "weight_decay": 0.1,
-        "logging_steps": 2,
-        "eval_strategy": "epoch",
-        "save_steps": 3,
-        "include_num_input_tokens_seen": "all",
-        "use_cpu": True,
-        "disable_tqdm": True,
-    }
-    module: Any = transformers if stock else paramserver.transformers
-    args = module.TrainingArguments(str(output), **defaults | options)
-    return module.Trainer(tiny(dropout), args, **{"train_dataset": rows(20), "eval_dataset": rows(8)} | (given or {}))
-
-
-def history(trainer: Any) -> list[dict[str, float]]:
-    """The log without its measurements of time."""
-    return [
-        {key: value for key, value in entry.items() if not key.endswith(("runtime", "per_second"))}
-        for entry in trainer.state.log_history
-    ]
-
-
-def assert_close(found: list[dict[str, float]], expected: list[dict[str, float]]) -> None:
-    assert any("grad_norm" in entry for entry in expected)
-    for ours, theirs in zip(found, expected, strict=True):
-        assert ours == pytest.approx(theirs, rel=1e-4, abs=1e-5)
 
 
 # --- one rank

@@ -30,7 +30,7 @@ import paramserver  # noqa: E402
 import paramserver.vllm  # noqa: E402
 from paramserver.errors import InvalidArgument  # noqa: E402
 from paramserver.lab.cluster import Cluster  # noqa: E402
-from tests.adapters.llm.test_llm_vllm import Worker, cluster  # noqa: E402, F401
+from tests.adapters.llm.vllm_helpers import Worker, cluster  # noqa: E402, F401
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -15,7 +15,7 @@ from paramserver import errors
 from paramserver.cli import main
 from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, groups_of, loss_of, servers_step, step_once
-from tests.adapters.torch.test_torch_schedulers import MADE
+from tests.adapters.torch.schedulers import MADE
 
 STEPS = 10
 OPTIMIZERS = {

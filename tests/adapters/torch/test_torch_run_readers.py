@@ -16,9 +16,9 @@ from paramserver.lab.cluster import PARAMSERVER, wait_for
 from paramserver.net.tls import ACCESS_TOKEN
 from paramserver.processes.ports import ReservedPorts
 from paramserver.torch import Run
-from tests.process.test_process_tokens import cluster as cluster
-from tests.process.test_process_tokens import folder as folder
-from tests.process.test_process_tokens import made
+from tests.process.tokens_helpers import cluster as cluster
+from tests.process.tokens_helpers import folder as folder
+from tests.process.tokens_helpers import made
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -15,28 +14,9 @@ from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.torch import DistributedOptimizer
 from paramserver.worker.api.client import Client
 from tests.adapters.torch.kit import loss_of, net_of, plain, usual
+from tests.adapters.torch.schedulers import MADE, STEPS, Make
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
-
-STEPS = 10
-Make = Callable[[torch.optim.Optimizer], Any]
-MADE: dict[str, Make] = {
-    "one cycle": lambda of: schedulers.OneCycleLR(of, max_lr=0.5, total_steps=STEPS + 1, cycle_momentum=False),
-    "cyclic": lambda of: schedulers.CyclicLR(of, 0.1, 0.5, step_size_up=3, cycle_momentum=False),
-    "cosine": lambda of: schedulers.CosineAnnealingLR(of, 8),
-    "cosine with warm restarts": lambda of: schedulers.CosineAnnealingWarmRestarts(of, 4),
-    "plateau": lambda of: schedulers.ReduceLROnPlateau(of, patience=0, threshold=10.0),
-    "lambda": lambda of: schedulers.LambdaLR(of, lambda epoch: 1 / (1 + epoch)),
-    "multiplicative": lambda of: schedulers.MultiplicativeLR(of, lambda _: 0.9),
-    "polynomial": lambda of: schedulers.PolynomialLR(of, STEPS),
-    "milestones": lambda of: schedulers.MultiStepLR(of, [2, 5]),
-    "sequence": lambda of: schedulers.SequentialLR(
-        of, [schedulers.LinearLR(of, 0.1, total_iters=3), schedulers.CosineAnnealingLR(of, 8)], [3]
-    ),
-    "chain": lambda of: schedulers.ChainedScheduler(
-        [schedulers.ConstantLR(of, 0.1, 2), schedulers.ExponentialLR(of, 0.9)]
-    ),
-}
 
 
 def ours(net: torch.nn.Module, client: Client, spec: OptimizerSpec) -> DistributedOptimizer:

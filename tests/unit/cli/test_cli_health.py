@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.admin.status import Answer, MemberSnapshot, UnreachableNode
 from paramserver.cli import codes, entry, health
-from tests.unit.cli.test_cli_status import GROUP, NODE
+from tests.unit.cli.status_helpers import GROUP, NODE
 
 
 def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) -> list[Answer]:

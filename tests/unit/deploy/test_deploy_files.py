@@ -15,7 +15,7 @@ import yaml
 
 from paramserver.cli import launch
 from paramserver.cli.entry import run
-from tests.unit.server.observe.test_observe_metrics import everything
+from tests.unit.server.observe.metrics_helpers import everything
 from tools import chart
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"

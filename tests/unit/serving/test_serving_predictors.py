@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.serving.predictors import NoPredictor, from_module
 from paramserver.serving.replica import LoadedVersions, PredictorUnavailable
-from tests.unit.serving.test_serving_replicas import service_of, weights
+from tests.unit.serving.replicas_helpers import service_of, weights
 
 
 def leaves(*_: object) -> Any:

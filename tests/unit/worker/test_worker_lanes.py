@@ -12,7 +12,7 @@ from paramserver.net import lanes
 from paramserver.wire.frames import BlockFrame, BlockStatus, encode_block
 from paramserver.worker.transport import lanes as choice
 from tests.unit.skipping import Clock
-from tests.unit.worker.test_worker_pull_lanes import ADDRESS, KEY, Call
+from tests.unit.worker.pull_lanes_helpers import ADDRESS, KEY, Call
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
@@ -14,8 +14,8 @@ from paramserver.net import lanes
 from paramserver.wire.frames import BlockFrame, BlockStatus, block_header
 from paramserver.worker.transport.lanes import AHEAD, UnreachableLanePorts
 from paramserver.worker.transport.pull_lanes import PullLane, PullLanes
+from tests.unit.worker.pull_lanes_helpers import ADDRESS, KEY, Call
 
-ADDRESS, KEY = "127.0.0.1:1", b"k" * lanes.KEY_BYTES
 HEADER = block_header(BlockFrame(block=0, step=0, version=1, status=BlockStatus.APPLIED))
 
 
@@ -26,24 +26,6 @@ def ends() -> Iterator[tuple[lanes.Lane, lanes.Lane]]:
         client = socket.create_connection(listening.getsockname())
         with listening.accept()[0] as server:
             yield lanes.Lane(client), lanes.Lane(server)
-
-
-class Call:
-    """Its first reply is the error, or its end."""
-
-    def __init__(self, error: BaseException | None = None) -> None:
-        self._error = error
-
-    async def read(self) -> bytes | None:
-        if self._error is not None:
-            raise self._error
-        return None
-
-    async def write(self, data: bytes) -> None: ...
-
-    def on_end(self, told: Callable[[], None]) -> None: ...
-
-    def cancel(self) -> None: ...
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), Refusal(Reason.NOT_READY, "the connection broke")])

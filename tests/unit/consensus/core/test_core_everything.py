@@ -15,8 +15,8 @@ import pytest
 from paramserver.consensus.core.configuration import members_of
 from paramserver.consensus.core.interface import AnyMessage, MembershipChange, Role
 from tests.unit.consensus.core.harness import Host
-from tests.unit.consensus.core.test_core_churn import Churn
-from tests.unit.consensus.core.test_core_random import SMALL
+from tests.unit.consensus.core.random_faults import SMALL
+from tests.unit.consensus.core.random_membership import Churn
 
 CONFIG = replace(
     SMALL,

@@ -7,8 +7,8 @@ from paramserver.consensus.storage.interface import Creation, GroupAppend
 from paramserver.consensus.storage.wal.records import Kind, find_headers
 from paramserver.consensus.storage.wal.segments import segment_numbers, segment_path
 from tests.unit.consensus.runtime.cluster import Cluster
-from tests.unit.consensus.runtime.test_runtime_damage import rot, stop
-from tests.unit.consensus.runtime.test_runtime_members import LATER, delete, learner_of, with_a_learner
+from tests.unit.consensus.runtime.corruption_helpers import rot, stop
+from tests.unit.consensus.runtime.members_helpers import LATER, delete, learner_of, with_a_learner
 
 
 def test_a_replica_that_may_have_voted_does_not_begin_again_when_another_is_buried() -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.consensus.core.interface import Configuration, Heartbeat, Home, MembershipChange, Role
+from paramserver.consensus.core.interface import Configuration, Heartbeat, MembershipChange, Role
 from paramserver.consensus.runtime.interface import (
     Committed,
     Outcome,
@@ -18,39 +18,9 @@ from paramserver.consensus.runtime.interface import (
 from paramserver.consensus.runtime.members import PAST_MAX, STRANGERS_MAX, ReplicaLocations
 from paramserver.consensus.storage.wal.records import Kind
 from paramserver.consensus.transport.interface import Envelope
-from tests.unit.consensus.runtime.cluster import Cluster, Journal, Listener, Node
-from tests.unit.consensus.runtime.test_runtime_damage import rot, stop
-
-LATER = 65536
-"""The first id of a replica made later."""
-
-
-def home(replica: int, node: int) -> Home:
-    return Home(replica, node, bytes([node]) * 16, f"host-{node}:7000")
-
-
-def learner_of(*voters: int, replica: int = LATER, node: int = 4) -> Configuration:
-    return Configuration(voters, (replica,), homes=(home(replica, node),), next_replica=replica + 1)
-
-
-def change(cluster: Cluster, voters: tuple[int, ...], learners: tuple[int, ...] = (), *homes: Home) -> list[Outcome]:
-    outcomes: list[Outcome] = []
-    cluster.leader().handle.propose_membership(MembershipChange(voters, learners, homes), outcomes.append)
-    return outcomes
-
-
-def with_a_learner() -> tuple[Cluster, Node]:
-    """Three voters, and a learner on node 4 that caught up."""
-    cluster = Cluster()
-    cluster.commit(b"one", b"two")
-    joined = cluster.join(4)
-    created = cluster.create(4, LATER, learner_of(1, 2, 3))
-    outcomes = change(cluster, (1, 2, 3), (LATER,), home(LATER, 4))
-    cluster.run(300)
-    assert created == [ReplicaCreated(1, LATER)]
-    assert [type(outcome) for outcome in outcomes] == [Committed]
-    return cluster, joined
-
+from tests.unit.consensus.runtime.cluster import Cluster, Journal, Listener
+from tests.unit.consensus.runtime.corruption_helpers import rot, stop
+from tests.unit.consensus.runtime.members_helpers import LATER, change, delete, home, learner_of, with_a_learner
 
 # --- changes --------------------------------------------------------------------------------------------------------
 
@@ -257,12 +227,6 @@ def test_a_group_that_is_here_is_not_made_again() -> None:
         done=outcomes.append,
     )
     assert "already has a replica" in outcomes[0].reason
-
-
-def delete(node: Node, replica: int) -> list[Any]:
-    outcomes: list[Any] = []
-    node.runtime.delete_replica(1, replica, outcomes.append)
-    return outcomes
 
 
 def test_a_deleted_replica_leaves_a_tombstone_and_nothing_else() -> None:

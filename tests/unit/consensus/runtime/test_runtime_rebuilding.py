@@ -8,8 +8,8 @@ from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
 from paramserver.consensus.runtime.snapshots.manager import SnapshotManager
 from paramserver.consensus.storage.snapshots import CHUNK_BYTES
 from tests.unit.consensus.runtime.cluster import Cluster, Node
-from tests.unit.consensus.runtime.test_runtime_snapshots import SMALL, behind, numbered
-from tests.unit.consensus.runtime.test_snapshot_transfer import NARROW, Wire
+from tests.unit.consensus.runtime.snapshots_helpers import SMALL, behind, numbered
+from tests.unit.consensus.runtime.transfer_helpers import NARROW, Wire
 
 QUIET = RuntimeOptions(snapshot_log_bytes_min=1 << 30)
 """No snapshots but those that are asked for."""

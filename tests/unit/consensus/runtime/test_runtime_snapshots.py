@@ -7,30 +7,8 @@ import pytest
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.transport.interface import Channel, Envelope, SnapshotAnswer, SnapshotChunk
-from tests.unit.consensus.runtime.cluster import Cluster, Journal, Node
-
-SMALL = RuntimeOptions(snapshot_log_bytes_min=2000, keep_bytes_max=0)
-
-
-def numbered(count: int, start: int = 0, size: int = 50) -> list[bytes]:
-    return [b"%d" % number + b"." * size for number in range(start, start + count)]
-
-
-def behind(options: RuntimeOptions = SMALL, count: int = 200, size: int = 50) -> tuple[Cluster, Node, int]:
-    """A cluster whose third node missed so much that the others compacted it away; (cluster, leader, third)."""
-    cluster = Cluster(options=options)
-    cluster.commit(b"first")
-    leader = cluster.leader()
-    third = cluster.followers()[-1].runtime.node
-    cluster.kill(third)
-    for start in range(0, count, 10):
-        cluster.commit(*numbered(10, start, size))
-    assert leader.handle.status().core.first_index > 2
-    return cluster, leader, third
-
-
-def agree(cluster: Cluster) -> bool:
-    return len({tuple(node.machine.commands) for node in cluster.nodes.values()}) == 1
+from tests.unit.consensus.runtime.cluster import Cluster, Journal
+from tests.unit.consensus.runtime.snapshots_helpers import SMALL, agree, behind, numbered
 
 
 def test_a_snapshot_is_due_by_log_bytes_and_releases_the_log() -> None:

@@ -13,7 +13,7 @@ from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.machine import MachineHost
 from paramserver.consensus.runtime.snapshots.pace import Pace
 from tests.unit.consensus.runtime.cluster import Cluster, Journal, Node
-from tests.unit.consensus.runtime.test_runtime_snapshots import numbered
+from tests.unit.consensus.runtime.snapshots_helpers import numbered
 
 PIECES = RuntimeOptions(
     snapshot_log_bytes_min=1 << 30, keep_bytes_max=0, snapshot_piece_bytes=1, snapshot_budget_bytes=1000

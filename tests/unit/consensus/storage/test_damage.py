@@ -14,7 +14,7 @@ from paramserver.consensus.storage.errors import LogLost, UnknownFormat
 from paramserver.consensus.storage.interface import Creation, GroupAppend, Recovery
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.wal.records import HEADER_BYTES, Kind, find_headers
-from paramserver.consensus.storage.wal.wal import Wal
+from tests.unit.consensus.storage.corruption_helpers import active_path, number_of
 from tests.unit.consensus.storage.logs import (
     OPTIONS,
     append,
@@ -30,15 +30,6 @@ from tests.unit.consensus.storage.logs import (
 )
 
 KEEP = replace(OPTIONS, spare_segments=2)
-
-
-def active_path(wal: Wal) -> str:
-    assert wal._active is not None
-    return f"/data/wal/{wal._active.prepared.number:016x}.wal"
-
-
-def number_of(path: str) -> int:
-    return int(path.removesuffix(".wal").rpartition("/")[2], 16)
 
 
 def three_batches() -> tuple[MemoryFileSystem, str, list[int]]:

@@ -6,6 +6,7 @@ from paramserver.consensus.storage.interface import Creation, GroupAppend
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.wal.records import Kind, find_headers
 from paramserver.consensus.storage.wal.wal import Wal
+from tests.unit.consensus.storage.corruption_helpers import active_path, number_of
 from tests.unit.consensus.storage.logs import (
     CONFIGURATION,
     IDENTITY,
@@ -17,7 +18,6 @@ from tests.unit.consensus.storage.logs import (
     span,
     vote,
 )
-from tests.unit.consensus.storage.test_damage import active_path, number_of
 
 MADE = 65_540
 """By an order; another than any that a tombstone of another names."""

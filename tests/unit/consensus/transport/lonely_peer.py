@@ -1,4 +1,4 @@
-"""A process with one transport end, to be killed: `python -m tests.unit.consensus.transport.lonely_peer NODE ADDRESS...`"""
+"""A process with one transport endpoint, for tests to kill. Its arguments are `NODE ADDRESS...`."""
 
 import asyncio
 import sys

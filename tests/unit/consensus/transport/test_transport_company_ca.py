@@ -21,7 +21,7 @@ from paramserver.net import tls
 from paramserver.net.tls import BadCertificates, Certificates, Tls
 from paramserver.server.security import expiry
 from paramserver.server.security.credentials import credentials
-from tests.unit.consensus.transport.test_transport_new_ca import HOST, greeted
+from tests.unit.consensus.transport.new_ca_helpers import HOST, greeted
 
 KEYS: dict[str, Any] = {
     "P-256": lambda: ec.generate_private_key(ec.SECP256R1()),

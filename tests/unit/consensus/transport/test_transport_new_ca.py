@@ -7,17 +7,14 @@ from datetime import UTC, datetime, timedelta
 from itertools import product
 from pathlib import Path
 
-import grpc
 import pytest
 from cryptography import x509
 
 from paramserver.admin import certificates
 from paramserver.cli import main
-from paramserver.net.channels import open_channel
 from paramserver.net.tls import BadCertificates, Certificates, Tls, certificates_of
 from paramserver.server.security import expiry
-
-HOST = "127.0.0.1"
+from tests.unit.consensus.transport.new_ca_helpers import HOST, greeted
 
 
 @pytest.fixture(scope="module")
@@ -34,24 +31,6 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 def files(trusts: Path, shows: Path, name: str) -> Tls:
     return Tls(trusts / "ca.crt", shows / f"{name}.crt", shows / f"{name}.key")
-
-
-def greeted(server: Tls, client: Tls) -> bool:
-    """Over gRPC, whose TLS is not Python's. Both ends judge the other."""
-    loaded = certificates_of(server).current()
-    credentials = grpc.ssl_server_credentials([(loaded.key, loaded.cert)], loaded.ca, require_client_auth=True)
-    serving = grpc.server(None)  # type: ignore[arg-type]  # nothing is served
-    port = serving.add_secure_port(f"{HOST}:0", credentials)
-    serving.start()
-    try:
-        with open_channel(f"{HOST}:{port}", certificates=certificates_of(client)) as channel:
-            try:
-                channel.unary_unary("/nothing")(b"", timeout=60)
-            except grpc.RpcError as error:
-                return error.code() is grpc.StatusCode.UNIMPLEMENTED  # type: ignore[attr-defined]
-        return True
-    finally:
-        serving.stop(None)
 
 
 def test_machines_with_files_of_either_ca_accept_each_other(folders: dict[str, Path]) -> None:

@@ -15,7 +15,6 @@ from crc32c import crc32c
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind, Heartbeat
 from paramserver.consensus.transport.codec import encode
 from paramserver.consensus.transport.errors import BadFrame
 from paramserver.consensus.transport.interface import Channel, Envelope
@@ -25,6 +24,7 @@ from paramserver.consensus.transport.sockets.listener import UNKNOWN_MAX, Inboun
 from paramserver.consensus.transport.sockets.threads import ALIGNMENT, FrameReader, FrameSender
 from paramserver.consensus.transport.sockets.wire import Origin, PeerHello
 from tests.unit.consensus.transport.network import CLUSTER, FAST, End, Folder, addresses, ends, until
+from tests.unit.consensus.transport.sockets_helpers import append, beat
 from tests.unit.seeded import SEEDED
 
 QUICK = replace(FAST, keepalive_ms=100, keepalive_timeout_ms=50)
@@ -38,29 +38,6 @@ def uuid(node: int) -> bytes:
 
 
 GOOD = PeerHello(Channel.BULK, Origin(CLUSTER, 2, uuid(2), 1), 1, uuid(1))
-
-
-def beat(round_: int, to: int = 1) -> Envelope:
-    return Envelope(1, Heartbeat(sender=2, to=to, term=1, incarnation=1, commit=0, round=round_))
-
-
-def append(index: int, *payloads: bytes) -> Envelope:
-    entries = tuple(
-        Entry(1, at, EntryKind.NORMAL, payload, crc32c(payload)) for at, payload in enumerate(payloads, start=index)
-    )
-    return Envelope(
-        1,
-        AppendRequest(
-            sender=2,
-            to=1,
-            term=1,
-            incarnation=1,
-            previous_index=index - 1,
-            previous_term=1,
-            commit=0,
-            entries=entries,
-        ),
-    )
 
 
 def frame(*envelopes: Envelope) -> bytes:

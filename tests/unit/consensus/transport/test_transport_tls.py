@@ -26,9 +26,8 @@ from paramserver.server.security.handshakes import explained
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.worker.environment import certificates_to_show
 from tests.unit.consensus.transport.network import ends, until
-from tests.unit.consensus.transport.test_transport_sockets import append, beat
-
-HOST = "127.0.0.1"
+from tests.unit.consensus.transport.sockets_helpers import append, beat
+from tests.unit.consensus.transport.tls_helpers import HOST, files
 
 
 @pytest.fixture(scope="module")
@@ -36,10 +35,6 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     made: Path = tmp_path_factory.mktemp("certificates")
     certificates.create(made, [HOST], days=1)
     return made
-
-
-def files(folder: Path, name: str = HOST) -> Tls:
-    return Tls(folder / "ca.crt", folder / f"{name}.crt", folder / f"{name}.key")
 
 
 def test_frames_of_every_size_arrive_whole_and_in_order(folder: Path) -> None:

@@ -17,8 +17,8 @@ from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.sessions import CommandResult
 from paramserver.server.catalogue.state import PinRecord, PinStage
 from paramserver.server.shard.commands import PinShard, Small
-from tests.unit.server.catalogue.test_catalogue_leader import World, refused, run
-from tests.unit.server.catalogue.test_catalogue_pins import Groups
+from tests.unit.server.catalogue.leader_helpers import World, refused, run
+from tests.unit.server.catalogue.pins_helpers import Groups
 
 STORED = "2001da020a0807120608011002180a"
 """A cut of session 7 as it stands in logs."""

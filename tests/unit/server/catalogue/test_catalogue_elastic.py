@@ -7,7 +7,7 @@ from dataclasses import replace
 from paramserver.model.spec import Mode
 from paramserver.server.catalogue.commands import ClaimRank, CreateModel, ExpireLease, ReleaseRank
 from paramserver.server.catalogue.sessions import CommandResult
-from tests.unit.server.catalogue.test_catalogue_machine import Driver, spec
+from tests.unit.server.catalogue.machine_helpers import Driver, spec
 
 
 def test_who_holds_no_rank_is_not_in_the_view_and_who_comes_back_is() -> None:

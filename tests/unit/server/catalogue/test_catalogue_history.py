@@ -10,7 +10,7 @@ from paramserver.server.catalogue.backups.history import restore
 from paramserver.server.catalogue.commands import CommandEnvelope, RestoreHistory, decode, encode
 from paramserver.server.catalogue.rounds.rosters import set_roster
 from paramserver.server.catalogue.state import Member, RoundRecord, VersionRecord
-from tests.unit.server.catalogue.test_catalogue_rounds import MODEL, after, member, roster
+from tests.unit.server.catalogue.rounds_helpers import MODEL, after, member, roster
 
 ROUNDS = tuple(RoundRecord(number, 5 + 2 * number, (Member(0, 0, 30), Member(2, 0, 10)), (1,)) for number in range(3))
 HISTORY = RestoreHistory(1, 1, ROUNDS)

@@ -19,7 +19,7 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.rpc.locks import LocksService
 from paramserver.server.security.clock import ClusterClock
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.unit.server.catalogue.test_catalogue_leader import World, refused, run
+from tests.unit.server.catalogue.leader_helpers import World, refused, run
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-6.snapshot"
 SECRET = b"s" * 32

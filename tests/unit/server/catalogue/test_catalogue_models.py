@@ -25,7 +25,7 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import DeletedModel, ModelRecord, RateStage
 from paramserver.server.shard.commands import CheckpointOrigin, CreateShard, DeleteShard, OpenShard, Small
-from tests.unit.server.catalogue.test_catalogue_leader import SECRET, SPEC, World, refused, run
+from tests.unit.server.catalogue.leader_helpers import SECRET, SPEC, World, refused, run
 
 FILE = CheckpointOrigin(7, ((3, 0.5), (9, 0.25)))
 

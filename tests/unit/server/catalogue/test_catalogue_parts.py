@@ -10,8 +10,8 @@ import pytest
 from paramserver.common.errors import Reason
 from paramserver.server.catalogue.commands import RollBack
 from paramserver.server.catalogue.machine import CatalogueMachine
-from tests.unit.server.catalogue.test_catalogue_leader import SECRET, World, refused, run
-from tests.unit.server.catalogue.test_catalogue_publishing import Publishing
+from tests.unit.server.catalogue.leader_helpers import SECRET, World, refused, run
+from tests.unit.server.catalogue.publishing_helpers import Publishing
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-parts.snapshot"
 

@@ -13,33 +13,9 @@ from paramserver.server.catalogue.commands import CommandEnvelope, PinAdvanced, 
 from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import ModelRecord, PinStage
-from paramserver.server.shard.commands import HoldShard, PinShard, Small, UnpinShard
-from paramserver.server.shard.results import RejectReason
-from tests.unit.server.catalogue.test_catalogue_leader import World, refused, run
-
-
-class Groups:
-    """Data groups at versions of their own. `runs`: steps that go by with each pin that comes too late."""
-
-    def __init__(self, world: World, versions: dict[int, int], *, runs: int = 0) -> None:
-        self.world, self.versions, self.runs = world, versions, runs
-        self.pins: dict[int, tuple[int, int]] = {}
-        self.ended: dict[int, int] = {}
-        world.answer = self.answer
-
-    def answer(self, group: int, command: Small) -> ShardReply | Refusal:
-        if isinstance(command, HoldShard):
-            assert command.check_only
-            return ShardReply(True, highest_version=self.versions[group])
-        if isinstance(command, PinShard):
-            if group not in self.pins:
-                self.versions[group] += self.runs
-            if command.step < self.versions[group]:
-                return ShardReply(False, RejectReason.PASSED, "too late", highest_version=self.versions[group])
-            self.pins[group] = (command.number, command.step)
-        if isinstance(command, UnpinShard):
-            self.ended[group] = command.number
-        return self.world.well(group, command)
+from paramserver.server.shard.commands import HoldShard, Small
+from tests.unit.server.catalogue.leader_helpers import World, refused, run
+from tests.unit.server.catalogue.pins_helpers import Groups
 
 
 def now(world: World, model: ModelRecord) -> ModelRecord:

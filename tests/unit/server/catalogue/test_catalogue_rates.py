@@ -17,7 +17,7 @@ from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import ModelRecord, RateChange, RateStage
 from paramserver.server.shard.commands import HoldShard, SetRate, Small
 from paramserver.server.shard.results import RejectReason
-from tests.unit.server.catalogue.test_catalogue_leader import World, refused, run
+from tests.unit.server.catalogue.leader_helpers import World, refused, run
 
 
 class Groups:

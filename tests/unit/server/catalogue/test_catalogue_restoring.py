@@ -10,7 +10,7 @@ from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.rpc.backup import BackupService
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.unit.server.catalogue.test_catalogue_leader import World, refused, run
+from tests.unit.server.catalogue.leader_helpers import World, refused, run
 
 ADMIN = AccessToken("aa", bytes(range(32)), TokenRole.ADMIN)
 ENDING = AccessToken("bb", bytes(32), TokenRole.ADMIN, ends_s=1_800_000_000)

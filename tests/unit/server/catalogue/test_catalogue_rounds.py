@@ -6,42 +6,15 @@ from dataclasses import replace
 from pathlib import Path
 
 from paramserver.common.errors import Reason
-from paramserver.model.spec import Mode, ModelSpec, TensorSpec
-from paramserver.numerics.optimizers import Sgd
-from paramserver.server.catalogue.commands import CommandEnvelope, SetRoster, decode, encode
+from paramserver.server.catalogue.commands import CommandEnvelope, decode, encode
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.rounds.readiness import RoundReadiness
 from paramserver.server.catalogue.rounds.rosters import set_roster
-from paramserver.server.catalogue.state import Lease, Member, ModelRecord, RoundRecord, ShardRecord
+from paramserver.server.catalogue.state import Lease, Member, RoundRecord
 from paramserver.wire.protos import RankView
+from tests.unit.server.catalogue.rounds_helpers import MODEL, after, member, roster
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-rounds.snapshot"
-SPEC = ModelSpec(
-    "m", (TensorSpec("w", (4,)),), Sgd(0.1), 4, mode=Mode.ROUNDS, min_workers=2, grace_ms=1000, block_bytes=4096
-)
-MODEL = ModelRecord(
-    model=1,
-    generation=1,
-    spec=SPEC,
-    shards=(ShardRecord(1, 0, 1),),
-    placement_epoch=1,
-    view=RankView(1, 0, (0,) * 4),
-    leases=(Lease(1, 7, held=True), Lease(1, 8, held=True), Lease(3, 9, held=True), Lease()),
-)
-
-
-def member(rank: int, weight: int = 50) -> Member:
-    return Member(rank, MODEL.leases[rank].epoch, weight)
-
-
-def roster(*members: Member, round_: int = 0, view: int = 1) -> SetRoster:
-    return SetRoster(1, 1, view, round_, members)
-
-
-def after(model: ModelRecord, command: SetRoster) -> ModelRecord:
-    changed, answer = set_roster(model, command)
-    assert answer.ok, answer
-    return changed
 
 
 def test_a_round_closes_at_once_when_all_are_ready() -> None:

@@ -4,81 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import re
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from paramserver.consensus.runtime.interface import Committed, Refused
 from paramserver.model.spec import Mode
-from paramserver.server.catalogue.state import Member, RoundRecord
-from paramserver.server.observe.disk_space import DiskSpace, Space
 from paramserver.server.observe.load import MODELS_MAX as LOADS_MAX
 from paramserver.server.observe.load import Load
-from paramserver.server.observe.metrics import GAUGES, MODELS_MAX, RANK_SERIES_MAX, Metrics
+from paramserver.server.observe.metrics import MODELS_MAX, RANK_SERIES_MAX
 from paramserver.server.observe.steps import RANKS_MAX, StepFigures
-from paramserver.v1 import paramserver_pb2 as pb
-
-
-class Clock:
-    def __init__(self) -> None:
-        self.now_s = 100.0
-
-    def __call__(self) -> float:
-        return self.now_s
-
-
-def shard(model: int, name: str, version: int = 0, mode: Mode = Mode.FIXED) -> Any:
-    create = SimpleNamespace(model=model, spec=SimpleNamespace(name=name, mode=mode))
-    return SimpleNamespace(info=SimpleNamespace(create=create), published=[SimpleNamespace(version=version)])
-
-
-def metrics(shards: list[Any], load: Load, steps: StepFigures) -> Metrics:
-    async def status(request: pb.StatusRequest) -> pb.NodeStatus:
-        assert request.brief
-        return pb.NodeStatus(node=1, state="serving")
-
-    return Metrics(
-        status=status,
-        counters=lambda: {"refused_busy": 2, "pushes_refused_busy": 1, "rejected_model_7_rank_3": 1},
-        gauges=dict,
-        shards=lambda: shards,
-        leaderships={1: 2},
-        groups=(0, 1),
-        load=load,
-        steps=steps,
-        disk=DiskSpace("nowhere", log="wal", snapshots="snapshots"),
-    )
+from tests.unit.server.observe.metrics_helpers import Clock, asynchronous_shard, everything, metrics, shard
 
 
 def text_of(*args: Any) -> str:
     return asyncio.run(metrics(*args).text()).decode()
-
-
-def everything() -> str:
-    """Each series once at least."""
-    steps, load = StepFigures(Clock()), Load()
-    load.stream(1, 7).pushed(10)
-    load.push_streams[7] += 1
-    steps.contributed(7, 0, first=True, last=True)
-    state = pb.GroupState(group=1, role="leader", serving=True)
-    state.members.add(node=1)
-
-    async def status(_: pb.StatusRequest) -> pb.NodeStatus:
-        return pb.NodeStatus(node=1, state="serving", groups=[state])
-
-    steps.applied_late(8, 0, 1)
-    one = metrics([shard(7, "mine"), asynchronous_shard(8, "async", (1,))], load, steps)
-    one._status = status
-    rounds = (
-        RoundRecord(3, 4, (Member(1, 1, 1),), late=(0,)),
-        RoundRecord(4, 5, (Member(0, 1, 1), Member(2, 1, 1)), late=(1,)),
-    )
-    model: Any = SimpleNamespace(model=7, spec=SimpleNamespace(name="mine"), rounds=rounds)
-    one._catalogue = lambda: [model]
-    one._gauges = lambda: dict.fromkeys(GAUGES, 1.0)
-    one._disk.seen = Space(1, 1, 1, 1)
-    return asyncio.run(one.text()).decode()
 
 
 def test_a_group_without_a_replica_here_has_a_series_so_that_its_loss_raises_an_alert() -> None:
@@ -97,12 +37,6 @@ def test_steps_wait_for_the_late_rank() -> None:
     assert 'paramserver_rank_late_seconds_total{model="mine",rank="1"} 1.5' in text
     assert 'paramserver_rank_last_total{model="mine",rank="1"} 3.0' in text
     assert 'paramserver_model_steps_total{model="mine"} 3.0' in text
-
-
-def asynchronous_shard(model: int, name: str, clocks: tuple[int, ...]) -> Any:
-    one = shard(model, name, sum(clocks), Mode.ASP)
-    one.info.index_of, one.published[0].clocks = lambda block: block, clocks
-    return one
 
 
 def test_staleness_is_reported_for_each_rank_that_has_pushed() -> None:

@@ -14,8 +14,8 @@ from paramserver.net.lanes import Lane, LaneBroken
 from paramserver.net.tls import certificates_of
 from paramserver.net.tls_socket import secure
 from paramserver.server.rpc.lane_threads import DEDICATED_MAX, POLLERS, LaneThreadPool
-from tests.unit.consensus.transport.test_transport_tls import HOST, files
-from tests.unit.server.rpc.test_rpc_lanes import connected
+from tests.unit.consensus.transport.tls_helpers import HOST, files
+from tests.unit.server.rpc.lanes_helpers import connected
 
 WAIT_S = 60
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import socket
 import struct
 import threading
 from collections.abc import Callable
@@ -22,6 +20,7 @@ from paramserver.server.rpc.outbox import StreamOutbox
 from paramserver.server.rpc.read_budget import RetainedBuffers
 from paramserver.server.shard.streams import Admitted
 from paramserver.wire.frames import PushFrame, PushKind, join_frame, push_header
+from tests.unit.server.rpc.lanes_helpers import connected
 
 
 class Parked:
@@ -38,21 +37,6 @@ class Parked:
     def close(self) -> None:
         for admitted in self.held:
             admitted()
-
-
-def connected(*, room: int = 0, stall_ms: int = 0, kernel_limit: bool = False) -> tuple[Lane, Lane]:
-    """The client's end, whose kernel takes `room` bytes that nobody reads (0: the usual), and the server's."""
-    with socket.create_server(("127.0.0.1", 0)) as server, contextlib.ExitStack() as failed:
-        near = failed.enter_context(socket.socket())
-        if room:
-            near.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, room)
-        near.connect(server.getsockname())
-        far, _ = server.accept()
-        failed.pop_all()
-    ends = Lane(near), Lane(far, stall_ms=stall_ms)
-    if not kernel_limit:  # on a busy machine, that limit could end the connection before the lane reports the stall
-        far.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
-    return ends
 
 
 def pushing(server: Lane, stream: Parked, outbox: StreamOutbox) -> PushLane:

@@ -16,7 +16,7 @@ from paramserver.server.rpc.lane_threads import LaneThreadPool
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.server.rpc.pull_lanes import ServedPullLane, ServedPullLanes
 from paramserver.wire.frames import BlockFrame, BlockStatus
-from tests.unit.server.rpc.test_rpc_lanes import connected
+from tests.unit.server.rpc.lanes_helpers import connected
 
 BLOCK = BlockFrame(block=1, step=1, version=1, status=BlockStatus.VALUE, payload=bytes(1 << 20))
 

@@ -4,126 +4,22 @@ anything is served, what is served without a quorum and for how long, what is re
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncGenerator, Callable, Coroutine
-from dataclasses import dataclass, field
+from collections.abc import Callable, Coroutine
 from typing import Any
 
-import numpy as np
 import pytest
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal
-from paramserver.consensus.core.interface import Configuration
 from paramserver.consensus.runtime.interface import ReadIndex, Refused
 from paramserver.numerics.codecs import Codec
-from paramserver.server.rpc.freshness import Freshness
-from paramserver.server.rpc.groups import Groups, Hosted
-from paramserver.server.rpc.pull import BOUNDED_MS_MAX, PullRequirement, PullService, checked
-from paramserver.server.shard.encodings import EncodedBlock, Encodings
-from paramserver.server.shard.reads import BlockRead, Value
+from paramserver.server.rpc.groups import Hosted
+from paramserver.server.rpc.pull import BOUNDED_MS_MAX, PullRequirement, checked
 from paramserver.wire.frames import BlockFrame, BlockStatus, decode_block, encode_block
 from tests.unit import skipping
+from tests.unit.server.rpc.reads_helpers import GROUP, Core, World
 
-GROUP, REPLICA = 1, 2
 NO_LEADER = Refused(0, 4, reason="no leader can confirm the read now; try again")
-
-
-@dataclass
-class Core:
-    applied_index: int = 10
-    forgetful: bool = False
-
-
-@dataclass
-class Status:
-    core: Core | None = field(default_factory=Core)
-    problem: str = ""
-    distrusted: str = ""
-
-
-class Handle:
-    """Reads wait until the test answers them, unless `answer` is set."""
-
-    def __init__(self) -> None:
-        self.current = Status()
-        self.asked: list[Callable[[Any], None]] = []
-        self.answer: Any = None
-
-    def status(self) -> Status:
-        return self.current
-
-    def leader(self) -> tuple[int, int, int]:
-        return 0, 0, 4
-
-    def read_index(self, done: Callable[[Any], None]) -> None:
-        self.asked.append(done)
-        if self.answer is not None:
-            done(self.answer)
-
-
-class Waiter:
-    def __init__(self, version: int, behind: int) -> None:
-        self.version, self.behind = version, behind
-        self.cancelled = False
-
-    def cancel(self) -> None:
-        self.cancelled = True
-
-
-class Replica:
-    """Two blocks, at `version`; a read of a higher one waits for `wake`."""
-
-    term = 4
-    leading_now = False
-
-    def __init__(self) -> None:
-        self.version = 5
-        self.reads: list[BlockRead] = []
-        self.wake: Callable[[], None] | None = None
-        self.waiters: list[Waiter] = []
-
-    def read(self, want: BlockRead, wake: Callable[[], None]) -> Any:
-        self.reads.append(want)
-        wanted = want.version if want.version is not None else want.min_version or 0
-        if wanted > self.version:
-            self.wake = wake
-            self.waiters.append(Waiter(wanted, wanted - self.version))
-            return self.waiters[-1]
-        return Value(self.version, Encodings(np.zeros(1, np.float32), 0))
-
-    def encoded(self, value: Value, codec: Codec, done: Callable[[EncodedBlock], None]) -> None:
-        done(value.encodings.make(codec))
-
-
-class World:
-    def __init__(self) -> None:
-        self.now_s = 100.0
-        self.handle, self.replica = Handle(), Replica()
-        layout = {GROUP: Configuration((1, 2, 3))}
-        self.groups = Groups(node=2, addresses={1: "a:1", 2: "b:2", 3: "c:3"}, layout=layout)
-        handle: Any = self.handle
-        self.groups.hosted[GROUP] = Hosted(GROUP, REPLICA, handle, None)
-        leaders: Any = {GROUP: self.replica}
-        self.freshness = Freshness(self.groups)
-        self.puller = PullService(self.groups, leaders, self.freshness)
-
-    def pull(
-        self, *, blocks: tuple[int, ...] = (0,), version: int = 0, time_left_s: float | None = None, **how: Any
-    ) -> AsyncGenerator[BlockFrame, None]:
-        wanted = PullRequirement(
-            group=GROUP, model=1, generation=1, placement_epoch=1, blocks=blocks, version=version, exact=False, **how
-        )
-        return self.puller.frames(checked(wanted), time_left_s)
-
-    async def frame(self, **how: Any) -> BlockFrame:
-        async with contextlib.aclosing(self.pull(**how)) as frames:
-            return await anext(frames)
-
-    async def refusal(self, **how: Any) -> Refusal:
-        with pytest.raises(Refusal) as caught:
-            await self.frame(**how)
-        return caught.value
 
 
 def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:

@@ -1,0 +1,46 @@
+"""Helpers shared with test_process_async.py."""
+
+from __future__ import annotations
+
+import numpy as np
+
+import paramserver
+from tests.process import raw_client
+
+RANKS, BLOCKS = 4, 6
+ZEROS = {"w": np.zeros(BLOCKS * raw_client.BLOCK_ELEMENTS, np.float32)}
+
+
+def counter(client, name, mode, rank=None, ranks=RANKS, **options):
+    options = {"optimizer": paramserver.sgd(1.0), "block_bytes": 4096, "initial": ZEROS, **options}
+    return client.model(name, ZEROS, mode=mode, ranks=ranks, rank=rank, **options)
+
+
+def one_more(rank):
+    gradient = np.zeros_like(ZEROS["w"])
+    gradient[rank::RANKS] = -1
+    return {"w": gradient}
+
+
+def counts(weights):
+    """By block and rank."""
+    values = weights["w"].reshape(BLOCKS, -1, RANKS)
+    assert (values == values[:, :1]).all()
+    return values[:, 0].astype(int)
+
+
+def count_up(model, steps, after_step=lambda: None):
+    """Push until `steps`, and check every weights that are read against the mode's guarantees."""
+    weights = model.pull()
+    for step in model.steps(steps):
+        seen = counts(weights)
+        assert weights.clocks == tuple(seen.min(axis=0))
+        assert weights.versions == tuple(seen.sum(axis=1))
+        assert seen[:, model.rank].min() == step
+        assert model.spec.mode.name == "ASP" or seen.min() >= step - model.spec.staleness
+        if step % 3:
+            weights = model.push_pull(one_more(model.rank)).result()
+        else:
+            model.push(one_more(model.rank)).result()
+            weights = model.pull()
+        after_step()

@@ -1,0 +1,28 @@
+"""Helpers shared with test_process_watching.py."""
+
+from __future__ import annotations
+
+import http.client
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from paramserver.lab.cluster import Cluster
+
+
+def get(cluster: Cluster, node: int, path: str, method: str = "GET", **headers: str) -> tuple[int, str]:
+    connection = http.client.HTTPConnection(cluster.metrics_addresses[node], timeout=20)
+    try:
+        connection.request(method, path, headers=headers)
+        answer = connection.getresponse()
+        return answer.status, answer.read().decode()
+    finally:
+        connection.close()
+
+
+def samples(cluster: Cluster, node: int) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
+    status, text = get(cluster, node, "/metrics")
+    assert status == 200
+    found = [one for family in text_string_to_metric_families(text) for one in family.samples]
+    series = {(one.name, tuple(sorted(one.labels.items()))): one.value for one in found}
+    assert len(series) == len(found), "each series once"
+    return series

@@ -1,0 +1,55 @@
+"""Helpers shared with test_process_serving.py."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+from paramserver.lab.cluster import Cluster, wait_for
+from paramserver.processes.child import Child
+
+MODULE = """
+import numpy as np
+
+class Values:
+    '''Answers with all values that there are in the weights: of one version they are all the same.'''
+
+    def __init__(self, weights):
+        self.weights = weights
+
+    def __call__(self, inputs):
+        return sorted({float(value) for array in self.weights.values() for value in np.unique(array)})
+
+def product(weights, inputs):
+    return np.asarray(inputs) @ weights["w"]
+"""
+
+
+def serve(cluster: Cluster, folder: Path, port: int, *words: str) -> Child:
+    (folder / "served.py").write_text(MODULE)
+    command = [sys.executable, "-m", "paramserver", "serve", *words, "--listen", f"127.0.0.1:{port}"]
+    command += ["--servers", cluster.endpoints]
+    return cluster.start_child(f"serve at {port}", command, {"PYTHONPATH": str(folder)})
+
+
+def await_ready(*children: Child) -> None:
+    def ready() -> bool:
+        assert all(one.running for one in children), [one.last_words() for one in children]
+        return all("ready name=" in one.output() for one in children)
+
+    wait_for(ready, "every process serves", 60)
+
+
+def posted(port: int, body: str, connection: http.client.HTTPConnection | None = None) -> tuple[int, Any]:
+    to = connection or http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+    try:
+        to.request("POST", "/predict", body)
+        answer = to.getresponse()
+        text = answer.read()
+        return answer.status, json.loads(text) if answer.status == 200 else text.decode()
+    finally:
+        if connection is None:
+            to.close()

@@ -1,0 +1,46 @@
+"""Helpers shared with test_process_tls.py."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from pathlib import Path
+
+from paramserver.lab.cluster import Cluster
+from paramserver.net.tls import ENVIRONMENT, Tls
+
+HOST = "127.0.0.1"
+CLIENT = "client"
+
+
+def files(folder: Path, name: str) -> Tls:
+    return Tls(str(folder / "ca.crt"), str(folder / f"{name}.crt"), str(folder / f"{name}.key"))
+
+
+def flags(shown: Tls) -> tuple[str, ...]:
+    return ("--tls-ca", str(shown.ca), "--tls-cert", str(shown.cert), "--tls-key", str(shown.key))
+
+
+def environment(shown: Tls | None) -> dict[str, str]:
+    """As commands and servers read it."""
+    values = ("", "", "") if shown is None else (str(shown.ca), str(shown.cert), str(shown.key))
+    return dict(zip(ENVIRONMENT, values, strict=True))
+
+
+def shown_by(address: str, folder: Path) -> int:
+    """The serial number of the certificate that a server shows."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(folder / "ca.crt")
+    context.load_cert_chain(folder / "client.crt", folder / "client.key")
+    context.set_alpn_protocols(["h2"])
+    host, _, port = address.rpartition(":")
+    with socket.create_connection((host, int(port)), 60) as connection:
+        with context.wrap_socket(connection, server_hostname=host) as secured:
+            found = secured.getpeercert()
+            assert found is not None
+            return int(str(found["serialNumber"]), 16)
+
+
+def await_said(cluster: Cluster, told: str) -> None:
+    """A client may know of a refusal before the server has written it down."""
+    cluster.wait_for(lambda: told in cluster.servers[1].output(), f"the server to say {told!r}")

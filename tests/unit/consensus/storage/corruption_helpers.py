@@ -1,0 +1,12 @@
+"""Helpers shared with test_damage.py."""
+
+from paramserver.consensus.storage.wal.wal import Wal
+
+
+def active_path(wal: Wal) -> str:
+    assert wal._active is not None
+    return f"/data/wal/{wal._active.prepared.number:016x}.wal"
+
+
+def number_of(path: str) -> int:
+    return int(path.removesuffix(".wal").rpartition("/")[2], 16)

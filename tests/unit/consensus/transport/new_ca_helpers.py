@@ -1,0 +1,28 @@
+"""Helpers shared with test_transport_new_ca.py."""
+
+from __future__ import annotations
+
+import grpc
+
+from paramserver.net.channels import open_channel
+from paramserver.net.tls import Tls, certificates_of
+
+HOST = "127.0.0.1"
+
+
+def greeted(server: Tls, client: Tls) -> bool:
+    """Over gRPC, whose TLS is not Python's. Both ends judge the other."""
+    loaded = certificates_of(server).current()
+    credentials = grpc.ssl_server_credentials([(loaded.key, loaded.cert)], loaded.ca, require_client_auth=True)
+    serving = grpc.server(None)  # type: ignore[arg-type]  # nothing is served
+    port = serving.add_secure_port(f"{HOST}:0", credentials)
+    serving.start()
+    try:
+        with open_channel(f"{HOST}:{port}", certificates=certificates_of(client)) as channel:
+            try:
+                channel.unary_unary("/nothing")(b"", timeout=60)
+            except grpc.RpcError as error:
+                return error.code() is grpc.StatusCode.UNIMPLEMENTED  # type: ignore[attr-defined]
+        return True
+    finally:
+        serving.stop(None)

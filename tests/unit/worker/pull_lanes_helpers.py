@@ -1,0 +1,27 @@
+"""Helpers shared with test_worker_pull_lanes.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from paramserver.net import lanes
+
+ADDRESS, KEY = "127.0.0.1:1", b"k" * lanes.KEY_BYTES
+
+
+class Call:
+    """Its first reply is the error, or its end."""
+
+    def __init__(self, error: BaseException | None = None) -> None:
+        self._error = error
+
+    async def read(self) -> bytes | None:
+        if self._error is not None:
+            raise self._error
+        return None
+
+    async def write(self, data: bytes) -> None: ...
+
+    def on_end(self, told: Callable[[], None]) -> None: ...
+
+    def cancel(self) -> None: ...
