@@ -12,7 +12,7 @@ from typing import Any
 from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
-from benchmarks.commits import report as commits
+from benchmarks.commit import report as commits
 from benchmarks.common.results import ROOT, stored
 from benchmarks.faults import report as faults
 from benchmarks.network import report as links

@@ -22,9 +22,9 @@ from typing import Any
 import numpy as np
 
 import paramserver
-from benchmarks import commit
-from benchmarks.commits import changes
-from benchmarks.commits.cluster import Servers
+from benchmarks.commit import __main__ as commit
+from benchmarks.commit import changes
+from benchmarks.commit.cluster import Servers
 from benchmarks.common import machine, markdown, results
 from paramserver.admin.status import GroupSnapshot, NodeSnapshot
 from paramserver.cli.protocol import PROTOCOLS

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks import export, gallery, kernels, lora, protocols, recovery, report, small_step
-from benchmarks.commits import report as commits
+from benchmarks.commit import report as commits
 from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
 from benchmarks.faults import report as faults
@@ -24,7 +24,7 @@ from benchmarks.faults.peers import report as peers
 from benchmarks.headline import headline
 from benchmarks.modes import report as modes
 from benchmarks.network import report as network
-from benchmarks.pushpull import report as push_pull
+from benchmarks.push_pull import report as push_pull
 from benchmarks.recipe import report as recipe
 from benchmarks.run import report as run
 from benchmarks.scale._report import resizing

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from functools import cache
 
-from benchmarks.pushpull.trees import ROOT
+from benchmarks.push_pull.trees import ROOT
 
 INSTALL = "make install-peers"
 

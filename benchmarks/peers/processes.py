@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Self
 
-from benchmarks.pushpull.trees import Tree
+from benchmarks.push_pull.trees import Tree
 from paramserver.processes.child import Child
 from paramserver.processes.patience import Patience
 

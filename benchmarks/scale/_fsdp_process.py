@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 
 import paramserver.torch
 from benchmarks.common.gloo import exit_without_teardown
-from benchmarks.pushpull.trees import peak_bytes
+from benchmarks.push_pull.trees import peak_bytes
 
 WIDTH, STEPS, TIMEOUT_S = 1000, 2, 600.0
 

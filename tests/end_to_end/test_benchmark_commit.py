@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import commit
-from benchmarks.commits import report, wire
-from benchmarks.commits.client import Window
-from benchmarks.commits.cluster import Servers
-from benchmarks.commits.report import MIB
+from benchmarks.commit import __main__ as commit
+from benchmarks.commit import report, wire
+from benchmarks.commit.client import Window
+from benchmarks.commit.cluster import Servers
+from benchmarks.commit.report import MIB
 from benchmarks.peers import etcd as peer_etcd
 from paramserver.lab.cluster import wait_for
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import push_pull
 from benchmarks.peers import environment, redis
-from benchmarks.pushpull import report
+from benchmarks.push_pull import __main__ as push_pull
+from benchmarks.push_pull import report
 
 pytestmark = pytest.mark.slow
 

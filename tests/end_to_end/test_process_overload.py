@@ -16,10 +16,10 @@ import numpy as np
 import pytest
 
 import paramserver
-from benchmarks import overload
-from benchmarks.overload import QUICK_FLAGS, QUICK_NICE, counted, tell
-from benchmarks.overloads.flood import Seen
-from benchmarks.overloads.watch import changes, slope
+from benchmarks.overload import __main__ as overload
+from benchmarks.overload.__main__ import QUICK_FLAGS, QUICK_NICE, counted, tell
+from benchmarks.overload.flood import Seen
+from benchmarks.overload.watch import changes, slope
 from paramserver.common.errors import Reason, Refusal
 from paramserver.lab.chaos.flood import NICE
 from paramserver.lab.cluster import Cluster, ServerOptions
@@ -53,7 +53,7 @@ def test_fault_29_after_an_outage_workers_come_back_without_a_storm(tmp_path: Pa
     with Cluster(3, folder=tmp_path, options=ServerOptions(flags=QUICK_FLAGS)) as cluster:
         orders = tmp_path / "orders"
         tell(orders, pushers)
-        line = [sys.executable, "-m", "benchmarks.overloads.flood", "--servers", cluster.endpoints]
+        line = [sys.executable, "-m", "benchmarks.overload.flood", "--servers", cluster.endpoints]
         line += ["--orders", str(orders), "--number", "0", "--pushers", str(pushers), "--pullers", "0"]
         line += ["--model-bytes", str(MIB // 4), "--block-bytes", str(MIB // 16)]
         line += ["--nice", str(QUICK_NICE)]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import publish
+from benchmarks.publish import __main__ as publish
 
 TRAINED = [
     {"at": 1, "offered": 1, "digest": "a"},

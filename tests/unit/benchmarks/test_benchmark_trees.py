@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.pushpull.trees import MALLOC, Tree
+from benchmarks.push_pull.trees import MALLOC, Tree
 from paramserver.processes.patience import Patience
 
 # The kernel counts CPU time in ticks: less than some of them may count as none.

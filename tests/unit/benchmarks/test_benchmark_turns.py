@@ -4,16 +4,16 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import push_pull
 from benchmarks.peers import environment
 from benchmarks.peers.environment import Unavailable
 from benchmarks.peers.processes import SystemFailed
-from benchmarks.pushpull import pacing, report, rows
-from benchmarks.pushpull.case import Case
-from benchmarks.pushpull.comparing import Found, compare, fitting
-from benchmarks.pushpull.ours import OurOptions
-from benchmarks.pushpull.system import System
-from benchmarks.pushpull.turns import Effort, Turn, Turns, interleaved, take_turn
+from benchmarks.push_pull import __main__ as push_pull
+from benchmarks.push_pull import pacing, report, rows
+from benchmarks.push_pull.case import Case
+from benchmarks.push_pull.comparing import Found, compare, fitting
+from benchmarks.push_pull.ours import OurOptions
+from benchmarks.push_pull.system import System
+from benchmarks.push_pull.turns import Effort, Turn, Turns, interleaved, take_turn
 
 
 class Recorded(System):
@@ -114,8 +114,8 @@ def test_a_peer_that_is_missing_is_named_instead_of_its_rows(monkeypatch: pytest
             found.missing[f"{name} {what}"] = str(why.value)
         return turns("paramserver", [1.0]), []
 
-    monkeypatch.setattr("benchmarks.pushpull.peers.torch_rpc.interpreter", nowhere)
-    monkeypatch.setattr("benchmarks.pushpull.comparing.side_by_side", ours_only)
+    monkeypatch.setattr("benchmarks.push_pull.peers.torch_rpc.interpreter", nowhere)
+    monkeypatch.setattr("benchmarks.push_pull.comparing.side_by_side", ours_only)
     found = compare(Case(model_mb=1, workers=1), OurOptions(), peers=["torch-rpc"], effort=Effort())
     install = "make install-peers"
     assert found.missing == {"torch-rpc fp32_1mb_w1": install, "torch-rpc-plain fp32_1mb_w1": install}

@@ -1,0 +1,58 @@
+"""One rank that pushes and pulls when its gate lets it, with the public API alone: `-m benchmarks.push_pull.load`."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+import paramserver
+from benchmarks.push_pull.case import LEARNING_RATE, SEED
+from benchmarks.push_pull.pacing import Pace
+
+MODEL = "load"
+TIMEOUT_S = 120.0
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--servers", required=True)
+    parser.add_argument("--rank", type=int, required=True)
+    parser.add_argument("--ranks", type=int, required=True)
+    parser.add_argument("--elements", type=int, required=True)
+    parser.add_argument("--codec", required=True)
+    parser.add_argument("--log-codec", required=True)
+    parser.add_argument("--transport", required=True)
+    parser.add_argument("--optimizer", required=True, choices=("sgd", "adamw"))
+    parser.add_argument("--gate", type=Path, required=True)
+    parser.add_argument("--record", type=Path, required=True)
+    options = parser.parse_args()
+    shapes = {"weights": (options.elements,)}
+    more: dict[str, Any] = {}
+    if options.codec != "fp32":
+        more |= {"codec": options.codec, "weights_codec": options.codec}
+    if options.log_codec != "fp32":
+        more["log_codec"] = options.log_codec
+    pace = Pace(options.gate, options.record)
+    with paramserver.connect(options.servers, timeout=TIMEOUT_S, transport=options.transport) as client:
+        model = client.model(
+            MODEL,
+            shapes,
+            optimizer=getattr(paramserver, options.optimizer)(LEARNING_RATE),
+            ranks=options.ranks,
+            rank=options.rank,
+            initial=lambda: {name: np.zeros(shape, np.float32) for name, shape in shapes.items()},
+            **more,
+        )
+        draw = np.random.default_rng(SEED + options.rank)
+        gradient = model.buffer()
+        gradient["weights"][:] = draw.standard_normal(options.elements, dtype=np.float32)
+        weights = model.pull()
+        for _ in pace.steps():
+            model.push_pull(gradient, out=weights).result()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,15 @@
+"""The peers by name."""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+from benchmarks.push_pull.peers.gloo import Gloo
+from benchmarks.push_pull.peers.ray import Ray
+from benchmarks.push_pull.peers.redis import Redis
+from benchmarks.push_pull.peers.torch_rpc import TorchRpc, TorchRpcFused, TorchRpcPlain
+
+Peer: TypeAlias = type[TorchRpc] | type[TorchRpcPlain] | type[Gloo] | type[Redis] | type[Ray]
+PLAIN = {TorchRpc.name: TorchRpcPlain.name}
+"""What is measured beside a peer, unasked."""
+PEERS: dict[str, Peer] = {peer.name: peer for peer in (TorchRpc, TorchRpcPlain, TorchRpcFused, Gloo, Redis, Ray)}

@@ -1,0 +1,36 @@
+"""Ray as a parameter server: an actor that holds the weights, a worker actor a rank, arrays through shared memory."""
+
+from __future__ import annotations
+
+from benchmarks.peers.environment import interpreter, version
+from benchmarks.peers.ray import ENVIRONMENT
+from benchmarks.push_pull.case import Case
+from benchmarks.push_pull.system import System
+
+
+class Ray(System):
+    name = "ray"
+    transport = "grpc"
+    durability = "none; shared memory"
+    note = "not replicated; arrays move through shared memory on one machine, not over TCP"
+
+    def __init__(self, case: Case, *, malloc: bool = True) -> None:
+        self._python = interpreter("ray")
+        super().__init__(case, malloc=malloc)
+        self.tree.environment |= ENVIRONMENT
+        self._sockets = self.socket_folder()
+
+    @staticmethod
+    def versions() -> dict[str, str]:
+        return {"ray": version("ray", "ray")}
+
+    @property
+    def recorders(self) -> int:
+        """The driver, which steps all workers."""
+        return 1
+
+    def start(self) -> None:
+        flags: list[object] = ["--workers", self.case.workers, "--elements", self.case.elements]
+        flags += ["--store-mb", 256 + (self.case.workers + 3) * 2 * self.case.model_mb, "--folder", self._sockets]
+        flags += ["--gate", self.gate_file, "--record", self.record_file(0)]
+        self.module("driver", "benchmarks.push_pull.peers.ray_node", *flags, python=self._python)
