@@ -67,7 +67,7 @@ EXAMPLES = (
     Example("embed_numpy", "A [NumPy loop](guide/client.md) that manages its own session.", 2, "", f"{SERVERS} $RANK"),
     Example("embed_asyncio", "Two ranks as asyncio tasks in one process.", arguments=SERVERS),
     Example("embed_accumulate", "[Gradient accumulation](guide/partial-gradients.md).", arguments=SERVERS),
-    Example("embed_cupy", "A [CuPy](guide/cupy.md) loop, which uses NumPy without a GPU.", arguments=SERVERS),
+    Example("embed_cupy", "A [CuPy](guide/gpus.md#cupy) loop, which uses NumPy without a GPU.", arguments=SERVERS),
     Example("ray_train", "Workers as Ray actors.", 1, "ray", f"--servers {SERVERS} --workers 2 --session-dir sessions",
             "digest"),
     Example("diloco_numpy", "[DiLoCo](guide/diloco.md) in NumPy, with workers that join and leave.", 2, result="loss"),
@@ -81,7 +81,7 @@ EXAMPLES = (
     Example("ensemble", "Four models on one cluster, combined by voting, weighted averaging and stacking.", 4, "demo"),
     Example("recommender", "Matrix factorization with [embedding tables](guide/tables-pytorch.md), served while it "
             "trains.", 2, "torch", result="result"),
-    Example("dlrm", "TorchRec's DLRM with [its tables on the servers](guide/tables-collections.md).", 2, "torchrec",
+    Example("dlrm", "TorchRec's DLRM with [its tables on the servers](guide/tables-pytorch.md).", 2, "torchrec",
             result="result"),
     Example("maddpg", "Multi-agent DDPG with asynchronous updates and shared target networks.", 2, "lab",
             result="result"),

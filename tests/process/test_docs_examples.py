@@ -61,7 +61,7 @@ def test_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> None:
         assert ran.returncode == 0, ran.stderr
 
 
-@pytest.mark.parametrize(("page", "steps"), [("cupy.md", 5), ("learning-rate.md", 1), ("partial-gradients.md", 2)])
+@pytest.mark.parametrize(("page", "steps"), [("gpus.md", 5), ("learning-rate.md", 1), ("partial-gradients.md", 2)])
 @pytest.mark.filterwarnings("ignore:computing with NumPy")
 def test_fragments_run(page: str, steps: int, cluster: Cluster) -> None:
     """These blocks use names that the reader provides."""
