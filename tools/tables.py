@@ -31,6 +31,7 @@ from benchmarks.scale._report import resizing
 from benchmarks.tables import dlrm
 from benchmarks.tables import report as embedding_tables
 from tests.mutations import catalogue
+from tools import options_table
 
 ROOT = Path(__file__).resolve().parents[1]
 BLOCK = re.compile(r"<!-- (\S+): begin -->\n(.*?)<!-- \1: end -->", re.DOTALL)
@@ -70,6 +71,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "gallery": lambda: gallery.page(stored("gallery")),
     "gallery-seeds": lambda: gallery.table(stored("gallery")),
     "mutations": catalogue.table,
+    "options": options_table.table,
 }
 
 
