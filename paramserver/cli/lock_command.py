@@ -29,7 +29,8 @@ from typing import TYPE_CHECKING
 
 from paramserver.cli import codes, lock_keeper
 from paramserver.cli.codes import CommandError
-from paramserver.cli.lock_keeper import POLL_S, send
+from paramserver.cli.lock_keeper import POLL_S
+from paramserver.processes import tree
 
 if TYPE_CHECKING:
     from paramserver.worker.api.locks import Lock
@@ -84,20 +85,18 @@ class _Command:
         return False
 
     def signal_all(self, number: int) -> None:
-        send(-self.group, number)
+        tree.send([-self.group], number)
         self.signal_other_groups(number)
 
     def signal_other_groups(self, number: int) -> None:
-        for pid, group in self.members().items():
-            if group != self.group:
-                send(pid, number)
+        tree.send((pid for pid, group in self.members().items() if group != self.group), number)
 
 
 @contextlib.contextmanager
 def _started(words: Sequence[str], environment: dict[str, str], *, daemons: bool) -> Iterator[_Command]:
     """Start the command under the keeper. Leaving the `with` block kills any of its processes that remain."""
     ours, theirs = socket.socketpair()
-    script = [sys.executable, "-I", "-S", lock_keeper.__file__, str(theirs.fileno()), str(daemons), *words]
+    script = tree.helper_command(lock_keeper.__name__, str(theirs.fileno()), str(daemons), *words)
     with (
         theirs,
         subprocess.Popen(["/bin/sh", "-c", WATCHDOG], stdin=subprocess.PIPE, start_new_session=True) as watchdog,
@@ -150,7 +149,7 @@ def _supervise(lock: Lock, command: _Command, received: list[int]) -> tuple[int,
         if status is not None and os.WSTOPSIG(status) != signal.SIGSTOP:
             _follow_stop(lock, command, os.WSTOPSIG(status))
         while received:
-            send(-command.group, number := received.pop(0))
+            tree.send([-command.group], number := received.pop(0))
             ending = number if number in ENDING else ending
         stopping = _follow_lease(lock, command, stopping=stopping)
 

@@ -1,6 +1,6 @@
 """Implements the keeper, the process that starts the user's command for `paramserver lock` and tracks its descendants.
 
-This file runs as a script and uses only the standard library. On Linux the keeper is a subreaper: it adopts orphaned
+The keeper runs without site packages, so it cannot use any dependency. On Linux it is a subreaper: it adopts orphaned
 processes, so no descendant can leave its process tree. It exits after the last descendant has exited.
 
 A socket connects the keeper to `paramserver lock`, which holds the lock. The keeper writes lines to the socket, each
@@ -12,7 +12,6 @@ all descendants.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import signal
 import subprocess
@@ -20,9 +19,10 @@ import sys
 import threading
 import time
 
+from paramserver.processes import tree
+
 POLL_S = 0.02
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP", "SIGWINCH")
-_PR_SET_CHILD_SUBREAPER = 36
 
 
 def forwarded_signals() -> list[signal.Signals]:
@@ -35,25 +35,9 @@ def descendants(root: int, *, daemons: bool) -> dict[int, int]:
 
     Daemons, which are processes in a different session from the caller, are included only if `daemons` is True.
     """
-    children: dict[int, list[tuple[int, int, int]]] = {}
-    for name in os.listdir("/proc") if sys.platform == "linux" else ():
-        if name.isdigit():
-            with contextlib.suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as stat:
-                parent, group, session = map(int, stat.read().rpartition(b")")[2].split()[1:4])
-                children.setdefault(parent, []).append((int(name), group, session))
-    found, parents, own_session = {}, [root], os.getsid(0)
-    while parents:
-        for pid, group, session in children.pop(parents.pop(), ()):
-            parents.append(pid)
-            if daemons or session == own_session:
-                found[pid] = group
-    return found
-
-
-def send(target: int, number: int) -> None:
-    """Send a signal to a process, or to a process group if `target` is negative."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.kill(target, number)
+    processes, session = tree.table(), os.getsid(0)
+    found = tree.descendants(processes, {root})
+    return {pid: processes[pid].group for pid in found if daemons or processes[pid].session == session}
 
 
 def _kill_when_closed(channel: int, *, daemons: bool) -> None:
@@ -62,13 +46,14 @@ def _kill_when_closed(channel: int, *, daemons: bool) -> None:
     # A scan can miss a process that is being forked. So if `daemons` is set, keep scanning even after an empty scan.
     # The loop then runs until the keeper exits, which happens when `main` has no child left to wait for.
     while (found := descendants(os.getpid(), daemons=daemons)) or daemons:
-        for pid in found:
-            send(pid, signal.SIGKILL)
+        tree.send(found, signal.SIGKILL)
         time.sleep(POLL_S)
     os._exit(0)
 
 
-def main(channel: int, command: list[str], *, daemons: bool) -> None:
+def main(descriptor: str, include_daemons: str, *command: str) -> None:
+    channel, daemons = int(descriptor), include_daemons == "True"
+
     def report(number: int) -> None:
         with contextlib.suppress(OSError):
             os.write(channel, b"%d\n" % number)
@@ -78,7 +63,7 @@ def main(channel: int, command: list[str], *, daemons: bool) -> None:
     for number in forwarded_signals():
         signal.signal(number, lambda *_: None)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    if sys.platform == "linux" and ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1), 0, 0, 0):
+    if sys.platform == "linux" and not tree.adopt_orphans(True):
         sys.exit("this system does not permit PR_SET_CHILD_SUBREAPER")
     try:
         child = subprocess.Popen(command, process_group=0)
@@ -92,7 +77,3 @@ def main(channel: int, command: list[str], *, daemons: bool) -> None:
             pid, status = os.waitpid(-1, os.WUNTRACED)
             if pid == child.pid:
                 report(status)
-
-
-if __name__ == "__main__":
-    main(int(sys.argv[1]), sys.argv[3:], daemons=sys.argv[2] == "True")

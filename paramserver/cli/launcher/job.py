@@ -19,7 +19,6 @@ import selectors
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -28,9 +27,10 @@ from pathlib import Path
 from types import FrameType
 from typing import BinaryIO, Protocol
 
-from paramserver.cli.launcher import descendants, standby
+from paramserver.cli.launcher import guard, standby
 from paramserver.cli.launcher.plan import JobPlan
-from paramserver.cli.launcher.workers import READ_BYTES, Worker, how_it_ended, libc
+from paramserver.cli.launcher.workers import READ_BYTES, Worker, how_it_ended
+from paramserver.processes import tree
 
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
@@ -40,7 +40,6 @@ ENDING_TICK_S = 0.02
 """The polling interval while a worker's descendants are exiting."""
 STACK_S = 2.0
 """The time that a hung worker gets to print its stack before it is killed."""
-_PR_SET_CHILD_SUBREAPER = 36
 
 
 class ChildService(Protocol):
@@ -117,12 +116,12 @@ class Job:
             return
         self._say(f"watchdog: rank {worker.rank} on {socket.gethostname()} hangs: {cause}; its Python stack follows")
         for hung in self._workers.values() if self._plan.master_port else [worker]:
-            members = self._members(hung, descendants.table())
+            members = self._members(hung, tree.table())
             for pid in members:
                 with contextlib.suppress(OSError):
                     resource.prlimit(pid, resource.RLIMIT_CORE, (0, 0))
-            descendants.send(members, signal.SIGABRT)
-            descendants.send(members, signal.SIGCONT)
+            tree.send(members, signal.SIGABRT)
+            tree.send(members, signal.SIGCONT)
             hung.kill_at_s = now_s + STACK_S
 
     # --- the event loop
@@ -133,7 +132,7 @@ class Job:
         obstacle = standby.obstacle(plan.command) if wanted else ""
         for local in range(plan.workers):
             record = directory / f"imports-{local}" if wanted and not obstacle else None
-            environment = partial(plan.environment, local, base={**os.environ, descendants.MARK: f"{self._id}:{local}"})
+            environment = partial(plan.environment, local, base={**os.environ, guard.MARK: f"{self._id}:{local}"})
             starter = standby.Starter(plan.rank(local), plan.command, environment, record, self._selector, say_once)
             self._starters.append(starter)
         self._start_workers()
@@ -220,7 +219,7 @@ class Job:
         worker.code = code
         if worker.kill_at_s is None:
             worker.kill_at_s = time.monotonic() + self._plan.grace_s
-            self._ask_to_stop(worker, signal.SIGTERM, descendants.table())
+            self._ask_to_stop(worker, signal.SIGTERM, tree.table())
 
     def _advance(self) -> None:
         """Start the workers that are due for a restart."""
@@ -235,15 +234,15 @@ class Job:
                 warm = " (warm)" * all(self._starters[one].warm for one in started)
                 self._say(f"{line}, {'the process group is now processes' if group else 'process'} {pids}{warm}")
 
-    def _orphans(self, processes: descendants.Table) -> set[int]:
+    def _orphans(self, processes: tree.Table) -> set[int]:
         """Return the orphaned descendants of workers that the launcher has adopted as its children."""
         known = self._foreign.union(*(service.pids() for service in self._services))
         known |= {worker.process.pid for worker in self._workers.values()}
         known |= {starter.standby.pid for starter in self._starters if starter.standby}
         own, session = os.getpid(), os.getsid(0)
-        return {pid for pid, one in processes.items() if one[0] == own and one[1] != session} - known
+        return {pid for pid, one in processes.items() if one.parent == own and one.session != session} - known
 
-    def _members(self, worker: Worker, processes: descendants.Table) -> set[int]:
+    def _members(self, worker: Worker, processes: tree.Table) -> set[int]:
         """Return the running processes of a worker.
 
         If only one worker remains, all orphans count as its processes, including those whose origin is unknown.
@@ -251,12 +250,12 @@ class Job:
         leader, mark = worker.process.pid, f"{self._id}:{worker.rank - self._plan.rank(0)}"
         orphans = self._orphans(processes)
         if len(self._workers) > 1:
-            orphans = {pid for pid in orphans if processes[pid][1] == leader or descendants.mark_of(pid) == mark}
-        return descendants.below(processes, {leader, *orphans})
+            orphans = {pid for pid in orphans if processes[pid].session == leader or guard.mark_of(pid) == mark}
+        return tree.running(processes, {leader, *orphans})
 
     def _collect(self) -> None:
         """Reap orphans, kill workers that are past their deadline, and remove workers that have no process left."""
-        processes, overdue = descendants.table(), []
+        processes, overdue = tree.table(), []
         for pid in self._orphans(processes):
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(pid, os.WNOHANG)
@@ -266,10 +265,10 @@ class Job:
             members = self._members(worker, processes)
             if worker.code is not None and not members:
                 # Scan again, because the first scan can miss a child that was forked just before its parent exited.
-                if not self._members(worker, descendants.table()):
+                if not self._members(worker, tree.table()):
                     self._forget(local)
             elif members and time.monotonic() >= worker.kill_at_s:
-                descendants.send(members, signal.SIGKILL)
+                tree.send(members, signal.SIGKILL)
                 overdue += [str(worker.rank)] * (worker.asked_to_stop and not worker.killed)
                 worker.killed = True
         if overdue:
@@ -289,7 +288,7 @@ class Job:
         for worker in self._workers.values():
             worker.process.kill()
         self._workers.clear()
-        while orphans := self._orphans(descendants.table()):
+        while orphans := self._orphans(tree.table()):
             for pid in orphans:
                 try:
                     os.kill(pid, signal.SIGKILL)
@@ -308,17 +307,17 @@ class Job:
             "workers were killed too; run the same command again to resume"
         )
         with tempfile.TemporaryDirectory(prefix="paramserver-launch-") as directory:
-            command = [sys.executable, "-I", "-S", descendants.__file__, self._id, directory, message]
+            command = tree.helper_command(guard.__name__, self._id, directory, message)
             with subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True
-            ) as guard:
-                self._foreign = {pid for pid, one in descendants.table().items() if one[0] == os.getpid()}
-                libc.prctl(_PR_SET_CHILD_SUBREAPER, 1)
+            ) as process:
+                self._foreign = {pid for pid, one in tree.table().items() if one.parent == os.getpid()}
+                tree.adopt_orphans(True)
                 try:
                     yield Path(directory)
                 finally:
-                    libc.prctl(_PR_SET_CHILD_SUBREAPER, 0)
-                    guard.communicate(b".")
+                    tree.adopt_orphans(False)
+                    process.communicate(b".")
 
     # --- signals
 
@@ -366,15 +365,15 @@ class Job:
 
     def _stop(self, number: signal.Signals) -> None:
         self._due.clear()
-        processes, kill_at_s = descendants.table(), time.monotonic() + self._plan.grace_s
+        processes, kill_at_s = tree.table(), time.monotonic() + self._plan.grace_s
         for worker in self._workers.values():
             worker.kill_at_s = worker.kill_at_s or kill_at_s
             self._ask_to_stop(worker, number, processes)
 
-    def _ask_to_stop(self, worker: Worker, number: int, processes: descendants.Table) -> None:
+    def _ask_to_stop(self, worker: Worker, number: int, processes: tree.Table) -> None:
         members, worker.asked_to_stop = self._members(worker, processes), True
-        descendants.send(members, number)
-        descendants.send(members, signal.SIGCONT)  # a suspended process must resume to handle the first signal
+        tree.send(members, number)
+        tree.send(members, signal.SIGCONT)  # a suspended process must resume to handle the first signal
 
     # --- detecting workers that never connected
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import re
 import signal
@@ -13,11 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from paramserver.processes import tree
+
 READ_BYTES = 1 << 16
 DRAIN_BYTES = 1 << 20
 """The maximum number of bytes to read from the pipe of a worker that has exited. It exceeds a pipe's capacity."""
-_PR_SET_PDEATHSIG = 1
-libc = ctypes.CDLL(None)
 
 Streams = tuple[int, int]
 """The descriptors that become a process's standard output and error."""
@@ -119,9 +118,7 @@ def spawn(command: Sequence[str], environment: Mapping[str, str], streams: Strea
 
     def tie() -> None:
         # This runs in the child before it executes the command. It is safe because the launcher has only one thread.
-        libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:
-            os._exit(1)
+        tree.exit_with(parent)
 
     popen = subprocess.Popen(
         command,
