@@ -6,11 +6,12 @@ therefore tests the same wiring that users run.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from pathlib import Path
 
 import grpc
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import GroupListener, Outcome, StateMachine, WorkerThreads
@@ -23,7 +24,7 @@ from paramserver.server.catalogue.state import AccessToken, NodeRecord
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
-from paramserver.server.rpc.admin import AdminService, ServerInfo
+from paramserver.server.rpc.admin import AdminService, ServerInfo, StatusSources
 from paramserver.server.rpc.admission import OverloadPolicy, Quota
 from paramserver.server.rpc.backup import BackupService
 from paramserver.server.rpc.calls import MethodHandlers
@@ -53,90 +54,106 @@ from paramserver.server.shard.window import SumWindow
 from paramserver.v1 import paramserver_pb2 as pb
 
 
+@dataclass(frozen=True, kw_only=True)
+class Execution:
+    """The consensus runtime, the threads and the clocks."""
+
+    runtime: NodeRuntime
+    threads: WorkerThreads
+    now_ms: Callable[[], int]
+    wall: ClusterClock | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Storage:
+    """The data directory. `Hosting` describes the callbacks."""
+
+    directory: HostedDirectory
+    save: Callable[[pb.Directory], None]
+    run_blocking: Callable[[Callable[[], None]], Awaitable[None]]
+    on_addresses_recorded: Callable[[], None] = lambda: None
+    scratch: Path | None = None
+    """Where the data groups keep their scratch files."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Network:
+    """The connections to other nodes, and what this node knows about them. See also `CatalogueLeader`."""
+
+    addresses: Mapping[NodeId, str]
+    peers: Peers
+    unary: UnaryClient
+    members: Callable[[], dict[NodeId, NodeRecord]]
+    """Returns a record of each node whose address and data directory UUID are known to this node."""
+    reported_addresses: Callable[[], tuple[Told, Container[NodeId]]] | None = None
+    nodes_without: Callable[[str], Sequence[NodeId]] = lambda _: ()
+    """Returns the nodes that may not support the named feature."""
+    lane_listener: LaneListener | None = None
+    send_message: PostLetter | None = None
+    tls: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Observers:
+    """The receivers of the server's events, and the sources of its status."""
+
+    counters: Counters
+    on_alarm: Callable[[str], None]
+    on_leading: Callable[[GroupId, int], None]
+    """Called with (group, term) when this node starts to lead a group."""
+    on_tokens: Callable[[tuple[AccessToken, ...], bool], None] = lambda *_: None
+    on_replica_deleted: Callable[[], None] = lambda: None
+    steps: StepObserver | None = None
+    status: StatusSources | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    layout: Mapping[GroupId, Configuration]
+    lease_ms: int
+    leader: LeaderOptions
+    limits: Limits | None = None
+
+
 class Assembly:
-    """The components of one server.
-
-    The arguments that are not listed below are described in `Hosting`, `CatalogueLeader`, `DataService` and
-    `AdminService`.
-
-    Args:
-        members: Returns a record of each node whose address and data directory UUID are known to this node.
-        save: Durably stores the list of nodes and groups that the metadata group sent.
-        on_alarm: Called with the text of each alarm.
-        on_leading: Called with (group, term) when this node starts to lead a group.
-    """
+    """The components of one server."""
 
     def __init__(
         self,
         *,
         identity: ServerInfo,
-        addresses: Mapping[NodeId, str],
-        layout: Mapping[GroupId, Configuration],
         catalogue: CatalogueMachine,
-        runtime: NodeRuntime,
-        threads: WorkerThreads,
-        peers: Peers,
-        folder: HostedDirectory,
-        unary: UnaryClient,
-        members: Callable[[], dict[NodeId, NodeRecord]],
-        now_ms: Callable[[], int],
-        lease_ms: int,
-        leader_options: LeaderOptions,
-        counters: Counters,
-        save: Callable[[pb.Directory], None],
-        on_alarm: Callable[[str], None],
-        on_leading: Callable[[GroupId, int], None],
-        blocking: Callable[[Callable[[], None]], Awaitable[None]],
-        taken_up: Callable[[], None] = lambda: None,
-        tokens: Callable[[tuple[AccessToken, ...], bool], None] = lambda *_: None,
-        secured: bool = False,
-        wall: ClusterClock | None = None,
-        told: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
-        lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
-        alarms: Callable[[], Iterable[str]] = tuple,
-        gauges: Callable[[], Mapping[str, float]] = dict,
-        disk_full: Callable[[], bool] = lambda: False,
-        limits: Limits | None = None,
-        spectator: StepObserver | None = None,
-        picture: Callable[[pb.NodeStatus], None] = lambda _: None,
-        lane_listener: LaneListener | None = None,
-        post: PostLetter | None = None,
-        spill: Path | None = None,
-        on_deleted: Callable[[], None] = lambda: None,
+        execution: Execution,
+        storage: Storage,
+        network: Network,
+        observers: Observers,
+        options: Options,
     ) -> None:
-        cluster = identity.cluster
-        self._spill = spill
-        self._on_deleted = on_deleted
+        cluster, wall = identity.cluster, execution.wall
         self._identity = identity
-        self._runtime = runtime
-        self._threads = threads
-        self._folder = folder
-        self._unary = unary
-        self._members = members
-        self._leader_options = leader_options
-        self._lacking = lacking
-        self._on_alarm = on_alarm
-        self._on_leading = on_leading
-        self._spectator = spectator
+        self._execution = execution
+        self._storage = storage
+        self._network = network
+        self._observers = observers
+        self._options = options
         self.catalogue = catalogue
-        self._counters = counters
         self.load = Load()
         self.board = LeadershipBoard()
         self.shards: dict[GroupId, ShardLeader] = {}
-        self.sum_window = SumWindow(leader_options.window_bytes)
-        self.groups = Groups(node=identity.node, addresses=addresses, layout=layout)
+        self.sum_window = SumWindow(options.leader.window_bytes)
+        self.groups = Groups(node=identity.node, addresses=network.addresses, layout=options.layout)
         self.hosting = Hosting(
             groups=self.groups,
-            runtime=runtime,
-            peers=peers,
-            folder=folder,
+            runtime=execution.runtime,
+            peers=network.peers,
+            folder=storage.directory,
             new_replica=self.new_replica,
             replica_gone=self._replica_gone,
-            save=save,
+            save=storage.save,
             changed=self.board.directory,
-            blocking=blocking,
-            taken_up=taken_up,
-            tokens=tokens,
+            blocking=storage.run_blocking,
+            on_addresses_recorded=storage.on_addresses_recorded,
+            tokens=observers.on_tokens,
         )
         self._orders = Orders(
             self.hosting,
@@ -148,21 +165,21 @@ class Assembly:
         )
         self._internal = InternalService(self.groups, cluster, self._orders.order)
         freshness = Freshness(self.groups)
-        limits = limits or Limits()
+        limits = options.limits or Limits()
         self._capacity = StreamCapacity(limits, lambda group: [node for _, node in self.groups.places(group)])
         self.catalogue_leader = CatalogueLeader(
             catalogue,
             propose=self._propose_to_catalogue,
             confirm=lambda: freshness.confirm(CATALOGUE_GROUP),
-            execute=Executor(self.groups, self._internal, cluster, unary),
+            execute=Executor(self.groups, self._internal, cluster, network.unary),
             elsewhere=lambda: self.groups.elsewhere(CATALOGUE_GROUP),
-            nodes=members,
-            now_ms=now_ms,
-            lease_ms=lease_ms,
+            nodes=network.members,
+            now_ms=execution.now_ms,
+            lease_ms=options.lease_ms,
             node_client=self._node_client,
             cluster=cluster,
-            told=told,
-            lacking=lacking,
+            reported_addresses=network.reported_addresses,
+            lacking=network.nodes_without,
             check_streams=self._capacity.check_shrinking,
         )
         self.busy = OverloadPolicy(limits)
@@ -175,32 +192,29 @@ class Assembly:
             limits=limits,
             busy=self.busy,
             load=self.load,
-            lanes=lane_listener,
-            post=post,
-            lacking=lacking,
+            lanes=network.lane_listener,
+            post=network.send_message,
+            lacking=network.nodes_without,
         )
         self._locks = LocksService(self.catalogue_leader, catalogue, wall)
         self.admin = AdminService(
             identity=identity,
             groups=self.groups,
             catalogue=catalogue,
-            alarms=alarms,
-            counters=counters.all,
-            gauges=gauges,
+            sources=observers.status or StatusSources(),
+            counters=observers.counters.all,
             state=lambda: WAITING if self.waiting else "removed" if self.hosting.removed else "serving",
-            disk_full=disk_full,
             reshape=ReshapeService(self.catalogue_leader, catalogue),
-            tokens=TokensService(self.catalogue_leader, catalogue, secured=secured, wall=wall),
-            backup=BackupService(self.catalogue_leader, catalogue, secured=secured, wall=wall),
+            tokens=TokensService(self.catalogue_leader, catalogue, secured=network.tls, wall=wall),
+            backup=BackupService(self.catalogue_leader, catalogue, secured=network.tls, wall=wall),
             load=self.load,
-            picture=picture,
             leaders=self.shards.values,
         )
 
     @property
     def waiting(self) -> bool:
         """Whether this node is joining an existing cluster, and the metadata group has not admitted it yet."""
-        return self._folder.joined and not self.hosting.admitted.is_set()
+        return self._storage.directory.joined and not self.hosting.admitted.is_set()
 
     def shards_here(self) -> list[Shard]:
         """Return the shards of all data groups on this node."""
@@ -220,7 +234,7 @@ class Assembly:
                 groups=self.groups,
                 cluster=me.cluster,
                 zone=me.zone,
-                members=lambda: self._members() if self._folder.activated else {},
+                members=lambda: self._network.members() if self._storage.directory.activated else {},
                 capacity=self._capacity,
             ).handlers(clients),
             self.data.handlers(clients),
@@ -237,48 +251,48 @@ class Assembly:
         if group == CATALOGUE_GROUP:
             self.catalogue.reset()
             return self.catalogue, LeadershipListener(group, self.catalogue_leader, self.board)
-        machine = ShardMachine(group, self._spill)
+        machine = ShardMachine(group, self._storage.scratch)
         leader = self.shards[group] = ShardLeader(
             machine=machine,
             replica=replica,
-            handle=lambda: self._runtime.groups[group],
-            threads=self._threads,
-            options=self._leader_options,
-            lacking=self._lacking,
+            handle=lambda: self._execution.runtime.groups[group],
+            threads=self._execution.threads,
+            options=self._options.leader,
+            lacking=self._network.nodes_without,
             sum_window=self.sum_window,
-            spectator=self._spectator,
+            spectator=self._observers.steps,
             address_of=lambda member: self._address_of(group, member),
-            on_alarm=self._on_alarm,
-            on_leading=lambda term: self._on_leading(group, term),
+            on_alarm=self._observers.on_alarm,
+            on_leading=lambda term: self._observers.on_leading(group, term),
         )
         # The callback below must capture only the counters. Capturing the leader would keep its replica in memory after
         # the replica is deleted.
         counts = leader.counters
-        self._counters.include("", lambda: counts)
+        self._observers.counters.include("", lambda: counts)
         return machine, LeadershipListener(group, leader, self.board)
 
     def _replica_gone(self, group: GroupId) -> None:
         self.shards.pop(group, None)
-        self._on_deleted()
+        self._observers.on_replica_deleted()
         if group == CATALOGUE_GROUP:
             self.catalogue.reset()
 
     def _address_of(self, group: GroupId, member: ReplicaId) -> str:
-        handle = self._runtime.groups.get(group)
+        handle = self._execution.runtime.groups.get(group)
         node = handle.nodes.get(member, 0) if handle is not None else 0
         return self.groups.addresses.get(node, "")
 
     async def _propose_to_catalogue(self, payload: bytes) -> Outcome:
-        return await propose(self._runtime.groups[CATALOGUE_GROUP], payload)
+        return await propose(self._execution.runtime.groups[CATALOGUE_GROUP], payload)
 
     def _node_client(self, term: int) -> GrpcNodeClient:
         return GrpcNodeClient(
             self.groups,
-            self._unary,
+            self._network.unary,
             term=term,
             cluster=self._identity.cluster,
             protocol=self._identity.protocol,
-            nodes=lambda: {**self._members(), **self.catalogue.nodes},
+            nodes=lambda: {**self._network.members(), **self.catalogue.nodes},
             own_status=self.admin.status,
             own_order=self._orders.order,
         )

@@ -75,7 +75,7 @@ class Hosting:
         replica_gone: Callable[[GroupId], None],
         changed: Callable[[int], None],
         blocking: Callable[[Callable[[], None]], Awaitable[None]] = asyncio.to_thread,
-        taken_up: Callable[[], None] = lambda: None,
+        on_addresses_recorded: Callable[[], None] = lambda: None,
         tokens: Callable[[tuple[AccessToken, ...], bool], None] = lambda *_: None,
     ) -> None:
         """Create the manager. No replica runs until `begin` is called.
@@ -84,12 +84,12 @@ class Hosting:
             save: Stores a directory durably.
             replica_gone: Called with the group when its replica was deleted or could not be created.
             changed: Called with the directory's version after a directory has taken effect.
-            blocking: Runs disk I/O outside the event loop. `save` and `taken_up` run through it.
-            taken_up: Called once group 0 has recorded the current address of every node.
+            blocking: Runs disk I/O outside the event loop. `save` and `on_addresses_recorded` run through it.
+            on_addresses_recorded: Called once group 0 has recorded the current address of every node.
             tokens: Called with all access tokens, and a flag that tells whether group 0 resends them every few seconds.
         """
         self._blocking = blocking
-        self._taken_up = taken_up
+        self._on_addresses_recorded = on_addresses_recorded
         self._tokens = tokens
         self._groups = groups
         self._runtime = runtime
@@ -208,7 +208,7 @@ class Hosting:
         moved = bool(self._groups.moved)
         self._groups.adopt_directory(version, nodes, members)
         if moved and not self._groups.moved:
-            await self._blocking(self._taken_up)
+            await self._blocking(self._on_addresses_recorded)
         return tuple(self._groups.nodes.values())
 
     async def _keep(self, told: pb.Directory) -> None:

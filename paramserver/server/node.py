@@ -35,9 +35,8 @@ from paramserver.logs import end_process
 from paramserver.model.spec import ModelSpec
 from paramserver.net.channels import open_async_channel
 from paramserver.net.identity import checker
-from paramserver.server import file_limit, memory, node_addresses, supervisor
+from paramserver.server import assembly, file_limit, memory, node_addresses, supervisor
 from paramserver.server.alarms import Alarms
-from paramserver.server.assembly import Assembly
 from paramserver.server.catalogue.bootstrap import data_groups, layout
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import NodeRecord
@@ -55,10 +54,11 @@ from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.incidents import Incidents
 from paramserver.server.observe.lag import LoopLag
+from paramserver.server.observe.metrics import Metrics
 from paramserver.server.observe.process import resident_bytes, version
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.observe.watchers import Watchers
-from paramserver.server.rpc.admin import ServerInfo
+from paramserver.server.rpc.admin import ServerInfo, StatusSources
 from paramserver.server.rpc.admission import Admission
 from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.connections import Connection
@@ -177,7 +177,7 @@ class Node:
         )
         self._unary = UnaryClient(config.dial, named=disk.named, patience=config.patience, open_channel=open_channel)
         introductions = self._transport.introductions
-        self._parts = Assembly(
+        self._parts = assembly.Assembly(
             identity=ServerInfo(
                 node=config.node,
                 address=config.address,
@@ -190,39 +190,50 @@ class Node:
                 protocol=config.protocol,
                 memory_capacity=memory.capacity(),
             ),
-            addresses={**config.members, config.node: config.address},
-            layout=layout(config.members, config.groups),
             catalogue=CatalogueMachine(data_groups(config.members, config.groups)),
-            runtime=self._runtime,
-            threads=self._threads,
-            peers=self._transport,
-            folder=disk.identity,
-            unary=self._unary,
-            members=self._members,
-            now_ms=self._clock.now_ms,
-            lease_ms=config.lease_ms,
-            leader_options=config.leader_options(),
-            counters=self._counters,
-            save=lambda told: save_directory(disk.filesystem, config.data_dir, told),
-            on_alarm=self._on_alarm,
-            on_leading=lambda group, term: log.info("this node leads group %d in term %d", group, term),
-            blocking=asyncio.to_thread,
-            taken_up=lambda: disk.identity.take_up(disk.listed),
-            tokens=tokens.told,
-            wall=tokens.wall,
-            secured=self._certificates is not None,
-            told=lambda: node_addresses.told(disk.identity, config.address, introductions, self._parts.groups),
-            lacking=introductions.lacking,
-            alarms=self._alarm_lines,
-            gauges=self._gauges,
-            disk_full=self._writer.full,
-            limits=limits,
-            spectator=self._steps,
-            picture=lambda status: self._contribution.add(status),
-            lane_listener=self._lane_listener,
-            post=mailbox.post,
-            spill=Path(config.data_dir),
-            on_deleted=self._deleted.set,
+            execution=assembly.Execution(
+                runtime=self._runtime, threads=self._threads, now_ms=self._clock.now_ms, wall=tokens.wall
+            ),
+            storage=assembly.Storage(
+                directory=disk.identity,
+                save=lambda directory: save_directory(disk.filesystem, config.data_dir, directory),
+                run_blocking=asyncio.to_thread,
+                on_addresses_recorded=lambda: disk.identity.take_up(disk.listed),
+                scratch=Path(config.data_dir),
+            ),
+            network=assembly.Network(
+                addresses={**config.members, config.node: config.address},
+                peers=self._transport,
+                unary=self._unary,
+                members=self._members,
+                reported_addresses=lambda: node_addresses.told(
+                    disk.identity, config.address, introductions, self._parts.groups
+                ),
+                nodes_without=introductions.lacking,
+                lane_listener=self._lane_listener,
+                send_message=mailbox.post,
+                tls=self._certificates is not None,
+            ),
+            observers=assembly.Observers(
+                counters=self._counters,
+                on_alarm=self._on_alarm,
+                on_leading=lambda group, term: log.info("this node leads group %d in term %d", group, term),
+                on_tokens=tokens.told,
+                on_replica_deleted=self._deleted.set,
+                steps=self._steps,
+                status=StatusSources(
+                    alarms=self._alarm_lines,
+                    gauges=self._gauges,
+                    disk_full=self._writer.full,
+                    add_page_fields=lambda status: self._contribution.add(status),
+                ),
+            ),
+            options=assembly.Options(
+                layout=layout(config.members, config.groups),
+                lease_ms=config.lease_ms,
+                leader=config.leader_options(),
+                limits=limits,
+            ),
         )
         self._contribution = Contribution(
             groups=self._parts.groups,
@@ -468,22 +479,30 @@ class Node:
 
     def _for_watchers(self) -> Watchers:
         parts, config = self._parts, self._config
+        disk = DiskSpace(config.data_dir, log="wal", snapshots="snapshots")
         try:
-            return Watchers(
-                config.metrics_listen,
-                groups=self._groups,
-                unary=self._unary,
+            metrics = Metrics(
                 status=parts.admin.status,
-                unready=lambda: self._state,
                 counters=self._counters.all,
                 gauges=self._gauges,
                 shards=parts.shards_here,
                 leaderships=parts.board.leaderships,
                 load=parts.load,
                 steps=self._steps,
-                disk=DiskSpace(config.data_dir, log="wal", snapshots="snapshots"),
-                names=config.host_names,
+                disk=disk,
                 catalogue=lambda: parts.catalogue.models.values(),
+                groups=self._groups.layout,
+                nodes=self._groups.addresses,
+            )
+            return Watchers(
+                config.metrics_listen,
+                groups=self._groups,
+                unary=self._unary,
+                status=parts.admin.status,
+                unready=lambda: self._state,
+                metrics=metrics,
+                disk=disk,
+                names=config.host_names,
             )
         except OSError as error:
             raise CannotStart(

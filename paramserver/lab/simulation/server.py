@@ -18,7 +18,7 @@ from paramserver.consensus.simulation.node import CLUSTER, SimulatedNode
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, Service, address_of, node_of
 from paramserver.net.identity import ClusterIdentity, Metadata, checker
-from paramserver.server.assembly import Assembly
+from paramserver.server import assembly
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import ModelRecord, NodeRecord
@@ -206,7 +206,7 @@ class SimulatedServer:
         runtime: Any = _Runtime(self, host)
         self.catalogue = Watched(tuple(group for group in layout if group != CATALOGUE_GROUP), system)
         counters = Counters()
-        self._parts = Assembly(
+        self._parts = assembly.Assembly(
             identity=ServerInfo(
                 node=node,
                 address=address_of(node),
@@ -217,24 +217,26 @@ class SimulatedServer:
                 durability="fsync",
                 zone=system.zone_of(node),
             ),
-            addresses=addresses,
-            layout=layout,
             catalogue=self.catalogue,
-            runtime=runtime,
-            threads=host.threads,
-            peers=_Everybody(),
-            folder=_Folder(uuid_of(node)),
-            unary=SimulatedUnaryClient(caller, identity.metadata),
-            members=lambda: {peer: NodeRecord(peer, address, uuid_of(peer)) for peer, address in addresses.items()},
-            now_ms=lambda: scheduler.now_us // MS,
-            lease_ms=system.lease_ms,
-            leader_options=system.leader_options,
-            counters=counters,
-            save=self._save,
-            on_alarm=system.alarm,
-            on_leading=lambda group, term: system.leading(node, group, term),
-            blocking=_at_once,
-            wall=ClusterClock(local=lambda: scheduler.now_us / 1e6),
+            execution=assembly.Execution(
+                runtime=runtime,
+                threads=host.threads,
+                now_ms=lambda: scheduler.now_us // MS,
+                wall=ClusterClock(local=lambda: scheduler.now_us / 1e6),
+            ),
+            storage=assembly.Storage(directory=_Folder(uuid_of(node)), save=self._save, run_blocking=_at_once),
+            network=assembly.Network(
+                addresses=addresses,
+                peers=_Everybody(),
+                unary=SimulatedUnaryClient(caller, identity.metadata),
+                members=lambda: {peer: NodeRecord(peer, address, uuid_of(peer)) for peer, address in addresses.items()},
+            ),
+            observers=assembly.Observers(
+                counters=counters,
+                on_alarm=system.alarm,
+                on_leading=lambda group, term: system.leading(node, group, term),
+            ),
+            options=assembly.Options(layout=layout, lease_ms=system.lease_ms, leader=system.leader_options),
         )
         self.shards = self._parts.shards
         calls = MethodHandlers(counters, check=checker(lambda: identity, address_of(node)))

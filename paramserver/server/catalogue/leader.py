@@ -139,7 +139,7 @@ class CatalogueLeader:
         node_client: Callable[[int], NodeClient] | None = None,
         cluster: bytes = b"",
         confirm: Callable[[], Awaitable[object]] | None = None,
-        told: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
+        reported_addresses: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
         check_streams: CheckStreams = lambda *_: None,
     ) -> None:
@@ -158,7 +158,7 @@ class CatalogueLeader:
             cluster: The cluster's id.
             confirm: Returns once a quorum has confirmed that this node's state is current. Without it, reads are not
                 linearizable.
-            told: Returns the addresses that nodes report, and the nodes that have certainly moved (see
+            reported_addresses: Returns the addresses that nodes report, and the nodes that have certainly moved (see
                 `placement.moved`).
             lacking: Returns the nodes that may not support the named feature, optimizer or codec.
             check_streams: Rejects a drain or rebalance that leaves too few nodes for a model's push streams.
@@ -172,7 +172,7 @@ class CatalogueLeader:
         self._node_client = node_client
         self._cluster = cluster
         self._confirm = confirm
-        self._told = told
+        self._reported_addresses = reported_addresses
         self.lacking = lacking
         self._check_streams = check_streams
         self._leases = LeaseClock(lease_ms)
@@ -217,8 +217,10 @@ class CatalogueLeader:
         ]
         node_client = self._node_client(term) if self._node_client is not None else None
         administration = self._administration(node_client) if node_client is not None else None
-        if node_client is not None and self._told is not None:
-            tasks.append(asyncio.create_task(self._follow(node_client, self._told), name="moved nodes of group 0"))
+        if node_client is not None and self._reported_addresses is not None:
+            tasks.append(
+                asyncio.create_task(self._follow(node_client, self._reported_addresses), name="moved nodes of group 0")
+            )
         cuts = Cuts(self._machine, node_client, reconciler, self._take_cut) if node_client is not None else None
         self._leadership = Leadership(term, reconciler, administration, cuts, tasks)
         self._carry_out()

@@ -11,20 +11,16 @@ import hashlib
 import json
 import re
 import time
-from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Container
 from importlib import resources
 
 from paramserver.http import Answer, HttpServer, said
-from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.disk_space import DiskSpace
-from paramserver.server.observe.load import Load
 from paramserver.server.observe.metrics import CONTENT_TYPE, Metrics
 from paramserver.server.observe.picture import Picture
 from paramserver.server.observe.readiness import Readiness
-from paramserver.server.observe.steps import StepFigures
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.unary_client import UnaryClient
-from paramserver.server.shard.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
 
 PAGE = "page.html"
@@ -34,11 +30,10 @@ class Watchers:
     """The HTTP server for monitoring.
 
     `names` holds the host names under which browsers may open the page. `status` and `unready` are passed to
-    `Readiness`, and `Metrics` describes the other arguments.
+    `Readiness`.
 
     Raises:
         OSError: The address cannot be bound.
-        ImportError: The package prometheus_client is not installed.
     """
 
     def __init__(
@@ -49,29 +44,11 @@ class Watchers:
         unary: UnaryClient,
         status: Callable[[pb.StatusRequest], Awaitable[pb.NodeStatus]],
         unready: Callable[[], str],
-        counters: Callable[[], Mapping[str, int]],
-        gauges: Callable[[], Mapping[str, float]],
-        shards: Callable[[], Iterable[Shard]],
-        leaderships: Mapping[int, int],
-        load: Load,
-        steps: StepFigures,
+        metrics: Metrics,
         disk: DiskSpace,
         names: Container[str],
-        catalogue: Callable[[], Iterable[ModelRecord]] = tuple,
     ) -> None:
-        self._metrics = Metrics(
-            status=status,
-            counters=counters,
-            gauges=gauges,
-            shards=shards,
-            leaderships=leaderships,
-            load=load,
-            steps=steps,
-            disk=disk,
-            catalogue=catalogue,
-            groups=groups.layout,
-            nodes=groups.addresses,
-        )
+        self._metrics = metrics
         self._readiness = Readiness(groups, unary, status, unready)
         self._disk = disk
         self._looking: asyncio.Task[None] | None = None

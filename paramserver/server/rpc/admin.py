@@ -52,6 +52,17 @@ class ServerInfo:
     memory_capacity: int = 0
 
 
+@dataclass(frozen=True)
+class StatusSources:
+    """The parts of a status that come from the server's process."""
+
+    alarms: Callable[[], Iterable[str]] = tuple
+    gauges: Callable[[], Mapping[str, float]] = dict
+    disk_full: Callable[[], bool] = lambda: False
+    add_page_fields: Callable[[pb.NodeStatus], None] = lambda _: None
+    """Adds the monitoring page's extra fields to a status, if the request asks for them."""
+
+
 class AdminService:
     def __init__(
         self,
@@ -59,32 +70,25 @@ class AdminService:
         identity: ServerInfo,
         groups: Groups,
         catalogue: CatalogueMachine | None,
-        alarms: Callable[[], Iterable[str]],
+        sources: StatusSources,
         counters: Callable[[], Mapping[str, int]],
-        gauges: Callable[[], Mapping[str, float]],
         state: Callable[[], str] = lambda: "serving",
-        disk_full: Callable[[], bool] = lambda: False,
         reshape: ReshapeService | None = None,
         tokens: TokensService | None = None,
         backup: BackupService | None = None,
         load: Load | None = None,
-        picture: Callable[[pb.NodeStatus], None] = lambda _: None,
         leaders: Callable[[], Iterable[ShardLeader]] = tuple,
     ) -> None:
-        """`picture` adds the monitoring page's extra fields to a status, if the request asks for them."""
         self._identity = identity
         self._groups = groups
         self._catalogue = catalogue
-        self._alarms = alarms
+        self._sources = sources
         self._counters = counters
-        self._gauges = gauges
         self._state = state
-        self._disk_full = disk_full
         self._reshape = reshape
         self._tokens = tokens
         self._backup = backup
         self._load = load or Load()
-        self._picture = picture
         self._leaders = leaders
 
     def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
@@ -100,7 +104,7 @@ class AdminService:
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     async def status(self, request: pb.StatusRequest, context: Context = None) -> pb.NodeStatus:
-        alarms = list(self._alarms())
+        alarms = list(self._sources.alarms())
         left = BLOCKS_MAX if request.blocks else 0
         groups = []
         for group in sorted(self._groups.hosted):
@@ -126,9 +130,9 @@ class AdminService:
             models=[_model(model) for model in models],
             alarms=alarms,
             counters={} if request.brief else self._counters(),
-            gauges={} if request.brief else self._gauges(),
+            gauges={} if request.brief else self._sources.gauges(),
             state=self._state(),
-            disk_full=self._disk_full(),
+            disk_full=self._sources.disk_full(),
             directory=self._groups.directory,
             zone=me.zone,
             protocol=me.protocol,
@@ -138,7 +142,7 @@ class AdminService:
         if not request.brief:
             self._add_awaited(status)
         if request.picture:
-            self._picture(status)
+            self._sources.add_page_fields(status)
         return status
 
     def _add_awaited(self, status: pb.NodeStatus) -> None:
