@@ -578,15 +578,15 @@ class _WorkerTracker(SharingTracker):
         return self._update.stored_objects(step)
 
     def computing(self) -> None:
-        first = not self._computing
+        first = not self._current.computing
         super().computing()
         # Capture the state now instead of in `step()`, so that the upload overlaps with the backward pass.
-        if first and self._record is None:
-            self._record = self._capture_in_step()
+        if first and self._current.record is None:
+            self._current.record = self._capture_in_step()
             self._store()
 
     def _capture(self, **options: Any) -> bytes:
-        self._update.after_repeated_step(weights=not self._computing)
+        self._update.after_repeated_step(weights=not self._current.computing)
         return super()._capture(**options)
 
     def _capture_shared(self, large: Mapping[str, Any]) -> None:
@@ -596,6 +596,6 @@ class _WorkerTracker(SharingTracker):
         self._update.upload()
 
     def _wait_for_shared(self) -> None:
-        if self._stored:
+        if self._current.record_sent:
             self._upload()
         self._update.wait()

@@ -112,16 +112,16 @@ class GroupTracker(Tracker):
         # The base class would store the tracked state now, during the backward pass. In a group, storing makes
         # collective calls, which are not allowed at that time. Prevent the base class from storing by pretending that
         # the state is already stored.
-        stored, self._stored = self._stored, True
+        stored, self._current.record_sent = self._current.record_sent, True
         try:
             super().computing()
         finally:
-            self._stored = stored
+            self._current.record_sent = stored
 
     def _store(self) -> None:
-        if self._stored or self._record is None:
+        if self._current.record_sent or self._current.record is None:
             return
-        states = self._group.collect(lambda: self._record)
+        states = self._group.collect(lambda: self._current.record)
 
         def put() -> None:
             value = plain_data.dumps({"processes": states}, "the tracked state of all processes", STATE_BYTES_MAX)
@@ -129,7 +129,7 @@ class GroupTracker(Tracker):
             self.wait()
 
         self._group.decide(put)
-        self._stored = True
+        self._current.record_sent = True
 
     def announce(self) -> None:
         if self._group.leads:

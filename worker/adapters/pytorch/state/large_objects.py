@@ -158,7 +158,7 @@ class SharingTracker(Tracker):
             self._wait_for_shared()
 
     def _wait_for_shared(self) -> None:
-        if self._stored:
+        if self._current.record_sent:
             self._upload()  # Retry the upload in case `_put` failed.
         self._shared.wait()
 

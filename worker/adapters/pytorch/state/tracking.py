@@ -35,6 +35,7 @@ from paramserver.worker.adapters.pytorch.state.peeks import PeekableLoader
 from paramserver.worker.adapters.pytorch.state.random_state import exists, moves_between, random_state, set_random_state
 from paramserver.worker.adapters.pytorch.state.running_totals import BestScores
 from paramserver.worker.adapters.pytorch.state.stateful import TrackedLoader
+from paramserver.worker.adapters.pytorch.state.step_state import LoopStyle, Phase, StepState
 from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.model import Model, steps_of
@@ -94,10 +95,8 @@ class Tracker:
         self._epoch_begins = False
         """Whether `epochs` has yielded since the last step."""
         self._scores = BestScores()
-        self._record: bytes | None = None
-        """The encoded state at the beginning of the current step."""
+        self._current = StepState()
         self._storing: Future[None] | None = None
-        self._stored = self._fetched = self._computing = self._explicit = False
         self._previous: bytes | None = None
         """The sources and the random state at the end of the previous step.
 
@@ -107,19 +106,9 @@ class Tracker:
         """The restored record. It is kept until its step has been computed."""
         self._moves: dict[str, str] = {}
         """Maps each device that the module used before the restart to the device that it uses now."""
-        self._marks = self._primed = self._counted = False
-        """Three flags that describe the loop:
-
-        - `_marks`: The script marks the beginnings of its steps.
-        - `_primed`: The script fetches a step's batch before it marks that step.
-        - `_counted`: The batches of the current step have been counted.
-        """
-        self._was_explicit = False
+        self._style = LoopStyle.UNMARKED
+        self._was_marked = False
         """Whether the script marked the beginning of the previous step."""
-        self._ahead: bytes | None = None
-        """The state from just before this step's batch was fetched. It is set only if the script fetched the batch
-        before it marked the step.
-        """
         self._restored: bytes | None = None
         """The digest of the sources just after `track()` restored them.
 
@@ -258,10 +247,10 @@ class Tracker:
         self._previous = self._sources()
 
     def _load(self, state: Mapping[str, Any], *, sources: bool) -> None:
-        self.state.load(state, sources=sources, buffers=not self._computing)
+        self.state.load(state, sources=sources, buffers=not self._current.computing)
         for follower in self.followers:
             if (part := follower.find(state)) is not None:
-                follower.state.load(part, sources=sources, buffers=not self._computing)
+                follower.state.load(part, sources=sources, buffers=not self._current.computing)
         if sources:
             self._epoch = state["epoch"]
         if state["random"] is not None:
@@ -308,18 +297,25 @@ class Tracker:
         """Mark the beginning of a step. Nothing is recorded if the step's backward pass has already started."""
         if not self.begun:
             self._warn_about_draws()
-        self._primed |= self._fetched and not self._marks and self._early is None
-        self._marks = True
-        if self._primed and self._fetched and not self._explicit and not self._computing:
+        if self._style is LoopStyle.UNMARKED:
+            fetched_first = self._current.batch_fetched and self._early is None
+            self._style = LoopStyle.FETCH_THEN_MARK if fetched_first else LoopStyle.MARK_THEN_FETCH
+        if (
+            self._style is LoopStyle.FETCH_THEN_MARK
+            and self._current.batch_fetched
+            and self._current.phase is Phase.OPEN
+        ):
             # The script fetched this step's batch before it marked the step. A restarted script fetches that batch
             # again before it enters the loop, so keep the state from before the fetch.
-            self._ahead = self._record
+            self._current.before_fetch = self._current.record
         self._begin()
 
     def _begin(self, *, ended: bool = False) -> None:
-        if not self._computing:
-            self._explicit = True
-            self._record = self._capture_beginning(self._resumed, previous=self._ahead, ended=ended)
+        if not self._current.computing:
+            self._current.phase = Phase.MARKED
+            self._current.record = self._capture_beginning(
+                self._resumed, previous=self._current.before_fetch, ended=ended
+            )
             self._store()
 
     def _capture_beginning(self, resumed: Mapping[str, Any] | None, **more: Any) -> bytes:
@@ -332,33 +328,33 @@ class Tracker:
             follower.beginning()
         if resumed is not None:
             self._load(resumed, sources=False)  # Undo the changes that the script made between track() and the loop.
-        self._stored = False
+        self._current.record_sent = False
         return self._capture(explicit=True, **more)
 
     def _fetch(self, loader: TrackedLoader, iterator: Iterator[Any]) -> Any:
-        if self._record is None and not self._computing:
+        if self._current.record is None and not self._current.computing:
             resumed = self._resumed
             if resumed is not None and resumed["explicit"] and resumed["previous"] is not None:
                 resumed = self._decode(resumed["previous"])
             else:
                 self._warn_about_epochs()
-            self._record = self._capture_beginning(resumed)
+            self._current.record = self._capture_beginning(resumed)
         try:
             batch = loader.next(iterator)
         except StopIteration:
-            if not self._explicit and not self._computing:
-                self._record = None  # The step will begin in the next epoch, after the code between the epochs.
-            elif not self._explicit:
+            if self._current.phase is Phase.OPEN:
+                self._current.record = None  # The step will begin in the next epoch, after the code between the epochs.
+            elif self._current.phase is Phase.COMPUTING_UNMARKED:
                 loader.ended_within_step()
             raise
-        self._fetched, self._followed = True, dict.fromkeys(self._followed, True)
+        self._current.batch_fetched, self._followed = True, dict.fromkeys(self._followed, True)
         collectives.report(self.model, "fetch")
         return batch
 
     def _peeked(self) -> bool:
         """Forget a step's beginning that was only a look at a batch, and return True if it was one."""
-        if peeked := self._epoch_begins and not (self._explicit or self._computing or self._stored):
-            self._record, self._fetched = None, False
+        if peeked := self._epoch_begins and self._current.phase is Phase.OPEN and not self._current.record_sent:
+            self._current.record, self._current.batch_fetched = None, False
         return peeked
 
     def _warn_about_draws(self) -> None:
@@ -384,7 +380,7 @@ class Tracker:
     def computing(self) -> None:
         """Note that a gradient was computed, and start storing the record while the backward pass continues."""
         # In a loop that marks its steps, a backward pass before the next mark still belongs to the last iteration.
-        if self._computing or (self._was_explicit and not self._explicit and not self.followers):
+        if self._current.computing or (self._was_marked and not self._current.marked and not self.followers):
             return
         for loader in self._loaders:
             loader.check_iterator()
@@ -392,18 +388,18 @@ class Tracker:
         # `_check_batches` instead.
         if not self.followers:
             self._check_batches()
-        self._computing = True
-        if self._record is not None and not self.followers:
+        self._current.start_computing()
+        if self._current.record is not None and not self.followers:
             self._store()
 
     def _check_batches(self) -> None:
-        if not self._fetched and any(loader.passes for loader in self._loaders):
+        if not self._current.batch_fetched and any(loader.passes for loader in self._loaders):
             raise FailedPrecondition(
                 f"step {self.model.step} fetched no batch from the tracked loader, so a restart cannot repeat it",
                 "fetch each step's batches after the previous step(), or do not track the loader",
             )
-        if not self._counted:
-            self._counted = True
+        if not self._current.batches_counted:
+            self._current.batches_counted = True
             for loader in self._loaders:
                 loader.count_batches()
 
@@ -423,9 +419,10 @@ class Tracker:
         if self.followers:
             self._check_order()
             self._check_batches()
-        self.begun = self._computing = True
-        if self._record is None:
-            self._record = self._capture_in_step()
+        self.begun = True
+        self._current.start_computing()
+        if self._current.record is None:
+            self._current.record = self._capture_in_step()
         self._store()
         self.wait()
 
@@ -437,7 +434,7 @@ class Tracker:
         # and fetch its own batch. That fetch is then mistaken for the beginning of this optimizer's next step, so the
         # record is captured too early. `late` is True if this has happened.
         late = any(fetched and one not in self._early for one, fetched in self._followed.items())
-        if self._record is None or (late and not self._explicit):
+        if self._current.record is None or (late and not self._current.marked):
             raise self._no_beginning(self.model)
 
     def _no_beginning(self, model: Model) -> FailedPrecondition:
@@ -449,7 +446,7 @@ class Tracker:
         if not self.begun:
             raise self._no_beginning(follower.model)
         self._resumed = None
-        if self._record is None or (self._marks and not self._explicit):
+        if self._current.record is None or (self._style is not LoopStyle.UNMARKED and not self._current.marked):
             self._reset()  # The follower steps after this optimizer, so the previous record covers it.
         else:
             self._followed[follower] = False
@@ -469,14 +466,13 @@ class Tracker:
         return self._capture(explicit=False)
 
     def after_step(self) -> None:
-        self._previous = None if self._explicit or self._fetched else self._sources()
+        self._previous = None if self._current.marked or self._current.batch_fetched else self._sources()
         self._early = self._early or set()
-        self._was_explicit, self._epoch_begins = self._explicit, False
+        self._was_marked, self._epoch_begins = self._current.marked, False
         self._reset()
 
     def _reset(self) -> None:
-        self._record = self._resumed = self._ahead = None
-        self._stored = self._fetched = self._computing = self._explicit = self._counted = False
+        self._current, self._resumed = StepState(), None
         for loader in self._loaders:
             loader.step_done()
 
@@ -507,13 +503,13 @@ class Tracker:
         return _encode(state | more)
 
     def _store(self) -> None:
-        if self._stored or self._record is None:
+        if self._current.record_sent or self._current.record is None:
             return
         self.wait()
-        self._put(self._record)
+        self._put(self._current.record)
 
     def _put(self, value: bytes) -> None:
-        self._storing, self._stored = self._steps.put_record(KEY, value, self._timeout), True
+        self._storing, self._current.record_sent = self._steps.put_record(KEY, value, self._timeout), True
 
     def store_again(self) -> None:
         """Forget that this step's record was stored, so that it is stored again.
@@ -521,15 +517,15 @@ class Tracker:
         Call this after the model on the servers was replaced to install new initial weights. The new model has no
         records.
         """
-        self._stored = False
+        self._current.record_sent = False
 
     def wait(self) -> None:
         """Wait until the record that is being stored is durable. If storing fails, the next `step()` retries it."""
         storing, self._storing = self._storing, None
         if storing is not None:
-            stored, self._stored = self._stored, False
+            stored, self._current.record_sent = self._current.record_sent, False
             self._steps.result(storing)
-            self._stored = stored
+            self._current.record_sent = stored
 
 
 def _encode(state: dict[str, Any]) -> bytes:
