@@ -1,212 +1,160 @@
-# Every target sets up what it needs first; a machine with Python 3.11 or later, make and a C compiler is enough.
+# Every target sets up its own environment. You need Python 3.11 or later, make and a C compiler.
 SHELL := /bin/bash
 PYTHON ?= python3
 BIN := .venv/bin
-# Each environment has a stamp, so that a call with nothing to do is instant.
-STAMP := .venv/.installed
-PROTOC_STAMP := .venv-protoc/.installed
-PEERS_STAMP := .venv-peers/.installed
-TORCHFT_STAMP := .venv-torchft/.installed
-JAX_STAMP := .venv-jax/.installed
-NVRTC_STAMP := .venv-nvrtc/.installed
-GPU_STAMP := .venv-gpu/.installed
-TORCH_STAMP := .venv-torch/.installed
-LLM_STAMP := .venv-llm/.installed
-FLOWER_STAMP := .venv-flower/.installed
-DOCS_STAMP := .venv-docs/.installed
 ARGS ?=
-# Tests, demo and benchmarks start hundreds of processes of the same sources: where the environment forbids bytecode,
-# each would compile two hundred files again, which is two fifths of what a server's start costs.
+# The tests and benchmarks start hundreds of processes. Without cached bytecode, each would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
+# Only the environments' stamps are files.
+.PHONY: $(shell grep -oE '^[a-z-]+:' Makefile | tr -d :)
 
-.PHONY: help
-help: ## What there is to make
-	@grep -hE '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
+help: ## List the targets
+	@grep -hE '^[a-z-]+:.*##' Makefile | sed -E 's/:.*## /\t/' | expand -t 20
 
-.PHONY: install
-install: $(STAMP) ## Set up .venv with all that demo, tests and benchmarks need
+demo: install ## Train while a server and a worker are killed, and check the weights; pass flags with ARGS
+	@$(BIN)/paramserver demo $(ARGS)
 
-# All environments share one binary in the source tree. A failed build prints a warning, and NumPy is used instead.
-.PHONY: kernels
-kernels: ## Build the C extension in place if its sources have changed
-	@$(PYTHON) paramserver/numerics/kernels/build.py || true
+# --- Environments. Each is a dependency group of pyproject.toml, with the versions in environments.lock.
 
-$(STAMP) $(PEERS_STAMP) $(TORCHFT_STAMP) $(JAX_STAMP) $(GPU_STAMP) $(TORCH_STAMP) $(LLM_STAMP): | kernels
+env = .venv-$(1)/.installed
+define install-group
+@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Python 3.11 or later is required: make PYTHON=python3.12")'
+@$(PYTHON) tools/environments.py install $(1) $(@D)
+endef
 
-# pip would spend half its time compiling modules that nothing imports. The import compiles what servers and workers need.
-$(STAMP): pyproject.toml
-	@tools/venv.sh $(PYTHON) .venv pyproject.toml --no-compile -e '.[dev]'
+.venv-%/.installed: pyproject.toml environments.lock | kernels
+	$(call install-group,$*)
+
+# The import compiles the modules that servers and workers need.
+.venv/.installed: pyproject.toml environments.lock | kernels
+	$(call install-group,dev)
 	@$(BIN)/python -c 'import paramserver.server.process, paramserver.worker.bundled.training.train, numpy.random, rich.live'
 
-$(PROTOC_STAMP): tools/protoc-requirements.txt
-	@tools/venv.sh $(PYTHON) .venv-protoc tools/protoc-requirements.txt --no-compile -r tools/protoc-requirements.txt
+install: .venv/.installed ## Set up .venv for the demo, the core tests and the benchmarks
+install-peers: install $(call env,peers) ## Set up the systems that the benchmarks compare with
+install-torchft: install $(call env,torchft) ## Set up torchft for the DiLoCo benchmark
 
-.PHONY: install-peers
-install-peers: install $(PEERS_STAMP) ## Set up .venv-peers with what benchmarks compare against
+lock: $(call env,lock) ## Update environments.lock from pyproject.toml; ARGS=--upgrade selects the newest versions
+	@.venv-lock/bin/python tools/environments.py lock $(ARGS)
 
-$(PEERS_STAMP): tools/peers-requirements.txt
-	@tools/venv.sh $(PYTHON) .venv-peers tools/peers-requirements.txt -r tools/peers-requirements.txt -e .
+# All environments share one binary in the source tree. A failed build prints a warning, and NumPy is used instead.
+kernels: ## Build the C extension if its sources have changed
+	@$(PYTHON) paramserver/numerics/kernels/build.py || true
 
-.PHONY: install-torchft
-install-torchft: install $(TORCHFT_STAMP) ## Set up .venv-torchft, whose DiLoCo ours is measured beside
+# --- Lint and the core tests
 
-$(TORCHFT_STAMP): tools/torchft-requirements.txt
-	@tools/venv.sh $(PYTHON) .venv-torchft tools/torchft-requirements.txt -r tools/torchft-requirements.txt -e .
-
-.PHONY: lint
-lint: install ## ruff, mypy, import contracts
+lint: install ## Run ruff, mypy and the import contracts
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-.PHONY: format
-format: install ## Let ruff format and repair what it can
+lint-torch: install $(call env,torch) ## Run mypy with PyTorch installed
+	$(BIN)/mypy --python-executable .venv-torch/bin/python --cache-dir .mypy_cache/torch paramserver
+
+format: install ## Format the code, and apply ruff's automatic fixes
 	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
 
-.PHONY: test
-test: ## Lint and the core tests, without the slow ones (about ten minutes on two cores)
-	@$(MAKE) --no-print-directory --silent --jobs=2 $(STAMP) $(PROTOC_STAMP)
+test: ## Run lint and the core tests, except the slow and long ones (about ten minutes on two cores)
+	@$(MAKE) --no-print-directory --silent --jobs=2 install $(call env,protoc)
 	@tools/test.sh
 
-.PHONY: test-slow
-test-slow: $(STAMP) ## The core tests that take over ten seconds each: long fault scenarios, benchmarks, mutations
+test-slow: install ## Run the core tests that take over ten seconds each
 	@tools/test.sh slow
 
-.PHONY: test-long
-test-long: $(STAMP) ## The long seed sweeps of the simulator, which make test leaves out (up to 20 minutes on two cores)
+test-long: install ## Run the simulator's long seed sweeps (up to 20 minutes)
 	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS)
 
-$(JAX_STAMP): tools/jax-requirements.txt
-	@tools/venv.sh $(PYTHON) .venv-jax tools/jax-requirements.txt -r tools/jax-requirements.txt -e .
-
-.PHONY: test-jax
-test-jax: $(JAX_STAMP) ## The adapters for JAX and Keras, on real servers, against optax (in .venv-jax)
-	@tools/test_jax.sh $(ARGS)
-
-$(TORCH_STAMP): tools/torch-requirements.txt
-	@NO_DEPS=torchrec==1.8.0 tools/venv.sh $(PYTHON) .venv-torch tools/torch-requirements.txt -r tools/torch-requirements.txt -e .
-
-.PHONY: test-torch
-test-torch: $(TORCH_STAMP) ## The adapters for PyTorch and Keras, on real servers, against torch.optim (in .venv-torch)
-	@tools/test_torch.sh $(ARGS)
-
-.PHONY: test-frameworks
-test-frameworks: $(TORCH_STAMP) ## The Transformers, Lightning and Accelerate integrations, on real servers (in .venv-torch)
-	@tools/test_frameworks.sh $(ARGS)
-
-.PHONY: test-cuda
-test-cuda: $(if $(CUDA_PYTHON),,$(TORCH_STAMP)) ## The main PyTorch tests on cuda:1, which is simulated with a CPU build of PyTorch (in .venv-torch)
-	@CUDA_PYTHON='$(CUDA_PYTHON)' tools/test_cuda.sh $(ARGS)
-
-.PHONY: test-engines
-test-engines: $(PEERS_STAMP) ## Workers that Ray and torchrun start, killed and started again (in .venv-peers; two minutes)
-	@tools/test_engines.sh $(ARGS)
-
-$(LLM_STAMP): tools/llm-requirements.txt
-	@tools/venv.sh $(PYTHON) .venv-llm tools/llm-requirements.txt -r tools/llm-requirements.txt -e .
-
-.PHONY: test-llm
-test-llm: $(LLM_STAMP) ## Published weights in Hugging Face's Transformers and in vLLM (in .venv-llm; two minutes)
-	@tools/test_llm.sh $(ARGS)
-
-$(FLOWER_STAMP): tools/flower-requirements.txt | kernels
-	@tools/venv.sh $(PYTHON) .venv-flower tools/flower-requirements.txt -r tools/flower-requirements.txt -e .
-
-.PHONY: test-flower
-test-flower: $(FLOWER_STAMP) ## Durable with Flower's strategies and real Flower processes (in .venv-flower; three minutes)
-	@OMP_NUM_THREADS=1 .venv-flower/bin/python -m pytest tests/adapters/flower $(ARGS)
-
-.PHONY: test-versions
-test-versions: kernels ## The oldest and the newest PyTorch and Transformers, installed with pip, conda and uv
-	@tools/test_versions.sh $(ARGS)
-
-.PHONY: test-deploy
-test-deploy: $(STAMP) ## The Helm chart, the alerts, the Slurm script and the image, with the real helm, promtool, Slurm and podman
-	@tools/test_deploy.sh $(ARGS)
-
-$(DOCS_STAMP): tools/docs-requirements.txt
-	@tools/venv.sh $(PYTHON) .venv-docs tools/docs-requirements.txt -r tools/docs-requirements.txt -e .
-
-.PHONY: docs
-docs: $(DOCS_STAMP) ## Build the manual into site/, in strict mode (in .venv-docs)
-	@tools/docs.sh $(ARGS)
-
-$(GPU_STAMP): tools/gpu-requirements.txt
-	@tools/venv.sh $(PYTHON) .venv-gpu tools/gpu-requirements.txt -r tools/gpu-requirements.txt -e .
-
-$(NVRTC_STAMP): tools/nvrtc-requirements.txt
-	@tools/venv.sh $(PYTHON) .venv-nvrtc tools/nvrtc-requirements.txt --no-compile -r tools/nvrtc-requirements.txt -e .
-
-.PHONY: test-nvrtc
-test-nvrtc: $(NVRTC_STAMP) ## Compile the GPU kernels with NVRTC, and compare the mock with CuPy (in .venv-nvrtc; needs no GPU)
-	@.venv-nvrtc/bin/python -m pytest tests/adapters/nvrtc $(ARGS)
-
-.PHONY: test-sanitizers
-test-sanitizers: install ## Fuzz the C extension under AddressSanitizer and UndefinedBehaviorSanitizer (needs GCC)
-	@$(BIN)/python -m tools.sanitizers $(ARGS)
-
-# With GPU_PYTHON there is an environment already.
-.PHONY: test-gpu
-test-gpu: $(if $(GPU_PYTHON),,$(GPU_STAMP)) ## The way between a GPU and host memory, on a GPU (in .venv-gpu; a minute or two)
-	@GPU_PYTHON='$(GPU_PYTHON)' tools/test_gpu.sh $(ARGS)
-
-.PHONY: mutants
-mutants: install ## Put every known bug back, one by one: each must make a named test fail (under ten minutes)
+mutants: install ## Reintroduce each known bug, and check that a test fails
 	@$(BIN)/python -m tests.mutations.runner $(ARGS)
 
-.PHONY: chaos-mutants
-chaos-mutants: install ## Real clusters of broken servers: each must be caught by a run of faults (half a minute)
+chaos-mutants: install ## Check that fault injection detects deliberately broken servers
 	@$(BIN)/python -m tests.mutations.servers $(ARGS)
 
-.PHONY: test-stub-range
-test-stub-range: install ## Run the stubs on the oldest and the newest protobuf and grpcio
+# --- Integrations
+
+# $(call pytest,PYTHON,DIRECTORIES,OPTIONS) tests directories under tests/adapters, unless ARGS names other paths.
+# The libraries use one thread, because the tests expect bit-identical results.
+pytest = OMP_NUM_THREADS=1 $(1) -m pytest -o testpaths='$(addprefix tests/adapters/,$(2))' $(3) $(ARGS)
+PARALLEL ?= -n 2 --dist loadfile
+
+test-torch: $(call env,torch) ## Test the PyTorch adapter, and Keras on PyTorch
+	@KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch keras,$(PARALLEL))
+
+test-frameworks: $(call env,torch) ## Test the Transformers, Lightning and Accelerate integrations
+	@$(call pytest,.venv-torch/bin/python,frameworks,$(PARALLEL))
+
+test-cuda: $(if $(CUDA_PYTHON),,$(call env,torch)) ## Run the main PyTorch tests on real or simulated GPUs; CUDA_PYTHON selects a Python
+	@PARAMSERVER_TEST_CUDA=1 $(call pytest,$(or $(CUDA_PYTHON),.venv-torch/bin/python),cuda torch frameworks,-m cuda)
+
+test-jax: $(call env,jax) ## Test the JAX adapter, and Keras on JAX
+	@KERAS_BACKEND=jax JAX_PLATFORMS=cpu XLA_FLAGS="$$XLA_FLAGS --xla_cpu_multi_thread_eigen=false" \
+		$(call pytest,.venv-jax/bin/python,jax keras)
+
+test-flower: $(call env,flower) ## Test the Flower integration with real Flower processes
+	@$(call pytest,.venv-flower/bin/python,flower)
+
+test-engines: $(call env,peers) ## Test workers that Ray and torchrun start and restart
+	@$(call pytest,.venv-peers/bin/python,engines)
+
+test-llm: $(call env,llm) ## Load published weights into Transformers and vLLM
+	@$(call pytest,.venv-llm/bin/python,llm)
+
+test-nvrtc: $(call env,nvrtc) ## Compile the GPU kernels, and compare the mock with CuPy; needs no GPU
+	@$(call pytest,.venv-nvrtc/bin/python,nvrtc)
+
+test-gpu: $(if $(GPU_PYTHON),,$(call env,gpu)) ## Test the CuPy code on a real GPU; GPU_PYTHON selects a Python
+	@PARAMSERVER_GPU=1 $(call pytest,$(or $(GPU_PYTHON),.venv-gpu/bin/python),gpu ../unit/worker/device)
+
+test-versions: kernels ## Test the oldest and newest frameworks, installed with pip, conda and uv
+	@tools/test_versions.sh $(ARGS)
+
+test-deploy: install ## Test the Helm chart, alerts, Slurm script and image with the real tools
+	@tools/test_deploy.sh $(ARGS)
+
+test-sanitizers: install ## Fuzz the C extension under AddressSanitizer and UndefinedBehaviorSanitizer; needs GCC
+	@$(BIN)/python -m tools.sanitizers $(ARGS)
+
+test-stub-range: install ## Run the stubs on the oldest and newest protobuf and grpcio
 	@tools/stub_range.sh $(PYTHON)
 
-.PHONY: test-wheels
-test-wheels: ## Run the wheel of each Python on the others; name them with PYTHONS="python3.11 python3.15"
+test-wheels: ## Run each Python's wheel on the other Pythons, as in PYTHONS="python3.11 python3.15"
 	@tools/wheel_range.sh $(PYTHONS)
 
-.PHONY: protos
-protos: install $(PROTOC_STAMP) ## Regenerate the stubs from proto/
+# --- Generated files
+
+docs: $(call env,docs) ## Build the manual into site/
+	@tools/docs.sh $(ARGS)
+
+protos: install $(call env,protoc) ## Regenerate the stubs from proto/
 	.venv-protoc/bin/python tools/protos.py write
 
-.PHONY: demo
-demo: install ## Train, kill a leader, compare the bits; pass flags with ARGS="--json"
-	@$(BIN)/paramserver demo $(ARGS)
+# --- Benchmarks. Those that state a duration also update the stored results and the manual.
 
-.PHONY: bench
-bench: install ## The short benchmarks that need no other system; prints JSON
+bench: install ## Run the short benchmarks that need no other system, and print JSON
 	@for name in codecs commit failover kernels push_pull; do echo "== $$name"; $(BIN)/python -m benchmarks.$$name $(ARGS) || exit 1; done
 
-.PHONY: bench-push-pull
-bench-push-pull: install install-peers ## Push and pull compared with other systems; rewrites the tables and charts (about 5 minutes)
+bench-push-pull: install-peers ## Compare push and pull with other systems (5 minutes)
 	@tools/bench_push_pull.sh $(ARGS)
 
-.PHONY: bench-failover
-bench-failover: install ## How long training stalls after a leader is lost; rewrites the table and chart (about 6 minutes)
+bench-failover: install ## Measure how long training stalls after a leader is lost (6 minutes)
 	@tools/bench_failover.sh
 
-.PHONY: bench-faults
-bench-faults: install install-peers ## The drill of docs/benchmarks/faults.md for us and for peers: kills and pauses, tables (about 15 minutes)
+bench-faults: install-peers ## Inject the same faults into paramserver and other systems (15 minutes)
 	@tools/bench_faults.sh $(ARGS)
 
-.PHONY: bench-diloco
-bench-diloco: install install-peers install-torchft ## DiLoCo: loss, bytes, kills, thin links, beside torchft; tables and plot (about 25 minutes)
+bench-diloco: install-peers install-torchft ## Compare DiLoCo with torchft (25 minutes)
 	@tools/bench_diloco.sh $(ARGS)
 
-.PHONY: bench-recipe
-bench-recipe: install $(TORCH_STAMP) ## The standard PyTorch recipe compared with DDP: losses, kills, step times, tables (about 35 minutes)
+bench-recipe: install $(call env,torch) ## Compare a standard PyTorch job with DDP (35 minutes)
 	@.venv-torch/bin/python -m benchmarks.recipe $(ARGS); code=$$?; $(BIN)/python -m tools.tables write && $(BIN)/python -m benchmarks.charts && exit $$code
 
-.PHONY: bench-check
-bench-check: install ## Whether a ratio of the stored results fell by more than a fifth below benchmarks/baseline.json
+bench-check: install ## Fail if a stored ratio is more than 20% below benchmarks/baseline.json
 	@$(BIN)/python -m benchmarks.check $$(grep -l '"ratios"' docs/benchmarks/*.json)
 
-.PHONY: clean
 clean: ## Remove environments, caches and build outputs
 	rm -rf .venv .venv-* build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis
 	rm -f paramserver/numerics/kernels/*.so
