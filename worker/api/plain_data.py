@@ -139,7 +139,7 @@ def _decoded(item: Any, blobs: memoryview, place: Callable[[str], str] | None) -
         import torch
 
         kind = vars(torch)[dtype]
-        flat = torch.frombuffer(raw, dtype=kind) if size else torch.empty(0, dtype=kind, device="cpu")
-        return flat.reshape(shape).to(place(*device) if device and place else "cpu")
+        tensor = torch.frombuffer(raw, dtype=kind) if size else torch.empty(0, dtype=kind, device="cpu")
+        return tensor.reshape(shape).to(place(*device) if device and place else "cpu")
     array = np.frombuffer(raw, np.dtype(dtype)).reshape(shape)
     return array[()] if tag == "scalar" else array

@@ -354,7 +354,7 @@ class _Rows(torch.autograd.Function):
         return None, None, None
 
 
-class Embedding(TableModule, torch.nn.Embedding):
+class Embedding(TableModule, torch.nn.Embedding):  # type: ignore[misc, unused-ignore]
     """A replacement for `torch.nn.Embedding` whose rows are stored in an embedding table on the servers.
 
     `DistributedOptimizer` finds this module in your network, and names the table after the module's path, such as
@@ -409,7 +409,7 @@ class Embedding(TableModule, torch.nn.Embedding):
         return torch.nn.functional.embedding(positions, rows, padding, scale_grad_by_freq=self.scale_grad_by_freq)
 
 
-class EmbeddingBag(TableModule, torch.nn.EmbeddingBag):
+class EmbeddingBag(TableModule, torch.nn.EmbeddingBag):  # type: ignore[misc, unused-ignore]
     """A replacement for `torch.nn.EmbeddingBag` whose rows are stored in an embedding table on the servers."""
 
     def __init__(

@@ -21,7 +21,7 @@ OPTIMIZER_FLAGS = ("_opt_called", "_step_count", "_warned_capturable_if_run_unca
 
 def uncompiled(function: F) -> F:
     """Like `torch.compiler.disable`, but import the compiler only in the first call."""
-    return torch._disable_dynamo(function)
+    return torch._disable_dynamo(function)  # type: ignore[attr-defined, return-value, unused-ignore]
 
 
 def caller(module: str, function: str | None = None) -> FrameType | None:
@@ -144,7 +144,8 @@ def children(module: torch.nn.Module) -> dict[str, Any]:
 
 def put_tensor(module: torch.nn.Module, attribute: str, tensor: torch.Tensor) -> None:
     """Register a tensor without validating its name."""
-    (module._parameters if isinstance(tensor, torch.nn.Parameter) else module._buffers)[attribute] = tensor
+    tensors: dict[str, Any] = module._parameters if isinstance(tensor, torch.nn.Parameter) else module._buffers
+    tensors[attribute] = tensor
 
 
 def before_loading(module: torch.nn.Module, hook: Callable[..., None]) -> Any:

@@ -12,7 +12,7 @@ import os
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeGuard
 
 import torch
 import torch.distributed as dist
@@ -32,7 +32,7 @@ _GAVE_UP = b"-"
 _meetings: Counter[str] = Counter()
 
 
-def is_sharded(tensor: Any) -> bool:
+def is_sharded(tensor: Any) -> TypeGuard[Any]:
     kind = type(tensor)
     return kind is not torch.nn.Parameter and any(base.__name__ == "DTensor" for base in kind.__mro__)
 
@@ -158,6 +158,7 @@ class TorchGroup(WorkerGroup):
                 whole.copy_(values)
             self._from_first(whole.view(-1).view(torch.uint8))
             values = whole
+        assert values is not None
         set_local_part(tensor, values)
 
     def all_to_all(self, values: torch.Tensor, sent: list[int], received: list[int]) -> torch.Tensor:
@@ -268,7 +269,7 @@ def _device_for(group: ProcessGroup | None, tensors: Collection[torch.Tensor]) -
     return next(used, None) or group.bound_device_id or torch.empty(0, device=min(kinds)).device
 
 
-def assembled(tensor: torch.Tensor) -> torch.Tensor:
+def assembled(tensor: Any) -> torch.Tensor:
     """Return the complete values of a DTensor. Shards that are offloaded to the CPU first move to the mesh's device."""
     kind = tensor.device_mesh.device_type
     return (tensor if local_part(tensor).device.type == kind else tensor.to(kind)).full_tensor()

@@ -229,8 +229,9 @@ def _create(options: Any, _: Any) -> ServerGroup:
     timeout = None if options.timeout == dist.constants.default_pg_timeout else options.timeout.total_seconds()
     if dist.is_initialized():  # The caller is new_group(), because the default group already exists.
         world = dist.group.WORLD
-        whole = isinstance(world, ServerGroup) and (rank, size) == (world.rank(), world.size())
-        return ServerGroup(rank, size, world.exchange if whole else None, timeout)
+        if isinstance(world, ServerGroup) and (rank, size) == (world.rank(), world.size()):
+            return ServerGroup(rank, size, world.exchange, timeout)
+        return ServerGroup(rank, size, None, timeout)
     exchange = exchange_of(rank, size, f'the "{NAME}" backend of torch.distributed')
     exchange.timeout = timeout or RESTART_TIMEOUT_S
     if _observe not in model_steps.observers:

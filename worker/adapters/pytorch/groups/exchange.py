@@ -124,7 +124,7 @@ class ShareExchange:
             )
 
     def _flat(self, name: str, gradient: bool) -> torch.Tensor:
-        tensor = self._tensors[name]
+        tensor: Any = self._tensors[name]
         values = tensor.grad if gradient else tensor.detach()
         if name in self._assembled:
             return assembled(values).reshape(-1)

@@ -49,7 +49,7 @@ def blob_keys(tensors: Mapping[K, torch.Tensor]) -> dict[K, str]:
     return {key: found.get(key, b"").hex() for key in tensors}
 
 
-def sharded_dims(tensor: torch.Tensor) -> tuple[int | None, ...]:
+def sharded_dims(tensor: Any) -> tuple[int | None, ...]:
     return tuple(one.dim if one.is_shard() else None for one in tensor.placements)
 
 
@@ -64,7 +64,7 @@ def region(shape: Sequence[int], mesh: Any = None, dims: Sequence[int | None] = 
     return tuple(start), tuple(size)
 
 
-def _described(tensor: torch.Tensor, blob: str) -> StoredTensor:
+def _described(tensor: Any, blob: str) -> StoredTensor:
     part, dims = local_part(tensor), sharded_dims(tensor) if is_sharded(tensor) else None
     start, size = region(tensor.shape, tensor.device_mesh, dims) if dims else region(tensor.shape)
     strides = None if part.is_contiguous() else torch.empty_like(part, device="meta").stride()

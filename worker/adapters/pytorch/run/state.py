@@ -33,12 +33,15 @@ class RunState:
             if name in _RESERVED:
                 raise InvalidArgument(f"Run({name}=...) uses a reserved name", "Run stores this value automatically")
         self.modules = {name: ModuleState(one) for name, one in targets.items() if isinstance(one, torch.nn.Module)}
+        known: dict[str, torch.Tensor]
         known = {f"{name}.{key}": one for name, own in self.modules.items() for key, one in own.parameters.items()}
         known |= {name: one for name, one in targets.items() if isinstance(one, torch.Tensor)}
         self._device = next((local_part(one).device for one in known.values()), torch.device("cpu"))
         self.optimizers = {
             # Accelerate's wrapper only delegates to the optimizer.
-            name: OptimizerState(name, one.optimizer if type(one).__name__ == "AcceleratedOptimizer" else one, known)
+            name: OptimizerState(
+                name, targets[name].optimizer if type(one).__name__ == "AcceleratedOptimizer" else one, known
+            )
             for name, one in targets.items()
             if isinstance(one, torch.optim.Optimizer)
         }

@@ -73,7 +73,9 @@ class _Worker:
     def report(self, samples: Any) -> tuple[Any, int, dict[str, bytes]]:
         batch = self.collate(samples)
         used = {name: zlib.compress(one, 1) for name, one in _generators().items() if one != self._seeded[name]}
-        return batch, torch.utils.data.get_worker_info().id, used
+        worker = torch.utils.data.get_worker_info()
+        assert worker is not None
+        return batch, worker.id, used
 
 
 def _generators() -> dict[str, bytes]:
