@@ -325,3 +325,23 @@ class SkippedStep(Module):
 def test_what_cannot_work_is_rejected_by_name(servers, tmp_path, callbacks, settings, cause):
     with pytest.raises(errors.ParameterServerError, match=cause):
         Run(servers, tmp_path).fit(*callbacks, **settings)
+
+
+def test_requeued_slurm_job_resumes_despite_lightnings_own_checkpoint(servers, tmp_path, monkeypatch):
+    """Before a requeue, Lightning writes hpc_ckpt_1.ckpt. It loads that file unasked, but the servers' state wins."""
+
+    class Requeue(L.Callback):
+        def on_train_batch_end(self, trainer, *_):
+            if trainer.global_step == 3:
+                trainer.save_checkpoint(tmp_path / "hpc_ckpt_1.ckpt")
+            if trainer.global_step == 7:
+                raise Interrupted
+
+    expected = Run(servers, tmp_path).fit()
+    monkeypatch.setattr("lightning.pytorch.plugins.environments.SLURMEnvironment.detect", lambda: True)
+    monkeypatch.setenv("SLURM_NTASKS", "1")
+    run = Run(servers, tmp_path, default_root_dir=tmp_path)
+    with pytest.raises(Interrupted):
+        run.fit(Requeue())
+    assert_identical(run.fit(), expected)
+    assert str(run.trainer.ckpt_path).endswith("hpc_ckpt_1.ckpt")
