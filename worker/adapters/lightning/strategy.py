@@ -45,7 +45,13 @@ from paramserver.worker.types.spec import Asynchronous
 
 log = logging.getLogger("paramserver")
 
-_REDUCTIONS = {"sum": torch.sum, "mean": torch.sum, "avg": torch.sum, "min": torch.amin, "max": torch.amax}
+_REDUCTIONS: dict[str, Any] = {
+    "sum": torch.sum,
+    "mean": torch.sum,
+    "avg": torch.sum,
+    "min": torch.amin,
+    "max": torch.amax,
+}
 
 
 class ParamServerStrategy(ParallelStrategy):

@@ -108,7 +108,7 @@ def launcher_hidden() -> Iterator[None]:
     local_rank, select = local_rank_from_environment(), torch.cuda.set_device
     if local_rank is not None:
         # Without LOCAL_RANK, Transformers selects GPU 0, which would create a CUDA context there in every rank.
-        torch.cuda.set_device = lambda _: select(local_rank % torch.cuda.device_count())
+        torch.cuda.set_device = lambda *_, **__: select(local_rank % torch.cuda.device_count())
     hidden = {name: os.environ.pop(name) for name in _LAUNCHER_VARIABLES if name in os.environ}
     _hidden.update(hidden)
     try:

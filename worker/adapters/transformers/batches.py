@@ -54,7 +54,7 @@ class RankBatchSampler:
             yield batch
 
 
-class SeededDataset:
+class SeededDataset(torch.utils.data.Dataset):
     """Wraps a dataset, and loads and collates each batch with the batch's own seed.
 
     Random masking or augmentation is then the same after a restart, no matter how far the loader's worker processes

@@ -100,7 +100,7 @@ class TensorPlan:
         self._stored, self.parts = stored, [stored]
         self._mesh: Any = None
         self._dims: Sequence[int | None] = ()
-        if template is not None and is_sharded(template):
+        if is_sharded(template):
             self._mesh = template.device_mesh
             self._dims = sharded_dims(template) if template.shape == stored.shape else stored.sharded_dims or ()
         self.start, self.size = region(stored.shape, self._mesh, self._dims)
