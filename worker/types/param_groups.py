@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 from paramserver.common.listing import listed
 from paramserver.model.plan import StepPlan
-from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.errors import InvalidArgument
 
@@ -91,6 +91,11 @@ def plan_of(spec: ModelSpec, base: StepPlan, hyperparameters: Hyperparameters | 
         raise InvalidArgument(
             f"max_grad_norm clips the mean gradient of all ranks, but model {spec.name!r} is asynchronous and has none",
             "pass clip_norm=, which clips each rank's own gradient",
+        )
+    if base.max_grad_norm is not None and spec.mode is Mode.ROUNDS:
+        raise InvalidArgument(
+            f"max_grad_norm clips the mean gradient of a step, but model {spec.name!r} trains in rounds",
+            "pass clip_norm=, which clips each member's contribution",
         )
     if not spec.param_groups:
         if hyperparameters is not None or base.max_grad_norm is not None:
