@@ -20,7 +20,6 @@ from paramserver.cli.text import escape
 
 NO_VALUE = "\0no value"
 """The marker that argparse stores when a flag needs a value but was given none."""
-_REQUIRED = object()
 SWITCH = {"true": True, "false": False, "1": True, "0": False}
 """The values that an on/off flag accepts in the environment or in a configuration file."""
 

@@ -275,19 +275,6 @@ def gather_evidence(data: bytes, start: int, segment: int) -> Evidence:
     return Evidence(durable, batch, end)
 
 
-def rows_at(data: bytes, offset: int, segment: int, expected: int) -> tuple[tuple[Row, ...], int]:
-    """Return the INDEX rows of batch number `expected` at `offset`, and the offset of the next batch.
-
-    Only the BATCH and INDEX records are verified. Raises `BadBatch`.
-    """
-    opening, body = read_body(data, offset, segment, Kind.BATCH)
-    _, length, index_at, _, _ = BATCH_BODY.unpack(body)
-    index, _ = read_body(data, offset + index_at, segment, Kind.INDEX)
-    if opening.batch != expected or index.batch != expected or index.end != offset + length:
-        raise BadBatch(f"no batch {expected} at offset {offset}")
-    return read_rows(data, index)[1], offset + aligned(length)
-
-
 def find_batch(data: bytes, start: int, segment: int, *, above: int) -> tuple[int, int]:
     """Search from `start` for the first batch with a number greater than `above`, skipping unreadable data.
 
