@@ -27,7 +27,8 @@ from paramserver.common.listing import listed
 from paramserver.common.names import composed
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
-from paramserver.model.spec import Mode, NonFinite, Reduction
+from paramserver.model.spec import Mode as StoredMode
+from paramserver.model.spec import NonFinite, Reduction
 from paramserver.net.tls import Tls
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
@@ -435,7 +436,7 @@ class Client(ClientLocks, ModelAdmin):
         if max_grad_norm is not None and (tensors is not None or "tables" in given) and not isinstance(tensors, Spec):
             given = {"param_groups": (), **given}
         spec = spec_asked_for(name, tensors, given, initial)
-        if spec is not None and (spec.named(name).mode.asynchronous or spec.named(name).mode is Mode.ROUNDS):
+        if spec is not None and ((mode := spec.named(name).mode).asynchronous or mode is StoredMode.ROUNDS):
             plan_of(spec.named(name), plan, None)  # Reject invalid arguments before the model is created.
         if spec is not None:
             check_local_update(spec.named(name), local_update)
