@@ -1,9 +1,11 @@
-"""One test a rule of sessions: section 6.3 of "Consensus: Bridging Theory and Practice" (Ongaro, 2014), "Implementing
-linearizable semantics". The state machines are the real ones, group 0's catalogue and a shard, behind real cores.
+"""Tests for client sessions: section 6.3 of "Consensus: Bridging Theory and Practice" (Ongaro, 2014).
 
-Two rules are kept in another way: a client does not name the lowest answer that it lacks, the machine keeps a bounded
-number of answers and refuses what lies below them; and pushes need no table, for a block's version is the number of the
-step that it takes next."""
+The tests run the real catalogue and shard state machines on real Raft cores.
+
+The implementation differs from the dissertation in two ways. First, clients do not report their oldest outstanding
+request. The state machine keeps a limited number of responses and rejects older sequence numbers. Second, pushes need
+no session table, because a block's version identifies the next step that it accepts.
+"""
 
 from collections.abc import Callable, Iterable
 
@@ -29,13 +31,12 @@ def request(command: ClientCommand, sequence: int, *, name: str = "anna", sessio
     return commands.encode(CommandEnvelope(command, session, sequence, secret(name)))
 
 
-def opening(name: str = "anna") -> bytes:
+def open_session_command(name: str = "anna") -> bytes:
     return commands.encode(CommandEnvelope(OpenSession(name.encode().ljust(16), secret(name), name)))
 
 
 class Replicated:
-    """A state machine on each of three cores. `answers` holds, of each replica, what its machine said to the commands
-    of its log, in order."""
+    """A state machine replicated on three cores. `answers` maps each replica to its command results, in log order."""
 
     def __init__(self, machine: Callable[[], CatalogueMachine | ShardMachine]) -> None:
         self.cluster = Cluster.of_size(3)
@@ -52,7 +53,7 @@ class Replicated:
         return host
 
     def machines(self) -> Iterable[CatalogueMachine | ShardMachine]:
-        """Of the replicas that are up, each having applied its committed log from the beginning."""
+        """Yield a new state machine for each running replica, with that replica's committed log applied."""
         for host in self.cluster.up():
             machine = self.make()
             applied = [one for one in host.applied if one.kind is EntryKind.NORMAL]
@@ -60,7 +61,7 @@ class Replicated:
             yield machine
 
     def lose_the_leader_before_it_answers(self, payload: bytes | memoryview) -> None:
-        """The command is in the log of one follower; the leader dies with its answer, another one leads."""
+        """Replicate the command to one follower, crash the leader before it responds, and elect a new leader."""
         leader = self.cluster.leader()
         receiver = next(host for host in self.cluster.up() if host is not leader)
         left = self.propose(payload, at=leader, settle=False).drain()
@@ -78,11 +79,14 @@ def catalogue() -> CatalogueMachine:
 
 
 def test_6_3_a_command_in_the_log_twice_is_executed_once() -> None:
-    """ "If the leader crashes after committing the log entry but before responding to the client, the client will retry
-    the command with a new leader, causing it to be executed a second time. The solution is for clients to assign unique
-    serial numbers to every command." """
+    """A client retries a rank claim after a failover. The claim is logged twice but grants only one lease.
+
+    "If the leader crashes after committing the log entry but before responding to the client, the client will retry the
+    command with a new leader, causing it to be executed a second time. The solution is for clients to assign unique
+    serial numbers to every command."
+    """
     group = Replicated(catalogue)
-    group.propose(opening(), request(CreateModel(spec()), 1))
+    group.propose(open_session_command(), request(CreateModel(spec()), 1))
     group.lose_the_leader_before_it_answers(request(CLAIM, 2))
     group.propose(request(CLAIM, 2))
     for machine in group.machines():
@@ -90,15 +94,18 @@ def test_6_3_a_command_in_the_log_twice_is_executed_once() -> None:
         assert machine.models[1].leases[0].epoch == 1
         assert machine.models[1].view.number == 2
     for answers in group.answers.values():
-        assert len(answers) == 4, "it stands in the log twice"
+        assert len(answers) == 4, "the claim must be in the log twice"
 
 
-def test_6_3_the_state_machine_keeps_the_response_and_gives_it_again() -> None:
-    """ "The state machine tracks the latest serial number processed for each client, along with the associated
-    response. If it receives a command whose serial number has already been executed, it responds immediately without
-    re-executing the request." """
+def test_6_3_retried_command_returns_the_stored_response() -> None:
+    """Request 2 is retried after request 3. It returns its original response and grants no new lease.
+
+    "The state machine tracks the latest serial number processed for each client, along with the associated response. If
+    it receives a command whose serial number has already been executed, it responds immediately without re-executing
+    the request."
+    """
     group = Replicated(catalogue)
-    group.propose(opening(), request(CreateModel(spec()), 1), request(CLAIM, 2))
+    group.propose(open_session_command(), request(CreateModel(spec()), 1), request(CLAIM, 2))
     group.propose(request(CLAIM, 3))
     group.propose(request(CLAIM, 2))
     for machine in group.machines():
@@ -110,9 +117,8 @@ def test_6_3_the_state_machine_keeps_the_response_and_gives_it_again() -> None:
         assert again != second
 
 
-def test_6_3_a_client_may_have_several_commands_on_their_way() -> None:
-    """The session holds a set of sequence numbers with their responses, not just the latest, so that requests may
-    overtake each other."""
+def test_6_3_client_may_have_several_commands_in_flight() -> None:
+    """Request 3 arrives before request 2. Both are executed, and a retry of either returns its original response."""
     driver = Driver()
     session = driver.session("anna")
     driver.client("anna", session, CreateModel(spec("a")), 1)
@@ -124,8 +130,8 @@ def test_6_3_a_client_may_have_several_commands_on_their_way() -> None:
     assert sorted(model.spec.name for model in driver.machine.models.values()) == ["a", "b", "c"]
 
 
-def test_6_3_responses_are_discarded_within_a_bound_and_never_executed_again() -> None:
-    """Responses cannot be kept for ever; what is discarded must not look new."""
+def test_6_3_retry_is_rejected_after_its_response_was_discarded() -> None:
+    """A session keeps at most `ANSWERS_MAX` responses. A retry of an older request is rejected and has no effect."""
     driver = Driver()
     session = driver.session("anna")
     driver.client("anna", session, CreateModel(spec()), 1)
@@ -139,18 +145,17 @@ def test_6_3_responses_are_discarded_within_a_bound_and_never_executed_again() -
     assert driver.machine.models[1].leases[0].epoch == epoch
 
 
-def test_6_3_clients_are_known_by_a_session_that_a_command_opened() -> None:
-    """RegisterClient is a command of the log, so every replica gives the same identifier (figure 6.1)."""
+def test_6_3_all_replicas_assign_the_same_session_ids() -> None:
+    """RegisterClient is a log entry (figure 6.1). Two clients get IDs 1 and 2 on every replica, even after a retry."""
     group = Replicated(catalogue)
-    group.propose(opening("anna"), opening("bert"), opening("anna"))
+    group.propose(open_session_command("anna"), open_session_command("bert"), open_session_command("anna"))
     list(group.machines())
     for answers in group.answers.values():
         assert [answer.value for answer in answers if isinstance(answer, CommandResult)] == [1, 2, 1]
 
 
 def test_6_3_servers_agree_on_when_to_expire_a_session() -> None:
-    """State machines would diverge if each expired sessions on its own. One way that the section names: an upper bound
-    on the number of sessions, and the least recently used goes."""
+    """With a limit of two sessions, opening a third evicts the least recently used session on every replica."""
 
     def bounded() -> CatalogueMachine:
         machine = CatalogueMachine(GROUPS)
@@ -158,7 +163,12 @@ def test_6_3_servers_agree_on_when_to_expire_a_session() -> None:
         return machine
 
     group = Replicated(bounded)
-    group.propose(opening("anna"), opening("bert"), request(CreateModel(spec()), 1), opening("carl"))
+    group.propose(
+        open_session_command("anna"),
+        open_session_command("bert"),
+        request(CreateModel(spec()), 1),
+        open_session_command("carl"),
+    )
     kept = []
     for machine in group.machines():
         assert isinstance(machine, CatalogueMachine)
@@ -166,9 +176,8 @@ def test_6_3_servers_agree_on_when_to_expire_a_session() -> None:
     assert kept == [["anna", "carl"]] * 3, "bert's was used least recently"
 
 
-def test_6_3_a_client_whose_session_expired_is_told_so() -> None:
-    """A client that goes on after its session expired gets an error: taken for a new one, its retry would be executed a
-    second time."""
+def test_6_3_command_from_an_expired_session_is_rejected() -> None:
+    """An evicted client gets `UNKNOWN_SESSION`. Treating it as a new client could execute a retry twice."""
     machine = CatalogueMachine(GROUPS)
     machine._sessions = sessions.Sessions(sessions_max=1)
     driver = Driver(machine)
@@ -179,13 +188,13 @@ def test_6_3_a_client_whose_session_expired_is_told_so() -> None:
     assert answer.reason == Reason.UNKNOWN_SESSION
     assert not machine.models[1].leases[0].held
     assert bert != anna
-    assert driver.session("anna") not in (anna, bert), "an id never comes back"
+    assert driver.session("anna") not in (anna, bert), "session IDs must not be reused"
 
 
 def test_6_3_a_snapshot_holds_the_sessions() -> None:
-    """They are part of the replicated state: a replica that starts from a snapshot must know the same retries."""
+    """A state machine that is restored from a snapshot recognizes a retry and returns the original response."""
     group = Replicated(catalogue)
-    group.propose(opening(), request(CreateModel(spec()), 1), request(CLAIM, 2))
+    group.propose(open_session_command(), request(CreateModel(spec()), 1), request(CLAIM, 2))
     machine = next(iter(group.machines()))
     assert isinstance(machine, CatalogueMachine)
     copy = catalogue()
@@ -200,9 +209,10 @@ MODEL = model_spec(blocks=1)
 
 
 @pytest.mark.parametrize("retries", [1, 3])
-def test_6_3_a_step_in_the_log_twice_moves_the_weights_once(retries: int) -> None:
-    """The same for pushes: the step is the serial number, and the version the block's memory of it (S1
-    exactly-once)."""
+def test_6_3_step_logged_twice_updates_the_weights_once(retries: int) -> None:
+    """A push is retried after a failover. The block's version identifies each retry as a duplicate (S1
+    exactly-once).
+    """
     group = Replicated(lambda: ShardMachine(1))
     group.propose(*(as_entry(command).payload for command in opening_commands(MODEL)))
     push = as_entry(update_command(MODEL, 0, 0)).payload
