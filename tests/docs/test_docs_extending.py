@@ -1,4 +1,4 @@
-"""docs/internals/extending.md shows the code as it is, and names every place that has to be touched."""
+"""Tests that docs/internals/extending.md matches the code and lists every file that an extension must change."""
 
 from __future__ import annotations
 
@@ -19,26 +19,29 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/internals/extending.md").read_text()
-SHOWN = re.findall(r"```python\n# (\S+)\n(.*?)```", PAGE, re.DOTALL)
+EXCERPTS = re.findall(r"```python\n# (\S+)\n(.*?)```", PAGE, re.DOTALL)
 
 
-@pytest.mark.parametrize(("file", "code"), SHOWN, ids=[file for file, _ in SHOWN])
-def test_the_code_that_is_shown_is_that_of_the_file(file: str, code: str) -> None:
-    """Line by line in its order, with others left out between them."""
+@pytest.mark.parametrize(("file", "code"), EXCERPTS, ids=[file for file, _ in EXCERPTS])
+def test_code_excerpt_matches_its_source_file(file: str, code: str) -> None:
+    """The excerpt's lines appear in the file in the same order. The excerpt may skip lines."""
     lines = iter((ROOT / file).read_text().splitlines())
     for line in code.splitlines():
         assert line.strip() in ("", "...") or any(line == there for there in lines), f"{file}: {line}"
 
 
-def test_every_kind_is_shown() -> None:
+def test_page_has_all_sections_and_every_excerpt_names_its_file() -> None:
     assert len(re.findall("^## ", PAGE, re.MULTILINE)) == 7
-    assert PAGE.count("```python") == len(SHOWN) >= 9
+    assert PAGE.count("```python") == len(EXCERPTS) >= 9
 
 
 @pytest.mark.parametrize("kind", sorted(OPTIMIZERS.keys() - KNOWN_TO_ALL))
-def test_an_optimizer_is_named_in_its_file_and_in_the_list(kind: str) -> None:
-    """And where its function is public: nothing else has to know it, except the adapters that translate others',
-    the simulator, whose seeds must keep drawing from one list, and tables, which have their own row optimizers."""
+def test_optimizer_is_named_only_in_its_module_the_registry_and_the_exports(kind: str) -> None:
+    """A search for an optimizer's name finds only the three files that a new optimizer must change.
+
+    The search excludes adapters, which translate framework optimizers; the simulator, whose seeds depend on a fixed
+    list; and tables, which have their own row optimizers.
+    """
     command = ("git", "grep", "-liw", kind, "--", "*.py", "*.proto", ":!tests", ":!benchmarks", ":!examples")
     command += tuple(f":!{path}" for path in ("*torch*", "*transformers*", "*lightning*", "*lab/simulation/*"))
     command += (":!worker/adapters/jax/optax_chain.py",)
@@ -49,6 +52,7 @@ def test_an_optimizer_is_named_in_its_file_and_in_the_list(kind: str) -> None:
 
 
 def test_a_codec_has_one_name_everywhere() -> None:
+    """The enums, the codec registry, the command-line flags and the protobuf schema list the same codecs in order."""
     names = [codec.name for codec in Codec]
     assert [codec.name for codec in (Codec.FP32, *SCHEMES)] == names
     assert list(flags.CODECS) == [name.lower() for name in names]
@@ -65,16 +69,16 @@ def test_a_codec_has_one_name_everywhere() -> None:
     ],
     ids=["data groups", "group 0"],
 )
-def test_every_command_of_the_protocol_is_known(message: type, decode: object, prefix: bytes, error: type) -> None:
-    """One that is missing in the table is a KeyError on every replica, when it is applied."""
+def test_every_protobuf_command_has_a_decoder(message: type, decode: object, prefix: bytes, error: type) -> None:
+    """An empty command of each kind finds a decoder. A missing decoder would raise `KeyError` on every replica."""
     missing = []
     for field in message.DESCRIPTOR.oneofs_by_name["kind"].fields:  # type: ignore[attr-defined]
-        made = message()
-        getattr(made, field.name).SetInParent()
+        command_message = message()
+        getattr(command_message, field.name).SetInParent()
         try:
-            decode(prefix + made.SerializeToString())  # type: ignore[operator]
+            decode(prefix + command_message.SerializeToString())  # type: ignore[operator]
         except KeyError:
             missing.append(field.name)
-        except error as wrong:  # an empty spec, or that KeyError in its clothes
+        except error as wrong:  # Either the empty spec is invalid, or this error wraps the KeyError.
             missing += [field.name] if field.name in str(wrong) else []
     assert missing == []

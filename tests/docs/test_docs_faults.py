@@ -1,4 +1,4 @@
-"""docs/faults.md names every kind of fault, and tests/README.md says which numbered fault each kind injects."""
+"""Tests that docs/faults.md and the chaos table in tests/README.md match the implemented fault kinds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ON_REAL_PROCESSES = {1, 2, 3, 7, *range(10, 14), *range(15, 20), *range(21, 24),
 
 
 def rows() -> dict[int, tuple[set[str], str]]:
-    """Row -> kinds named for it, and what else is said."""
+    """Map each fault number in the chaos table to its chaos kinds and its note."""
     text = INDEX.read_text()
     table = text[text.index("| # | chaos kinds |") :].split("\n\n")[0].splitlines()[2:]
     found = {}
@@ -26,15 +26,17 @@ def rows() -> dict[int, tuple[set[str], str]]:
     return found
 
 
-def test_every_fault_of_real_processes_is_run_by_an_entry_or_says_why_not() -> None:
+def test_every_process_fault_is_in_the_full_suite_or_has_a_reason() -> None:
+    """Each row of the chaos table lists runnable kinds from the full suite, or explains why it has none."""
     assert set(rows()) >= ON_REAL_PROCESSES
     for number, (kinds, more) in rows().items():
-        assert kinds or more, f"row {number}: neither run nor a reason"
+        assert kinds or more, f"row {number}: lists neither a chaos kind nor a reason"
         assert kinds <= {entry.kind for entry in SUITES["full"].faults}, f"row {number}"
         assert all(not all_kinds()[kind].why_not for kind in kinds), f"row {number}"
 
 
 def test_kinds_and_table_name_the_same_rows() -> None:
+    """The fault numbers that a chaos kind declares are exactly the table rows that list that kind."""
     for name, kind in all_kinds().items():
         named = {number for number, (kinds, _) in rows().items() if name in kinds}
         assert named == (set() if kind.why_not else set(kind.rows)), name
@@ -45,7 +47,7 @@ def test_the_manual_names_every_kind() -> None:
     assert [name for name, kind in all_kinds().items() if not kind.why_not and name not in named] == []
 
 
-def test_the_plan_that_is_shown_is_one() -> None:
+def test_example_fault_plan_parses() -> None:
     import tomllib
 
     (shown,) = re.findall(r"```toml\n(.*?)```", DOCUMENT.read_text(), re.S)

@@ -1,4 +1,4 @@
-"""Exit codes are a promise: what a process can end with stands in the manual, with the same number."""
+"""Tests that the troubleshooting page lists every exit code."""
 
 import re
 from pathlib import Path
@@ -11,6 +11,7 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "operate" / "troubleshooti
 
 
 def test_every_exit_code_is_documented() -> None:
+    """Each exit code has a row in the manual, and the storage and internal error codes agree between packages."""
     documented = {int(code) for code in re.findall(r"^\| (\d+) \|", PAGE.read_text(), re.MULTILINE)}
     known = {value for name, value in vars(codes).items() if name.isupper() and isinstance(value, int)}
     assert known - documented == set()

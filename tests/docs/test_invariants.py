@@ -1,4 +1,4 @@
-"""Rules are cited by id and name where they are enforced or shown, and all of them are."""
+"""Tests that the invariant citations in the code match docs/invariants.md."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ NAMED = dict(re.findall(r"^### ([A-Z]\d+) (\S+)$", (ROOT / "docs" / "invariants.
 CITED = re.compile(
     r"(?<![\w.#])([SMRACWIDEPFJLNTXY]\d\d?)[ \n]+(?:# +)?([a-z][a-z0-9]*(?:-[a-z0-9]+)*)(?=[),:;. \n]|$)"
 )
-FOLDERS = ("benchmarks", "consensus", "paramserver", "proto", "tests", "worker")
+DIRECTORIES = ("benchmarks", "consensus", "paramserver", "proto", "tests", "worker")
 
 
 def cited() -> dict[tuple[str, str], str]:
-    """(id, name) -> a file that cites it so."""
-    listed = subprocess.run(["git", "ls-files", *FOLDERS], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    """Map each cited (ID, name) pair to one file that cites it."""
+    listed = subprocess.run(
+        ["git", "ls-files", *DIRECTORIES], cwd=ROOT, capture_output=True, text=True, check=True
+    ).stdout
     found = {}
     for path in listed.split():
         if path.endswith((".py", ".proto", ".txt")) and "_pb2" not in path and "test_invariants" not in path:
@@ -26,16 +28,16 @@ def cited() -> dict[tuple[str, str], str]:
     return found
 
 
-def test_every_rule_that_is_cited_exists_under_that_name() -> None:
+def test_every_citation_matches_a_documented_invariant() -> None:
     assert {one: path for one, path in cited().items() if NAMED.get(one[0]) != one[1]} == {}
 
 
-def test_every_rule_is_cited() -> None:
+def test_every_invariant_is_cited() -> None:
     assert len(NAMED) > 40
     assert set(NAMED.items()) - set(cited()) == set()
 
 
-def test_nothing_refers_to_documents_that_are_not_here() -> None:
+def test_code_does_not_cite_documents_outside_the_repository() -> None:
     pattern = "R[U]LES|H[A]ZARDS|F[A]ULTS|D[E]SIGN section"
     found = subprocess.run(["git", "grep", "-nwE", pattern, "--", ":!docs"], cwd=ROOT, capture_output=True, text=True)
     assert found.stdout == ""

@@ -1,4 +1,4 @@
-"""Pages link to what exists: files, and headings in them."""
+"""Tests that the files, headings and functions mentioned in the documentation exist."""
 
 from __future__ import annotations
 
@@ -15,23 +15,24 @@ CODE = re.compile(r"```.*?```", re.DOTALL)
 
 @cache
 def anchors(page: Path) -> frozenset[str]:
-    """Of its headings, as GitHub makes them."""
+    """Return the anchors that GitHub generates for the page's headings."""
     headings = re.findall(r"^#+ (.+)$", CODE.sub("", page.read_text()), re.MULTILINE)
     return frozenset(re.sub(r"[^\w\- ]", "", heading.strip().lower()).replace(" ", "-") for heading in headings)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_relative_link_leads_somewhere(page: Path) -> None:
+def test_every_relative_link_resolves(page: Path) -> None:
+    """Each link points to an existing file and, if it has an anchor, to an existing heading."""
     for target, anchor in re.findall(r"\]\((?!https?:)([^)#\s]*)#?([^)\s]*)\)", page.read_text()):
-        led = (page.parent / target).resolve() if target else page
-        assert led.exists(), f"link to {target}"
-        if anchor and led.suffix == ".md":
-            assert anchor in anchors(led), f"link to {target}#{anchor}"
+        destination = (page.parent / target).resolve() if target else page
+        assert destination.exists(), f"link to {target}"
+        if anchor and destination.suffix == ".md":
+            assert anchor in anchors(destination), f"link to {target}#{anchor}"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_source_file_that_is_named_is_there(page: Path) -> None:
-    """Named from the root of the repository, or by its name alone."""
+def test_every_mentioned_source_file_exists(page: Path) -> None:
+    """Each path in backticks that starts with a top-level source directory exists in the repository."""
     named = re.findall(
         r"`((?:benchmarks|consensus|examples|paramserver|proto|tests|tools|worker)/[\w./-]+)`", page.read_text()
     )
@@ -39,8 +40,8 @@ def test_every_source_file_that_is_named_is_there(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_function_that_is_named_is_in_its_file(page: Path) -> None:
-    """Named as `path/file.py:function`."""
+def test_every_mentioned_function_exists(page: Path) -> None:
+    """For each `path/file.py:function` reference, that file defines the function."""
     named = re.findall(r"`([\w/.-]+\.py):([a-z_]\w*)`", page.read_text())
     assert [one for one in named if f"def {one[1]}(" not in (ROOT / one[0]).read_text()] == []
 

@@ -14,31 +14,32 @@ from tools import api
 ENTRIES = list(api.entries())
 CALLS = [entry for entry in ENTRIES if "(" in entry.shown and not entry.shown.startswith("class ")]
 ARRAYS = {"pull", "pull_later", "push", "push_pull", "buffer", "accumulate", "wait", "model"}
-"""Calls that take or give arrays: directly, or as the call says that they refer to."""
+"""Calls that accept or return arrays."""
 
 
-def test_what_is_public_is_locked() -> None:
-    """A changed name or signature is seen in review; `python -m tools.api write` rewrites the list."""
+def test_public_api_matches_the_lock_file() -> None:
+    """A changed name or signature fails until `python -m tools.api write` records it for review."""
     there, here = api.LOCK.read_text().splitlines(), api.lock().splitlines()
     changed = "\n".join(difflib.unified_diff(there, here, api.LOCK.name, "the code", lineterm="", n=1))
-    assert not changed, f"python -m tools.api write, if this is meant:\n{changed}"
+    assert not changed, f"if this change is intended, run python -m tools.api write:\n{changed}"
 
 
-def test_everything_public_says_what_it_is() -> None:
+def test_every_public_name_has_a_docstring() -> None:
     assert len(ENTRIES) > 80
     assert [entry.name for entry in ENTRIES if not entry.doc] == []
-    # What a dataclass writes by itself is no documentation.
+    # The docstring that a dataclass generates does not count.
     assert [entry.name for entry in ENTRIES if entry.doc.startswith(f"{entry.name.rpartition('.')[2]}(")] == []
 
 
-def test_every_call_says_what_it_raises() -> None:
+def test_every_call_documents_its_exceptions() -> None:
     makers = {*OPTIMIZERS, "bsp"}
     silent = [one.name for one in CALLS if "aise" not in one.doc and one.name.rpartition(".")[2] not in makers]
-    # Values of a value, and what a spec can always do.
+    # A digest of existing tensors has no error to document.
     assert set(silent) <= {"paramserver.Tensors.digest"}
 
 
-def test_calls_with_arrays_say_their_shapes() -> None:
+def test_array_calls_document_their_shapes() -> None:
+    """Each call that accepts or returns arrays mentions their shape, except for calls that refer to another call."""
     found = [one for one in CALLS if one.name.rpartition(".")[2] in ARRAYS]
     assert len(found) >= 2 * len(ARRAYS) - 1
     without = [one.name for one in found if "shape" not in one.doc and "as of `push_pull`" not in one.doc]
@@ -48,10 +49,10 @@ def test_calls_with_arrays_say_their_shapes() -> None:
         "paramserver.Model.push",
         "paramserver.aio.Model.push",
     }
-    assert set(without) <= spared, "they refer to the call that says so"
+    assert set(without) <= spared, "document the array shapes of these calls"
 
 
-def test_timeouts_say_their_unit() -> None:
+def test_timeouts_document_their_unit() -> None:
     blocking = [one for one in CALLS if "timeout" in one.shown and ".aio." not in one.name]
     assert [one.name for one in blocking if not re.search("second|as of|as in|future", one.doc, re.IGNORECASE)] == []
 
@@ -62,6 +63,7 @@ def in_reference() -> set[str]:
 
 
 def test_every_public_name_is_in_the_reference() -> None:
+    """The reference pages include every exported name, and no name that a public module does not export."""
     listed = in_reference()
     modules = {entry.name for entry in ENTRIES if entry.shown == entry.name}
     missing = [entry.name for entry in ENTRIES if not {entry.name, entry.name.rpartition(".")[0]} & listed]
@@ -71,6 +73,7 @@ def test_every_public_name_is_in_the_reference() -> None:
 
 
 def test_every_type_that_a_public_call_returns_is_in_the_reference() -> None:
+    """Each project type that appears as a return or property type in the lock file has a reference entry."""
     returned = set()
     for line in api.LOCK.read_text().splitlines():
         # A line is either `call(arguments) -> type` or `property: type`.

@@ -1,4 +1,4 @@
-"""The generated parts of the documentation are what their sources say, and each stands in one place."""
+"""Tests that the generated blocks of the documentation are up to date."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ PAGES = [path for path in tables.pages() if tables.BLOCK.search(path.read_text()
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_generated_parts_are_what_their_sources_say(page: Path) -> None:
+def test_generated_blocks_match_their_sources(page: Path) -> None:
     assert tables.written(page.read_text()) == page.read_text(), "python -m tools.tables write"
 
 
-def test_each_generated_part_stands_once() -> None:
-    """And no mark is left without its other one."""
+def test_each_generated_block_appears_once() -> None:
+    """Each block appears exactly once in the documentation, and every begin or end marker is paired."""
     shown = sorted(block[1] for page in PAGES for block in tables.BLOCK.finditer(page.read_text()))
     assert shown == sorted(tables.BLOCKS)
     marks = [mark for page in tables.pages() for mark in re.findall(r"<!-- \S+: (?:begin|end) -->", page.read_text())]

@@ -1,4 +1,4 @@
-"""The tables of tests/README.md are kept: what they name exists, and no fault, bad input or rule is left out."""
+"""Tests that tests/README.md cites only existing tests, and covers every fault, invalid input and Raft rule."""
 
 import ast
 import re
@@ -38,7 +38,7 @@ def exists(file: str, test: str) -> bool:
 
 
 def table(title: str) -> list[list[str]]:
-    """The cells of the first table below a heading or a line of text, without its head."""
+    """Return the rows of the first table after the given heading or line, without the header row."""
     lines = DOCUMENT.read_text().splitlines()
     (start,) = [number for number, line in enumerate(lines) if line.removeprefix("## ") == title]
     rows: list[list[str]] = []
@@ -74,7 +74,8 @@ def test_every_row_has_tests(title: str, rows: set[int]) -> None:
     assert [number for number, cells in found.items() if not _NAMED.search(cells[-1])] == []
 
 
-def test_every_rule_of_the_papers_is_named() -> None:
+def test_raft_table_lists_exactly_the_paper_tests() -> None:
+    """The table of Raft's rules lists every test in tests/paper under the correct file, and no other test."""
     named = {
         (file, test)
         for _, cell, rules in table("Raft's rules")
