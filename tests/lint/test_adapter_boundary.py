@@ -34,7 +34,7 @@ def test_no_adapter_uses_a_private_member_of_model():
     assert {name: lines for name, lines in found.items() if lines} == {}
 
 
-def test_the_check_finds_such_uses():
+def test_check_detects_private_member_access():
     assert violations("model._engine.step -= 1") == ["1: model._engine"]
     assert violations("components(model).handle.engine") == ["1: components(model).handle.engine"]
     assert violations("self._steps.seek(0)") == []

@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @pytest.fixture
 def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A directory with only the module's frame, which compiles quickly."""
+    """A source directory with the extension module but no kernels, so that it compiles quickly."""
     for name in ("module.c", "kernels.h"):
         shutil.copy(build.DIRECTORY / name, tmp_path)
     monkeypatch.setattr(build, "DIRECTORY", tmp_path)
@@ -27,7 +27,8 @@ def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_binary_of_other_sources_is_never_loaded(sources: Path) -> None:
+def test_stale_binary_is_never_loaded(sources: Path) -> None:
+    """After a header changes, the loader rejects the existing binary. A rebuild replaces it and loads."""
     assert "is not built" in kernels.load("auto")[1]
     first = build.build(sources)
     assert kernels.load("baseline")[0].selected() == "baseline"
@@ -54,13 +55,14 @@ def test_the_sources_avoid_macros_that_depend_on_the_building_python() -> None:
     assert [one.name for one in build.DIRECTORY.glob("*.[ch]") if "Py_RETURN_" in one.read_text()] == []
 
 
-def test_the_switch() -> None:
+def test_kernel_setting_accepts_numpy_and_reports_unknown_values() -> None:
     assert kernels.load("numpy") == (None, "")
     assert "set it to one of auto, numpy" in kernels.load("off")[1]
 
 
 @pytest.mark.parametrize("compiler", ["false", "no-such-compiler"])
 def test_a_wheel_is_pure_python_without_a_compiler(compiler: str, tmp_path: Path) -> None:
+    """With a failing or missing compiler, the build prints a warning and produces a wheel without the extension."""
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
     environment = {**os.environ, "CC": compiler, build.VARIABLE: ""}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
@@ -71,6 +73,7 @@ def test_a_wheel_is_pure_python_without_a_compiler(compiler: str, tmp_path: Path
 
 @pytest.mark.skipif(not shutil.which("objdump"), reason="needs objdump")
 def test_the_binary_has_no_fused_or_approximate_arithmetic() -> None:
+    """The disassembly has square root instructions, but no fused multiply-add or reciprocal approximation."""
     command = ["objdump", "-d", "--no-show-raw-insn", str(build.DIRECTORY / build.binary_name())]
     listing = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     used = set(re.findall(r":\t(\w+)", listing))

@@ -1,4 +1,4 @@
-"""Each import contract, which `make lint` enforces, notices a wrong import. The client loads no server module."""
+"""Tests for the import contracts that `make lint` enforces, and for the modules that the client loads."""
 
 import json
 import re
@@ -20,7 +20,7 @@ def run(*command: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
 
 
-# A wrong import for each contract: where it is written, and what is imported there.
+# One forbidden import per contract: the importing directory and the imported module.
 WRONG = {
     "consensus imports nothing of ours": ("consensus/runtime", "paramserver.wire"),
     "the core imports nothing of consensus but itself": ("consensus/core/raft", "paramserver.consensus.v1"),
@@ -40,14 +40,14 @@ WRONG = {
 
 @pytest.fixture(scope="module")
 def broken(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Contract -> what is said of it, in a copy with all wrong imports, each in a module `wrong<its number>`."""
+    """Add each forbidden import to a copy of the source as `wrong<N>.py`. Return the linter's report per contract."""
     copy = tmp_path_factory.mktemp("copy")
     for package in ("consensus", "paramserver", "worker", "tools"):
         shutil.copytree(ROOT / package, copy / package, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "pyproject.toml", copy)
-    for number, (folder, module) in enumerate(WRONG.values()):
-        (copy / folder / f"wrong{number}.py").write_text(f"def late() -> None:\n    import {module}\n")
-    # A cycle needs the way back too. An import that only type checkers see counts.
+    for number, (directory, module) in enumerate(WRONG.values()):
+        (copy / directory / f"wrong{number}.py").write_text(f"def late() -> None:\n    import {module}\n")
+    # Close the cycle. An import under TYPE_CHECKING also counts.
     back = f"paramserver.server.catalogue.rounds.wrong{list(WRONG).index('no import cycles outside')}"
     with (copy / "paramserver/server/catalogue/leader.py").open("a") as file:
         file.write(f"if TYPE_CHECKING:\n    import {back}\n")
@@ -58,13 +58,13 @@ def broken(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("contract", WRONG)
-def test_contract_notices_a_wrong_import(contract: str, broken: dict[str, str]) -> None:
+def test_contract_detects_a_forbidden_import(contract: str, broken: dict[str, str]) -> None:
     number = list(WRONG).index(contract)
-    (said,) = (said for name, said in broken.items() if name.startswith(contract))
-    assert f".wrong{number}" in said
+    (report,) = (report for name, report in broken.items() if name.startswith(contract))
+    assert f".wrong{number}" in report
 
 
-def test_every_contract_has_a_wrong_import() -> None:
+def test_every_contract_has_a_test_case() -> None:
     with (ROOT / "pyproject.toml").open("rb") as file:
         names = [contract["name"] for contract in tomllib.load(file)["tool"]["importlinter"]["contracts"]]
     assert [name for name in names if not name.startswith(tuple(WRONG))] == []
@@ -80,17 +80,17 @@ def loaded_by(statement: str) -> set[str]:
 @pytest.mark.parametrize(
     "statement", ["import paramserver.worker", "import paramserver", "import paramserver; paramserver.connect"]
 )
-def test_front_door_loads_no_server_module(statement: str) -> None:
+def test_client_import_loads_no_server_module(statement: str) -> None:
     loaded = loaded_by(statement)
     assert sorted(name for name in loaded if name.startswith(SERVER)) == []
 
 
-def test_nothing_is_imported_twice() -> None:
-    """The folders lie on the path of a checkout: a module that is imported by the folder's name is another module."""
+def test_worker_and_consensus_are_imported_only_through_paramserver() -> None:
+    """No file imports them as top-level packages. In a checkout, that would load a second copy of each module."""
     found = run("git", "grep", "-nE", r"^\s*(from|import) (worker|consensus)\b", "--", "*.py", "*.pyi", "*.md").stdout
     assert found == ""
 
 
-def test_extras_are_loaded_only_where_used() -> None:
+def test_client_and_cli_imports_load_no_optional_dependency() -> None:
     statement = "import paramserver; paramserver.connect; paramserver.jax; import paramserver.cli"
     assert loaded_by(statement) & {"rich", "sklearn", "cupy", "torch", "jax", "psutil"} == set()

@@ -1,4 +1,4 @@
-"""The committed stubs are what proto/ gives, and they work."""
+"""Tests that the committed protobuf stubs match proto/ and work."""
 
 import subprocess
 import sys
@@ -11,14 +11,15 @@ def run(*command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-def test_stubs_are_fresh() -> None:
+def test_stubs_are_up_to_date() -> None:
     generator = ROOT / ".venv-protoc" / "bin" / "python"
-    assert generator.exists(), "run `make test` or `make protos`: they set up what generates stubs"
+    assert generator.exists(), "run `make test` or `make protos`: they install the stub generator"
     done = run(str(generator), "tools/protos.py", "check")
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_stale_stubs_are_noticed(tmp_path: Path) -> None:
+def test_check_detects_stale_stubs(tmp_path: Path) -> None:
+    """After a .proto file is edited or renamed, the check exits with 1 and names the affected stubs."""
     generator = ROOT / ".venv-protoc" / "bin" / "python"
     copy = tmp_path / "tools" / "protos.py"
     copy.parent.mkdir()

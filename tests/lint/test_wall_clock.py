@@ -1,5 +1,7 @@
-"""Nothing reads the wall clock, so its jumps change nothing but the time stamps of log lines (fault: clocks that jump
-and drift): times are differences of a monotonic clock that is passed in, and leases end by command."""
+"""Tests that only the listed modules read the wall clock (fault: clocks that jump and drift).
+
+All other code measures durations with an injected monotonic clock, and leases expire through log commands.
+"""
 
 import ast
 from pathlib import Path
@@ -21,14 +23,14 @@ WALL = {
 }
 
 ALLOWED = {
-    "paramserver/server/fault_injection/clock.py": "makes the clock jump, in servers started for that",
+    "paramserver/server/fault_injection/clock.py": "injects clock jumps",
     "paramserver/lab/chaos/run.py": "dates a result",
     "paramserver/admin/certificates.py": "dates certificates",
     "paramserver/admin/backup.py": "raises lock tokens by the time since a backup",
     "paramserver/admin/backup_folder.py": "dates backups",
-    "paramserver/server/security/clock.py": "access tokens end at a date",
+    "paramserver/server/security/clock.py": "access tokens have an expiry date",
     "paramserver/net/tls_chain.py": "shows the time when a certificate is out of date",
-    "paramserver/server/security/expiry.py": "certificates end at a date",
+    "paramserver/server/security/expiry.py": "certificates have an expiry date",
     "worker/adapters/pytorch/run/variables.py": "recognizes the timestamps of a script",
 }
 
@@ -45,14 +47,16 @@ def reads(source: str) -> list[str]:
     return found
 
 
-def test_nothing_reads_the_wall_clock() -> None:
-    paths = [path for room in ("consensus", "paramserver", "worker") for path in sorted((ROOT / room).rglob("*.py"))]
+def test_only_allowed_modules_read_the_wall_clock() -> None:
+    paths = [
+        path for package in ("consensus", "paramserver", "worker") for path in sorted((ROOT / package).rglob("*.py"))
+    ]
     assert len(paths) > 150
     readers = {str(path.relative_to(ROOT)) for path in paths if reads(path.read_text())}
     assert readers == set(ALLOWED)
 
 
-def test_a_reader_is_noticed() -> None:
+def test_check_detects_wall_clock_reads() -> None:
     assert reads("import time\nx = time.time()")
     assert reads("from time import time_ns")
     assert reads("import datetime\nx = datetime.datetime.now()")

@@ -1,4 +1,4 @@
-"""The wheel ships one package, typed, and nothing else; what the documentation says of installing it holds."""
+"""Tests for the contents of the wheel and for the documented installation commands."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from packaging.requirements import InvalidRequirement, Requirement
 from paramserver.numerics.kernels.build import binary_name
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = {"paramserver": "paramserver", "consensus": "paramserver/consensus", "worker": "paramserver/worker"}
-"""In the repository, and in the wheel."""
+DIRECTORIES = {"paramserver": "paramserver", "consensus": "paramserver/consensus", "worker": "paramserver/worker"}
+"""Maps each source directory to its path in the wheel."""
 SUFFIXES = (".py", ".pyi", ".typed", ".html", ".c", ".h")
 PAGES = (ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md")))
 SOURCES = sorted(path for package in ("paramserver", "worker", "benchmarks") for path in (ROOT / package).rglob("*.py"))
@@ -27,14 +27,14 @@ INSTALL = re.compile(r"pip install +(?:'([^'\n]+)'|\"([^\"\n]+)\"|([^\s`'\"]+))"
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[zipfile.ZipFile]:
-    folder = tmp_path_factory.mktemp("wheel")
+    directory = tmp_path_factory.mktemp("wheel")
     subprocess.run(
-        [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder)],
+        [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(directory)],
         cwd=ROOT,
         check=True,
         capture_output=True,
     )
-    (built,) = folder.glob("*.whl")
+    (built,) = directory.glob("*.whl")
     with zipfile.ZipFile(built) as archive:
         yield archive
 
@@ -44,7 +44,8 @@ def metadata(wheel: zipfile.ZipFile) -> Message:
     return Parser().parsestr(wheel.read(name).decode())
 
 
-def test_wheel_contents(wheel: zipfile.ZipFile) -> None:
+def test_wheel_contains_one_complete_typed_package(wheel: zipfile.ZipFile) -> None:
+    """The wheel has all source files, one abi3 binary, `py.typed`, the license and the console script."""
     names = wheel.namelist()
     (entry_points,) = (name for name in names if name.endswith(".dist-info/entry_points.txt"))
     commands = wheel.read(entry_points).decode()
@@ -58,17 +59,17 @@ def test_wheel_contents(wheel: zipfile.ZipFile) -> None:
     assert "paramserver/py.typed" in shipped
     assert any(name.startswith(f"{info}/") and name.endswith("LICENSE") for name in names)
     assert "paramserver = paramserver.cli:main" in commands
-    there = {
-        f"{place}/{path.relative_to(ROOT / folder)}"
-        for folder, place in FOLDERS.items()
-        for path in (ROOT / folder).rglob("*.*")
+    expected = {
+        f"{place}/{path.relative_to(ROOT / directory)}"
+        for directory, place in DIRECTORIES.items()
+        for path in (ROOT / directory).rglob("*.*")
         if path.suffix in SUFFIXES
     }
-    assert there - shipped == set()
+    assert expected - shipped == set()
 
 
-def shown(paths: tuple[Path, ...] | list[Path]) -> list[tuple[str, str]]:
-    """(file, what `pip install` is given there), where that is this package."""
+def install_targets(paths: tuple[Path, ...] | list[Path]) -> list[tuple[str, str]]:
+    """Return (file, argument) for each `pip install` of this package in the given files."""
     found = []
     for path in paths:
         for groups in INSTALL.findall(path.read_text(encoding="utf-8")):
@@ -79,40 +80,42 @@ def shown(paths: tuple[Path, ...] | list[Path]) -> list[tuple[str, str]]:
 
 
 def problem(what: str, extras: set[str], built: str) -> str:
-    """Why pip could not do it; empty where it can."""
+    """Return the reason why the requirement is invalid, or an empty string if it is valid."""
     what = what.replace(f"dist/{built}", "paramserver")
     try:
-        one = Requirement(f"paramserver{what[1:]}" if what.startswith(".") else what)  # a folder has extras, too
+        one = Requirement(f"paramserver{what[1:]}" if what.startswith(".") else what)  # A path can have extras.
     except InvalidRequirement as error:
         return str(error)
     unknown = one.extras - extras
     return f"no such extras: {', '.join(sorted(unknown))}" if unknown else ""
 
 
-def test_what_is_shown_can_be_installed(wheel: zipfile.ZipFile) -> None:
-    """In pages and in messages: the form is pip's, and the wheel has the extra."""
+def test_documented_install_commands_are_valid(wheel: zipfile.ZipFile) -> None:
+    """Each `pip install` in the documentation or source has valid syntax and names only existing extras."""
     extras = set(metadata(wheel).get_all("Provides-Extra", []))
     built = Path(wheel.filename or "").name
-    found = [*shown(PAGES), *shown(SOURCES)]
+    found = [*install_targets(PAGES), *install_targets(SOURCES)]
     assert len(found) > 10
     assert [(where, what, why) for where, what in found if (why := problem(what, extras, built))] == []
     assert problem("paramserver[nothing]", extras, built)
     assert problem("git+https://host/paramserver[demo]", extras, built)
-    assert problem("dist/paramserver-0.0.9-py3-none-any.whl[demo]", extras, built), "another version than is built"
+    assert problem("dist/paramserver-0.0.9-py3-none-any.whl[demo]", extras, built), "a wrong version must fail"
 
 
 def test_the_first_install_names_where_the_package_comes_from() -> None:
-    """It is on no index: by its name alone pip would find nothing, or a stranger's package. Afterwards the name adds an
-    extra to what is installed, so other pages lead to this one first."""
-    first = [what for where, what in shown(PAGES) if where == "README.md"]
+    """The README first installs from a checkout or a Git URL, and other pages with install commands link to it.
+
+    The package is not on an index, so its bare name would find nothing or an unrelated package.
+    """
+    first = [what for where, what in install_targets(PAGES) if where == "README.md"]
     assert first[0].startswith(".") or "@ git+https://" in first[0], first
     for page in PAGES[2:]:
         text = page.read_text(encoding="utf-8")
-        if shown([page]):
-            assert "README.md#install-and-first-success" in text, f"{page.name} does not say how to install the package"
+        if install_targets([page]):
+            assert "README.md#install-and-first-success" in text, f"{page.name} does not link to the install section"
 
 
-def test_every_extra_of_the_readme_is_there(wheel: zipfile.ZipFile) -> None:
+def test_wheel_provides_every_extra_in_the_readme(wheel: zipfile.ZipFile) -> None:
     extras = set(metadata(wheel).get_all("Provides-Extra", []))
     (line,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith("**Extras:**"))
     named = set(re.findall(r"`([a-z]+)`", line))
