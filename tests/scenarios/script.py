@@ -1,23 +1,28 @@
-"""Scenarios as text: commands to a handful of cores, and what must be seen after each.
+"""Runs text scenarios against a group of Raft cores.
 
-A script has comments (`#`), commands (`> ...`), and under each command what it must print. Nothing happens by itself:
-messages wait on their links until they are delivered or dropped, time passes where a command says so. Disks are
-written and synced at once, unless `disk N holds`. Randomness draws the least possible, so a timeout is the shortest.
+A script has comments (`#`) and commands (`> ...`). Each command is followed by its expected output. Messages stay
+queued until a command delivers or drops them, and time advances only on command. Writes are durable immediately, unless
+`disk N holds` delays them. Randomized timeouts always have their minimum value.
 
-    > group 1 2 3                     voters, then `learners 4 5`; `starting 6` makes a replica with an empty log
-    > tick 1 300                      time for one replica, in ms; `tick all 50`
-    > elect 1                         let it campaign and win; what is said meanwhile is not shown
-    > run 1000                        time for all, everything delivered; what is said meanwhile is not shown
-    > deliver / deliver 1>2           everything on its way (once), or one link's; `settle`: until nothing is on its way
-    > drop 1>2 / cut 1 / heal 1       lose what is on its way; lose everything to and from 1 from now on, or no more
-    > propose 1 hello                 an entry
+    > group 1 2 3                     create voters; `learners 4 5` adds learners, and `starting 6` an empty non-member
+    > tick 1 300                      advance replica 1's clock by 300 ms; `tick all 50` advances all clocks
+    > elect 1                         let replica 1 campaign and win, without printing the messages
+    > run 1000                        run all replicas for 1,000 ms, and deliver messages without printing them
+    > deliver / deliver 1>2           deliver the queued messages of all links, or of one link
+    > settle                          deliver messages until none is left
+    > drop 1>2                        drop the queued messages of one link
+    > cut 1 / heal 1                  start or stop dropping all messages to and from replica 1
+    > propose 1 hello                 propose an entry on replica 1
     > membership 1 voters 1 2 3 learners 4
-    > transfer 1 3 / read 2 7         hand over leadership; a read with a token
-    > disk 1 holds / flushes          what is to be persisted waits; is persisted; `stalled`, `well`: the host says so
-    > crash 1 / start 1               what was not persisted is lost; `start 1 forgetful`; `lose 1 5`: entries from 5 on
-    > compact 1                       a snapshot of what is applied replaces the log
-    > close 1 2                       1 sees its connection to 2 closed
-    > log 1 / status 1                all there is
+    > transfer 1 3                    transfer leadership from replica 1 to replica 3
+    > read 2 7                        start a read on replica 2 with token 7
+    > disk 1 holds / flushes          delay or complete the writes of replica 1
+    > disk 1 stalled / well           report a stalled or recovered disk to the core
+    > crash 1 / start 1               crash and lose pending writes, or restart; also `start 1 forgetful`
+    > lose 1 5                        delete entry 5 and all later entries from replica 1's disk
+    > compact 1                       replace the applied entries with a snapshot
+    > close 1 2                       notify replica 1 that its connection to replica 2 has closed
+    > log 1 / status 1                print the log or the status of replica 1
 """
 
 from __future__ import annotations
@@ -116,13 +121,13 @@ def show_message(message: AnyMessage) -> str:
         case SnapshotOffer():
             kind, rest = "snapshot", f"up to {message.meta.index}/{message.meta.term}"
         case _:
-            raise TypeError(f"no words for {message!r}")
+            raise TypeError(f"cannot format {message!r}")
     return f"{message.sender}>{message.to} term {message.term} {kind} {rest}".rstrip()
 
 
 @dataclass
 class Machine:
-    """One replica: core, disk, and what waits to be persisted."""
+    """One replica, with its core, disk and pending writes."""
 
     replica: int
     configuration: Configuration
@@ -148,7 +153,7 @@ class Machine:
         )
 
     def state(self) -> str:
-        """What people look at."""
+        """Return a one-line summary of the replica's status."""
         if self.core is None:
             return "down"
         status = self.core.status()
@@ -168,7 +173,7 @@ class Machine:
 
 
 class Script:
-    """Runs commands; each gives the lines it printed."""
+    """Runs scenario commands against a group of replicas."""
 
     def __init__(self) -> None:
         self._machines: dict[int, Machine] = {}
@@ -180,7 +185,7 @@ class Script:
         }
 
     def run(self, line: str) -> list[str]:
-        """Raises `ValueError` for what is no command."""
+        """Run one command and return its output lines. Raise `ValueError` for an unknown command."""
         name, *words = line.split()
         if name not in self._commands:
             raise ValueError(f"no command {name!r}; there are {', '.join(sorted(self._commands))}")
@@ -245,7 +250,7 @@ class Script:
                 return
             message = self._links.pop(0)
             self._deliver(message)
-        raise ValueError("it never settles")
+        raise ValueError("messages are still in flight after 1,000 deliveries")
 
     def _do_drop(self, words: list[str]) -> None:
         for message in self._on_link(words[0]):
@@ -311,7 +316,7 @@ class Script:
         core.compact(meta, keep_from=meta.index + 1)
 
     def _do_lose(self, words: list[str]) -> None:
-        """`lose 2 5`: the disk forgets the entries from 5 on, as damage does; while the replica is down."""
+        """Simulate corruption on a stopped replica: `lose 2 5` deletes entry 5 and all later entries of replica 2."""
         machine = self._machines[int(words[0])]
         machine.disk.entries = [entry for entry in machine.disk.entries if entry.index < int(words[1])]
 
@@ -329,7 +334,7 @@ class Script:
         for machine in self._of(words[0] if words else "all"):
             machine.seen = ""
 
-    # --- how ----------------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _of(self, word: str) -> list[Machine]:
         return list(self._machines.values()) if word == "all" else [self._machines[int(word)]]
@@ -358,7 +363,7 @@ class Script:
         self._drain()
 
     def _drain(self) -> None:
-        """What cores ask for is done; what they send waits on its link."""
+        """Process the pending work of every core, and queue the outgoing messages on their links."""
         for machine in self._machines.values():
             core, busy = machine.core, True
             while core is not None and busy:
@@ -407,7 +412,7 @@ class Script:
 
 
 def replay(text: str) -> str:
-    """The same script with what its commands print now."""
+    """Return the script with its recorded output replaced by the current output."""
     script = Script()
     lines: list[str] = []
     printed = False
@@ -417,7 +422,7 @@ def replay(text: str) -> str:
             lines += [f"    {out}" for out in script.run(line[2:])]
             printed = True
         elif printed and line.startswith("    "):
-            continue  # What it printed before.
+            continue  # Skip the recorded output.
         else:
             lines.append(line)
     return "\n".join(lines) + "\n"

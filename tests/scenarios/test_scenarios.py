@@ -1,5 +1,7 @@
-"""Each script prints what it says. `pytest tests/scenarios --rewrite-scenarios` writes what is printed now into them:
-read the difference before it is committed."""
+"""Replays the Raft scenarios in this directory and compares their output with the recorded output.
+
+`pytest tests/scenarios --rewrite-scenarios` records the current output. Review the diff before you commit it.
+"""
 
 from pathlib import Path
 
@@ -9,7 +11,8 @@ from tests.scenarios.script import replay, scripts
 
 
 @pytest.mark.parametrize("path", scripts(), ids=lambda path: path.stem)
-def test_scenario(path: Path, request: pytest.FixtureRequest) -> None:
+def test_scenario_prints_its_recorded_output(path: Path, request: pytest.FixtureRequest) -> None:
+    """Each command in the file prints exactly the lines that are recorded below it."""
     text = path.read_text(encoding="utf-8")
     printed = replay(text)
     if request.config.getoption("--rewrite-scenarios"):
@@ -18,9 +21,9 @@ def test_scenario(path: Path, request: pytest.FixtureRequest) -> None:
     assert printed.splitlines() == text.splitlines()
 
 
-def test_there_are_scenarios() -> None:
+def test_scenario_files_are_found() -> None:
     assert len(scripts()) >= 10
 
 
-def test_a_wrong_expectation_is_noticed() -> None:
+def test_replay_detects_wrong_expected_output() -> None:
     assert replay("> group 1 2 3\n    something else\n") != "> group 1 2 3\n    something else\n"
