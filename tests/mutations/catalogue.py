@@ -1,4 +1,4 @@
-"""Finds and loads the mutations that lie in this folder."""
+"""Finds and loads the mutations in this directory."""
 
 import importlib
 import re
@@ -39,7 +39,7 @@ def load_all() -> list[Mutation]:
 
 
 def table() -> str:
-    """For tests/README.md: the known bugs, and a test that notices each."""
+    """Return the table of known bugs for tests/README.md, with one test that catches each bug."""
     lines = ["| known bug | mutation | caught by |", "|---|---|---|"]
     for one in sorted(load_all(), key=lambda mutation: (mutation.hazard_number, mutation.name)):
         file, _, test = one.caught_by[0].rpartition("/")[2].partition("::")

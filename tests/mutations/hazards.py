@@ -1,5 +1,5 @@
-"""Which hazards cannot be put back, and why: the rest must have a mutation."""
+"""The hazard numbers that need a mutation. `NOT_YET` maps each exempt number to the reason."""
 
 KNOWN_BUGS = range(1, 42)
-"""Rows of the list of bugs that other systems shipped."""
+"""Each number identifies a class of bug that another system has shipped."""
 NOT_YET: dict[int, str] = {}

@@ -1,4 +1,4 @@
-"""A group of one voter commits what its log has not synced yet: there is nobody to wait for."""
+"""A single-voter group commits entries before they are synced to disk."""
 
 from collections.abc import Mapping
 

@@ -1,11 +1,11 @@
-"""Servers do whatever they are asked, for whichever cluster it was meant."""
+"""Servers do not check the cluster ID of a request."""
 
 import pytest
 
 from paramserver.net import identity
 
 NAME = "another_cluster_obeyed"
-HAZARD = "41: what is gone reaches what came after it under the same name or address"
+HAZARD = "41: a new cluster serves requests meant for an earlier cluster at the same address"
 CAUGHT_BY = [
     "tests/simulation/test_simulation_system.py::test_a_client_of_another_cluster_is_never_served",
 ]

@@ -1,4 +1,4 @@
-"""The leader lets a rank jump over blocks that others wait for."""
+"""The leader lets a rank skip blocks that other ranks are waiting for."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Payload of entries that are applied stays in memory until a snapshot covers them."""
+"""The payloads of applied entries stay in memory until a snapshot covers them."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A group's state lies in one file that is replaced in place, the index it goes up to somewhere else (in the log)."""
+"""Each snapshot overwrites the same state file, while the applied index is stored in the log."""
 
 from dataclasses import replace
 
@@ -9,7 +9,7 @@ from paramserver.consensus.storage import snapshots
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 
 NAME = "applied_index_apart"
-HAZARD = "9: the applied index stored apart from the state it describes"
+HAZARD = "9: the applied index is stored separately from the state that it describes"
 CAUGHT_BY = [
     "tests/unit/consensus/storage/test_snapshot_files.py::test_the_state_and_the_index_it_goes_up_to_never_part[stop]",
     "tests/unit/consensus/storage/test_snapshot_files.py::test_the_state_and_the_index_it_goes_up_to_never_part[fail]",
@@ -23,7 +23,7 @@ def _one_file(directory: str, group: GroupId, snapshot_id: str) -> str:
 
 
 def _nothing(self: SnapshotFiles, group: GroupId, meta_or_id: SnapshotMeta | str) -> None:
-    """With the state alone in the file, there is nothing to compare and nothing older to remove."""
+    """Do nothing: a single state file has no index to verify and no older file to delete."""
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""A state machine that lags holds up nobody."""
+"""A lagging state machine applies no backpressure."""
 
 import pytest
 

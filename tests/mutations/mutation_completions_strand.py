@@ -1,11 +1,11 @@
-"""A report of the disk counts only after that of the batch before: one that was skipped strands all later ones."""
+"""Write completions count only in strict sequence, so one skipped completion blocks all later ones."""
 
 import pytest
 
 from paramserver.consensus.core.replica.durability import Durability
 
 NAME = "completions_strand"
-HAZARD = "29: completions out of order strand progress"
+HAZARD = "29: out-of-order write completions stall progress"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_durability.py::test_a_report_speaks_of_all_batches_before_it",
 ]

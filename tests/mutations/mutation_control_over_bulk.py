@@ -1,4 +1,4 @@
-"""Control messages travel over the bulk connection, behind payload."""
+"""Control messages are queued behind payloads on the bulk connection."""
 
 import pytest
 

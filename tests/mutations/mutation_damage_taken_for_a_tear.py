@@ -1,4 +1,4 @@
-"""Whatever does not verify is taken for the log's torn end, and cut off with all that follows it."""
+"""Recovery treats every invalid record as a torn tail, and truncates the log there."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ from paramserver.consensus.storage.wal import recovery
 from paramserver.consensus.storage.wal.batches import Evidence
 
 NAME = "damage_taken_for_a_tear"
-HAZARD = "23: damage in the middle of the log is truncated away as if it were a torn tail"
+HAZARD = "23: corruption in the middle of the log is truncated as if it were a torn tail"
 CAUGHT_BY = ["tests/unit/consensus/storage/test_damage.py::test_a_flip_below_a_durable_batch_is_always_noticed"]
 
 

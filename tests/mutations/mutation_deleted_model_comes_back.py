@@ -1,11 +1,11 @@
-"""A group that was told to delete a model takes a late command to create it, and holds it for ever."""
+"""A group accepts a delayed create command for a deleted model, and then keeps the model forever."""
 
 import pytest
 
 from paramserver.server.shard.deleted_models import Deleted
 
 NAME = "deleted_model_comes_back"
-HAZARD = "41: second half, what was deleted is brought back by a command sent long before"
+HAZARD = "41: a delayed command recreates a deleted model"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_loading.py::test_a_deleted_shard_is_gone_and_does_not_come_back",
     "tests/unit/server/shard/test_shard_loading.py::test_a_model_that_is_on_its_way_into_the_group_still_comes",

@@ -1,4 +1,4 @@
-"""A delta is kept although the one that leads to it is gone, and readers are led on from the version before that."""
+"""The list of published versions has a gap, so readers apply the next delta to an older version."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from paramserver.server.catalogue.publishing import versions
 from paramserver.server.catalogue.state import VersionRecord
 
 NAME = "delta_of_another_version"
-HAZARD = "37: in the form of a delta that is applied to other weights than it was made from (P5)"
+HAZARD = "37: a delta is applied to the wrong base version (P5)"
 CAUGHT_BY = [
     "tests/unit/server/catalogue/test_catalogue_publishing.py::test_what_is_kept_is_bounded_and_deltas_lead_to_the_newest"
 ]

@@ -1,11 +1,11 @@
-"""Apply takes any step: a retried command counts twice."""
+"""The state machine accepts any step number, so a retried command is applied twice."""
 
 import pytest
 
 from paramserver.server.shard.machine import ShardMachine, StepOrder
 
 NAME = "duplicate_not_checked_in_apply"
-HAZARD = "34: duplicate suppression only in the leader, not in apply"
+HAZARD = "34: only the leader detects duplicates, and the state machine does not"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_machine.py::test_a_command_that_stands_in_the_log_twice_counts_once",
 ]

@@ -1,4 +1,4 @@
-"""The leader renews a claim whose end it has already proposed."""
+"""The leader renews a lock claim after it has proposed the claim's expiry."""
 
 from typing import Any
 

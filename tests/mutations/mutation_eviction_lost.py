@@ -1,4 +1,4 @@
-"""A step without keys for a part evicts nothing there."""
+"""A table part evicts no rows in a step that updates none of its keys."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.server.shard.tables.store.row_store import RowStore
 from paramserver.server.shard.tables.store.state import Undo
 
 NAME = "eviction_lost"
-HAZARD = "41: second half, a row of a table that has expired is still served"
+HAZARD = "41: an expired table row is still served"
 CAUGHT_BY = ["tests/simulation/test_simulation_tables.py::test_rows_expire"]
 
 

@@ -1,4 +1,4 @@
-"""A write to the log fails and the process goes on, so that the next entry takes the lost one's place."""
+"""The process continues after a failed log write, so the next entry replaces the lost entry."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""A follower takes all that comes."""
+"""A follower buffers incoming entries without a limit."""
 
 import pytest
 

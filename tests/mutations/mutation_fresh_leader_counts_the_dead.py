@@ -1,11 +1,11 @@
-"""A leader just elected takes every voter for alive, although nobody but its quorum has answered it."""
+"""A new leader assumes that all voters are alive, including voters that have never responded."""
 
 import pytest
 
 from paramserver.consensus.core.replica.reconfiguration import Reconfiguration
 
 NAME = "fresh_leader_counts_the_dead"
-HAZARD = "18: a new leader changes members before it knows how the group is"
+HAZARD = "18: a new leader changes the membership before it knows which voters are reachable"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_membership.py::test_a_new_leader_does_not_take_for_alive_who_never_answered_it",
 ]

@@ -1,4 +1,4 @@
-"""The value of a rank that repeats a gather after a restart replaces its first one, even in a complete gather."""
+"""A restarted rank that repeats a gather overwrites its first value, even if the gather is complete."""
 
 from dataclasses import replace
 from typing import Any

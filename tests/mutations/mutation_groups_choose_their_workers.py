@@ -1,4 +1,4 @@
-"""A data group does not count a worker that has just come, although group 0 decided that it contributes."""
+"""A data group ignores a new worker that the metadata group (group 0) has admitted."""
 
 from dataclasses import replace
 
@@ -9,7 +9,7 @@ from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import StatusResult
 
 NAME = "groups_choose_their_workers"
-HAZARD = "38: a worker set that each group decides for itself"
+HAZARD = "38: data groups disagree on the set of workers"
 CAUGHT_BY = [
     "tests/simulation/test_simulation_elastic.py::test_workers_come_and_go_and_the_others_go_on",
 ]

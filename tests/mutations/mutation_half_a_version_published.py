@@ -1,11 +1,11 @@
-"""Weights are published before every data group has said that it holds all of them."""
+"""A version is published before every data group has confirmed that its weights are complete."""
 
 import pytest
 
 from paramserver.server.catalogue.models.lifecycle import Lifecycle
 
 NAME = "half_a_version_published"
-HAZARD = "37: in the form of weights that are published before all of them have come (P1)"
+HAZARD = "37: a version is published before all its weights have arrived (P1)"
 CAUGHT_BY = [
     "tests/unit/server/catalogue/test_catalogue_publishing.py::test_a_version_is_published_when_every_group_has_all_of_it"
 ]

@@ -9,7 +9,7 @@ from paramserver.consensus.storage.wal import wal
 from paramserver.consensus.storage.wal.records import Kind, Record
 
 NAME = "hard_state_after_entries"
-HAZARD = "7: term and vote written after the entries of that term"
+HAZARD = "7: the term and vote are written after the entries of that term"
 CAUGHT_BY = ["tests/unit/consensus/storage/test_crash_points.py::test_entries_of_a_term_never_precede_its_hard_state"]
 
 _records_of = wal.records_of

@@ -1,4 +1,4 @@
-"""Term and vote are kept in memory only, until the next segment's head happens to tell them."""
+"""The term and vote stay in memory until the next segment header is written."""
 
 from collections.abc import Iterator
 
@@ -9,7 +9,7 @@ from paramserver.consensus.storage.wal import wal
 from paramserver.consensus.storage.wal.records import Kind, Record
 
 NAME = "hard_state_not_durable"
-HAZARD = "7: term and vote not durable"
+HAZARD = "7: the term and vote are not durable"
 CAUGHT_BY = [
     "tests/unit/consensus/storage/test_crash_points.py::test_power_cut_at_every_call[hard state]",
     "tests/unit/consensus/storage/test_wal.py::test_what_many_groups_wrote_comes_back",

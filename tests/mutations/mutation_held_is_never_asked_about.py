@@ -1,11 +1,11 @@
-"""A peer said that it holds a whole snapshot, and ended before it was installed; nobody asks what became of it."""
+"""A peer receives a complete snapshot and crashes before installing it. The sender never checks on the peer again."""
 
 import pytest
 
 from paramserver.consensus.runtime.snapshots.sender import SnapshotSender
 
 NAME = "held_is_never_asked_about"
-HAZARD = "25: the sender waits for an installation by a receiver that restarted, and resumes only to wait again"
+HAZARD = "25: the sender waits forever for a restarted receiver to install a snapshot"
 CAUGHT_BY = [
     (
         "tests/unit/consensus/runtime/test_snapshot_transfer.py"

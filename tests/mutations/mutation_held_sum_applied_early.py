@@ -1,4 +1,4 @@
-"""A leader holds only the sums of steps that are clipped, whatever the ranks ask for."""
+"""The leader ignores the ranks' requests to hold a sum, and holds sums only for gradient clipping."""
 
 from dataclasses import replace
 

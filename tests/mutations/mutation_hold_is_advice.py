@@ -1,4 +1,4 @@
-"""A hold binds the leader that heard of it and not apply: what stands in the log behind it is applied all the same."""
+"""The state machine ignores a hold, so it applies updates that were logged after the hold."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import RejectReason
 
 NAME = "hold_is_advice"
-HAZARD = "34: in the form of a hold that is kept only where sums are made (S9, S11)"
+HAZARD = "34: only the leader enforces a hold on updates, and the state machine does not (S9, S11)"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_rates.py::test_nothing_of_a_step_is_applied_while_a_hold_stands_and_the_change_ends_it",
 ]

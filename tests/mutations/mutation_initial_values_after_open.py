@@ -1,11 +1,11 @@
-"""Initial values are taken at any time."""
+"""A shard accepts initial values even after the model is open."""
 
 import pytest
 
 from paramserver.server.shard.machine import ShardMachine
 
 NAME = "initial_values_after_open"
-HAZARD = "41: second half, a restarted worker resets the model"
+HAZARD = "41: a restarted worker resets the model"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_machine.py::test_after_open_no_initial_values_are_taken",
 ]

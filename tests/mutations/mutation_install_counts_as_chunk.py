@@ -1,4 +1,4 @@
-"""Waiting for the installation ends with the timeout of a chunk, and the sender starts over for ever."""
+"""The sender applies the chunk timeout to the snapshot installation, and restarts the transfer forever."""
 
 import pytest
 

@@ -1,5 +1,7 @@
-"""An elected leader judges at once, by versions that are still old, and does not make sure that it leads before it
-blames a rank: random runs find neither without the other."""
+"""A new leader validates pushes against stale versions, and rejects them without confirming its leadership.
+
+The mutation combines both bugs, because random runs detect neither bug alone.
+"""
 
 import pytest
 
@@ -7,7 +9,7 @@ from paramserver.server.shard import aggregation
 from paramserver.server.shard.leader import ShardLeader
 
 NAME = "judge_before_no_op"
-HAZARD = "35: a new leader refuses legal pushes because it has not applied its log yet"
+HAZARD = "35: a new leader rejects valid pushes because it has not applied its log yet"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_leader.py::test_a_new_leader_parks_pushes_until_its_no_op_is_applied",
 ]

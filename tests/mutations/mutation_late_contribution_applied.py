@@ -1,5 +1,4 @@
-"""A member that was late for its round contributes the same steps to the next one, whose weights they did not start
-from."""
+"""A member that misses its round submits the same update to the next round, which starts from different weights."""
 
 from typing import Any
 
@@ -8,7 +7,7 @@ import pytest
 from paramserver.worker.push.rounds import MemberEngine, RoundOutcome
 
 NAME = "late_contribution_applied"
-HAZARD = "38: in another form: who comes back counts with steps of another round (E6)"
+HAZARD = "38: a late member's contribution is applied to the wrong round (E6)"
 CAUGHT_BY = [
     "tests/simulation/test_simulation_rounds.py::test_members_come_and_go_and_rounds_go_on",
 ]

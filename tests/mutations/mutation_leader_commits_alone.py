@@ -1,5 +1,4 @@
-"""A leader takes itself for a quorum: it commits, and so acknowledges, what it alone has written, and goes on without
-the others."""
+"""The leader treats itself as a quorum. It commits unreplicated entries and does not step down when it is isolated."""
 
 from collections.abc import Mapping
 
@@ -10,7 +9,7 @@ from paramserver.consensus.core.replica import commit
 from paramserver.consensus.core.replica.replication import Replication
 
 NAME = "leader_commits_alone"
-HAZARD = "10: quorum arithmetic that commits without a quorum"
+HAZARD = "10: the leader commits without a quorum"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_replication.py::test_late_acknowledgement_of_an_earlier_term_does_not_count",
     "tests/unit/consensus/core/test_core_replication.py::test_learners_are_served_but_do_not_count",

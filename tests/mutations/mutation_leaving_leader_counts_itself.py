@@ -7,7 +7,7 @@ from paramserver.consensus.core.interface import Configuration, ReplicaId
 from paramserver.consensus.core.replica import commit
 
 NAME = "leaving_leader_counts_itself"
-HAZARD = "10: an index commits without a quorum, for a leader that is no voter any more counts itself"
+HAZARD = "10: a leader that is no longer a voter counts itself, and commits without a quorum"
 CAUGHT_BY = [
     "tests/paper/test_paper_membership.py::test_6_a_leader_that_is_not_in_the_new_configuration_does_not_count_itself",
     "tests/unit/consensus/core/test_core_membership.py::test_a_leader_that_leaves_does_not_count_itself",
@@ -15,7 +15,7 @@ CAUGHT_BY = [
 
 
 def of_all_that_hold(configuration: Configuration, matches: Mapping[ReplicaId, int]) -> int:
-    """The right number of holders, whoever they are."""
+    """Count every replica toward the majority, including non-voters."""
     held: Collection[int] = sorted(matches.values(), reverse=True)
     return list(held)[quorum.majority(len(configuration.voters)) - 1]
 

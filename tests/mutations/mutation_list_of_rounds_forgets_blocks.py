@@ -1,4 +1,4 @@
-"""A round lost a member half-way, and the list does not say which blocks had it with that member."""
+"""A member fails during a round, and the round history omits which blocks included its contribution."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.server.catalogue.rounds import coordinator
 from paramserver.wire.block_runs import Runs
 
 NAME = "list_of_rounds_forgets_blocks"
-HAZARD = "38: in another form: the list of rounds gives other bits than the run had (E7)"
+HAZARD = "38: replaying the round history does not reproduce the run's weights (E7)"
 CAUGHT_BY = [
     "tests/simulation/test_simulation_rounds.py::test_members_come_and_go_and_rounds_go_on",
 ]

@@ -1,4 +1,4 @@
-"""A model that was loaded begins with its weights, and with an optimizer that knows nothing."""
+"""Loading a checkpoint restores the weights but zeroes the optimizer state."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.numerics.types import Flat
 from paramserver.server.shard.state import Shard
 
 NAME = "loaded_without_optimizer"
-HAZARD = "37: in the form of a checkpoint: half of a model's state is of its step, half of its first (M1)"
+HAZARD = "37: a loaded model has the checkpoint's weights but the initial optimizer state (M1)"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_loading.py::test_training_goes_on_with_the_bits_of_a_run_that_never_stopped",
     "tests/simulation/test_simulation_keeping.py::test_a_generation_has_the_bits_of_its_file_and_of_no_other",

@@ -1,4 +1,4 @@
-"""A new leader counts the leases that it has never renewed from time 0."""
+"""A new leader treats inherited leases as if they were last renewed at time 0."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A new claim goes directly behind the holder."""
+"""A new lock claim is queued ahead of all other waiters."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""The log is released when the snapshot's file is there, before its record is durable."""
+"""The log is released once the snapshot file exists, before the snapshot record is durable."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.consensus.core.interface import SnapshotMeta
 from paramserver.consensus.runtime.snapshots.writer import SnapshotWriter
 
 NAME = "log_released_before_record"
-HAZARD = "24: snapshot saved and log released in the wrong order"
+HAZARD = "24: the log is released before the snapshot record is durable"
 CAUGHT_BY = [
     (
         "tests/unit/consensus/runtime/test_runtime_snapshots.py"

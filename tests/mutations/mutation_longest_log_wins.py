@@ -3,7 +3,7 @@ import pytest
 from paramserver.consensus.core.paxos import proposer
 
 NAME = "longest_log_wins"
-HAZARD = "46: Paxos: the longest log is recovered instead of that of the highest ballot"
+HAZARD = "46: Paxos: the longest log is recovered instead of the log with the highest ballot"
 CAUGHT_BY = ["tests/unit/consensus/core/test_core_paxos.py::test_the_log_of_the_highest_ballot_wins_over_the_longest"]
 
 

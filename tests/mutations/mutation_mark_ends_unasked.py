@@ -1,11 +1,11 @@
-"""A replica that lost everything, its term too, takes the answer that nobody gave for one of that term."""
+"""A replica that lost its log and term clears its forgetful mark without a rejoin response from a leader."""
 
 import pytest
 
 from paramserver.consensus.core.replica.rejoin import Rejoin
 
 NAME = "mark_ends_unasked"
-HAZARD = "23: a replica that lost everything counts again before any leader told it what it must hold"
+HAZARD = "23: a wiped replica counts toward quorums before it learns which entries it needs"
 CAUGHT_BY = ["tests/unit/consensus/core/test_core_rejoin.py::test_without_a_leader_it_stays_forgetful_whatever_is_left"]
 
 

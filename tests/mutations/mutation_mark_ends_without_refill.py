@@ -3,7 +3,7 @@ import pytest
 from paramserver.consensus.core.replica.rejoin import Rejoin
 
 NAME = "mark_ends_without_refill"
-HAZARD = "23: a replica that lost entries counts again before it holds all that its leader had (W7 forgetful-replicas)"
+HAZARD = "23: a replica that lost entries counts toward quorums before it is resynchronized (W7 forgetful-replicas)"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_rejoin.py::test_it_counts_again_once_it_holds_what_the_leader_named",
 ]

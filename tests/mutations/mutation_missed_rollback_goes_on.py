@@ -1,4 +1,4 @@
-"""The process of one part that did not hear of a rollback publishes what follows the version that is gone."""
+"""The publisher of one part misses a rollback, and continues from the discarded version."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.publish.publishing import Publishing
 
 NAME = "missed_rollback_goes_on"
-HAZARD = "37: in the form of a version whose parts follow different ones (P1)"
+HAZARD = "37: the parts of one version are based on different earlier versions (P1)"
 CAUGHT_BY = [
     "tests/unit/worker/publish/test_published_sending.py::test_who_missed_a_rollback_is_refused_before_anything_is_sent",
 ]

@@ -1,4 +1,4 @@
-"""A checkpoint that is being loaded takes the name at once, before its values are there."""
+"""A checkpoint takes over the model's name before its values have been loaded."""
 
 from collections.abc import Iterable
 
@@ -8,7 +8,7 @@ from paramserver.server.catalogue.models import table
 from paramserver.server.catalogue.state import ModelRecord
 
 NAME = "name_changes_hands_early"
-HAZARD = "41: first half, in the form of a load: who opens the name gets a model that a dead loader never fills (M1)"
+HAZARD = "41: after a loader crashes, the model's name refers to an incomplete model (M1)"
 CAUGHT_BY = [
     "tests/unit/server/catalogue/test_catalogue_models.py::test_a_load_leaves_the_generation_before_alone_until_it_is_open"
 ]

@@ -1,4 +1,4 @@
-"""Another spec takes a name without asking whether somebody is giving the model its values."""
+"""Creating a model with a different spec deletes a model of the same name that is still being initialized."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.worker.api.model_creation import ModelCreator
 from paramserver.worker.cluster.catalogue import Description
 
 NAME = "name_taken_from_who_fills_it"
-HAZARD = "41: first half, a name changes hands while the model before is still written to"
+HAZARD = "41: a name is reassigned while another client is initializing its model"
 CAUGHT_BY = [
     "tests/unit/worker/test_worker_creating.py::test_who_is_giving_values_is_not_interrupted",
 ]

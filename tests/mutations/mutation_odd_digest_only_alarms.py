@@ -1,4 +1,4 @@
-"""A majority has another digest, and the odd replica is only talked about."""
+"""A replica whose digest differs from the majority raises an alarm but is not rebuilt."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.server.shard.digests import DigestVerdict
 from paramserver.server.shard.divergence import DivergenceMonitor
 
 NAME = "odd_digest_only_alarms"
-HAZARD = "23: damage that is noticed and not acted upon: here in memory"
+HAZARD = "23: memory corruption is detected but not repaired"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_divergence.py::test_the_odd_one_of_three_serves_nothing_until_it_is_rebuilt",
     "tests/simulation/test_simulation_diverging.py::test_a_wrong_follower_is_rebuilt_and_training_has_the_same_bits",

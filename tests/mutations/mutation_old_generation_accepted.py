@@ -1,4 +1,4 @@
-"""A push of a model's earlier generation is applied to the one that took its place."""
+"""A push for an earlier generation of a model is applied to the current generation."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from paramserver.server.shard.results import RejectReason
 from paramserver.server.shard.state import Shard
 
 NAME = "old_generation_accepted"
-HAZARD = "41: first half, a model created again accepts the old one's late pushes"
+HAZARD = "41: a recreated model accepts delayed pushes for the old model"
 CAUGHT_BY = ["tests/unit/server/shard/test_shard_machine.py::test_updates_that_do_not_fit_are_refused_without_effect"]
 
 

@@ -1,11 +1,11 @@
-"""Nobody remembers which lives of a peer were met: a folder that was put back to an older copy takes part again."""
+"""Nodes do not track the incarnations of their peers, so a node can rejoin with an old copy of its data directory."""
 
 import pytest
 
 from paramserver.consensus.transport.grpc.introduction import Introductions
 
 NAME = "older_folder_taken_back"
-HAZARD = "7: term and vote go back with an older copy of the folder"
+HAZARD = "7: restoring an old copy of the data directory rolls back the term and vote"
 CAUGHT_BY = [
     "tests/unit/consensus/transport/test_grpc_transport.py::test_a_folder_that_was_put_back_is_refused_with_the_repair",
 ]

@@ -4,7 +4,7 @@ from paramserver.consensus.core import quorum
 from paramserver.consensus.core.interface import Configuration, ReplicaId
 
 NAME = "one_majority_of_a_joint_configuration"
-HAZARD = "10: quorum arithmetic that commits without a quorum"
+HAZARD = "10: a joint configuration commits with a majority of the new voters only"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_quorum.py::test_a_joint_quorum_is_a_majority_of_both",
     "tests/unit/consensus/core/test_core_quorum.py::test_committed_index_is_the_highest_that_a_quorum_holds",

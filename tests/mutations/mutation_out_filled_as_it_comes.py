@@ -1,4 +1,4 @@
-"""Weights are put into the caller's arrays as they come, block by block."""
+"""Each block is written to the caller's arrays as soon as it arrives."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ from paramserver.worker.api.model_pull import Pulls
 from paramserver.worker.types.tensors import Tensors
 
 NAME = "out_filled_as_it_comes"
-HAZARD = "37: second half, a pull that ends early leaves half of one version and half of the next"
+HAZARD = "37: an interrupted pull leaves a mix of two versions in the caller's arrays"
 CAUGHT_BY = [
     "tests/unit/worker/test_worker_whole_weights.py::test_a_pull_that_ran_out_of_time_has_touched_nothing",
     "tests/unit/worker/test_worker_whole_weights.py::test_a_step_that_ran_out_of_time_has_touched_nothing",

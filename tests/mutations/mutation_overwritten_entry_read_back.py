@@ -1,11 +1,11 @@
-"""Reading back finds an entry by its index alone, whatever term stands there now."""
+"""A log read looks up an entry by index and ignores its term."""
 
 import pytest
 
 from paramserver.consensus.storage.wal.live_entries import LiveLog
 
 NAME = "overwritten_entry_read_back"
-HAZARD = "5: a read that began before an entry was overwritten is answered from what took its place"
+HAZARD = "5: a pending read of an overwritten entry returns the entry that replaced it"
 CAUGHT_BY = [
     "tests/unit/consensus/storage/test_log_reading.py::test_what_was_superseded_released_or_covered_is_not_there",
 ]

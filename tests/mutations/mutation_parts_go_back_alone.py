@@ -1,4 +1,4 @@
-"""A rollback of one part leaves the others as they are, and those who publish them know nothing of it."""
+"""A rollback affects only one part, and the publishers of the other parts are not notified."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -11,7 +11,7 @@ from paramserver.server.catalogue.sessions import CommandResult
 from paramserver.server.catalogue.state import ModelRecord, SessionId
 
 NAME = "parts_go_back_alone"
-HAZARD = "37: in the form of a version with parts from before and after a rollback (P1)"
+HAZARD = "37: a version mixes parts from before and after a rollback (P1)"
 CAUGHT_BY = [
     "tests/unit/server/catalogue/test_catalogue_parts.py::test_all_parts_go_back_with_the_first_call",
     "tests/simulation/test_simulation_publishing_parts.py::test_all_parts_of_a_version_follow_the_same_one",

@@ -1,4 +1,4 @@
-"""A holder relies on its lock until a server says otherwise, also after a pause."""
+"""A lock holder ignores its local lease deadline, even after a pause."""
 
 import pytest
 

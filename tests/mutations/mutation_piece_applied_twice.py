@@ -1,4 +1,4 @@
-"""A piece of an update of rows that is in the log twice is added to itself."""
+"""If a piece of a table update is logged twice, its gradients are doubled."""
 
 import numpy as np
 import pytest

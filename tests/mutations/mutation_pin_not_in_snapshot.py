@@ -1,4 +1,4 @@
-"""A replica that was filled by a snapshot knows of no pin, and lets go of what it promised to keep."""
+"""A replica that is restored from a snapshot loses its pin and discards the pinned version."""
 
 from dataclasses import replace
 
@@ -9,7 +9,7 @@ from paramserver.server.shard.step_state import StepState
 from paramserver.v1 import paramserver_pb2 as pb
 
 NAME = "pin_not_in_snapshot"
-HAZARD = "9: in the form of a pin that is kept apart from the state that it binds (R4)"
+HAZARD = "9: a snapshot omits the pin (R4)"
 CAUGHT_BY = ["tests/unit/server/shard/test_shard_pins.py::test_a_snapshot_holds_what_is_pinned"]
 
 

@@ -5,7 +5,7 @@ import pytest
 from paramserver.server.shard.state import Shard
 
 NAME = "pinned_slots_in_place"
-HAZARD = "37: in the form of a pin: weights of one version, the optimizer's state of another (R4)"
+HAZARD = "37: a pinned version has the optimizer state of a later version (R4)"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_pins.py::test_the_pinned_version_is_kept_with_all_that_the_optimizer_holds",
 ]

@@ -4,7 +4,7 @@ from paramserver.consensus.core.interface import VoteRequest
 from paramserver.consensus.core.replica.election import Election
 
 NAME = "pre_vote_refused_without_term"
-HAZARD = "11: a refused pre-vote does not carry the refuser's higher term"
+HAZARD = "11: a pre-vote rejection does not carry the voter's higher term"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_election.py::test_pre_vote_of_a_lower_term_is_answered_with_the_own_term",
     "tests/unit/consensus/core/test_core_election.py::test_higher_term_and_longer_log_on_different_replicas_still_elect",

@@ -4,7 +4,7 @@ from paramserver.consensus.core.interface import ReplicaId
 from paramserver.consensus.core.replica.reconfiguration import Reconfiguration
 
 NAME = "promoted_before_caught_up"
-HAZARD = "21: a replica becomes a voter before it holds what the group needs it for"
+HAZARD = "21: a learner is promoted to voter before it has caught up"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_membership.py::test_a_learner_that_lags_is_promoted_once_it_has_caught_up",
     "tests/unit/consensus/core/test_core_membership.py::test_a_silent_learner_is_not_promoted",

@@ -1,11 +1,11 @@
-"""Who publishes is only asked when it begins: a publisher that lost its lease goes on."""
+"""The publisher's lease is checked only at the start, so a publisher can continue after losing it."""
 
 import pytest
 
 from paramserver.server.catalogue.publishing import versions
 
 NAME = "publisher_without_lease"
-HAZARD = "41: first half, in the form of a publisher that is taken for the one that came after it (P3)"
+HAZARD = "41: a superseded publisher can still publish (P3)"
 CAUGHT_BY = [
     "tests/unit/server/catalogue/test_catalogue_publishing.py::test_who_lost_the_lease_publishes_nothing_and_what_it_sent_goes"
 ]

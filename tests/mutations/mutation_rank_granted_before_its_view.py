@@ -1,5 +1,4 @@
-"""A new leader of group 0 takes any view that a data group has for the one that it decided: a rank is granted before
-the groups know of it."""
+"""A new leader of the metadata group (group 0) mistakes a data group's old view for the new view."""
 
 import pytest
 
@@ -8,7 +7,7 @@ from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import StatusResult
 
 NAME = "rank_granted_before_its_view"
-HAZARD = "35: in another form: a new leader acts on what was there before, not on what it decided (S9)"
+HAZARD = "35: a rank is granted before the data groups have applied its view (S9)"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_machine.py::test_what_was_applied_is_answered_again_without_a_log",
 ]

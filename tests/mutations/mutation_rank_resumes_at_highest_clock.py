@@ -1,4 +1,4 @@
-"""A restarted rank takes half a push for a complete one."""
+"""A restarted rank treats a partially applied push as complete."""
 
 import pytest
 

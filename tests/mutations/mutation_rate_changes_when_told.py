@@ -1,12 +1,11 @@
-"""A data group uses a new learning rate from when it hears of it, and not from its step: blocks change at different
-ones."""
+"""A data group applies a new learning rate on arrival instead of at the scheduled step."""
 
 import pytest
 
 from paramserver.server.shard.step_state import StepState
 
 NAME = "rate_changes_when_told"
-HAZARD = "37: in the form of half a model of one step and half of the next: the learning rate of blocks (S11)"
+HAZARD = "37: blocks switch to a new learning rate at different steps (S11)"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_rates.py::test_the_rate_changes_at_its_step_and_not_when_it_is_told",
     "tests/simulation/test_simulation_changing.py::test_the_rate_changes_in_all_blocks_at_one_step",

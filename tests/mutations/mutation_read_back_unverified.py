@@ -1,11 +1,11 @@
-"""What lies where an entry was is taken for it, though the segment is another one by now, or rotted."""
+"""Log reads skip the checksum, so they return data from recycled or corrupt segments."""
 
 import pytest
 
 from paramserver.consensus.storage.wal import entry_reader
 
 NAME = "read_back_unverified"
-HAZARD = "40: what lies in a recycled segment is taken for the entry that lay there"
+HAZARD = "40: data in a recycled segment is mistaken for the entry that was stored there"
 CAUGHT_BY = [
     "tests/unit/consensus/storage/test_log_reading.py::test_a_segment_may_be_recycled_under_a_reader",
     "tests/unit/consensus/storage/test_log_reading.py::test_damage_is_never_handed_out",

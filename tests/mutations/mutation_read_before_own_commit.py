@@ -6,7 +6,7 @@ from paramserver.consensus.core.interface import Role
 from paramserver.consensus.core.replica.reads import Reads
 
 NAME = "read_before_own_commit"
-HAZARD = "14: ReadIndex answered before the first commit of the own term"
+HAZARD = "14: a leader serves ReadIndex before it has committed an entry in its term"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_reads.py::test_read_waits_for_an_entry_of_the_own_term",
     "tests/unit/consensus/core/test_core_random_reads.py::test_reads_never_go_back",

@@ -1,11 +1,11 @@
-"""What confirms a read is the number that its reader chose, not a round of the leader's."""
+"""The leader matches heartbeat responses against the reader's token instead of its own round number."""
 
 import pytest
 
 from paramserver.consensus.core.replica.reads import Reads
 
 NAME = "read_confirmed_by_its_own_number"
-HAZARD = "13: reads confirmed by a stale leader because the token came from the client and repeated"
+HAZARD = "13: a stale leader confirms a read because the client reused a token"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_reads.py::test_number_that_a_reader_chose_again_gets_no_old_answer",
 ]

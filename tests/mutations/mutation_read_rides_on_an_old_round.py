@@ -1,11 +1,11 @@
-"""A read is registered with the heartbeat round sent last, whose answers may be from before a pause."""
+"""A read is attached to the previous heartbeat round, whose responses may predate a pause."""
 
 import pytest
 
 from paramserver.consensus.core.replica.reads import Reads
 
 NAME = "read_rides_on_an_old_round"
-HAZARD = "15: a process paused past the election timeout and resumed answers stale reads"
+HAZARD = "15: a leader serves stale reads after a pause longer than the election timeout"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_reads.py::test_reads_do_not_ride_on_old_confirmations",
     "tests/unit/consensus/core/test_core_random_reads.py::test_reads_never_go_back",

@@ -1,11 +1,11 @@
-"""Numbers of forwarded reads begin anew with each life."""
+"""The tokens of forwarded reads start from the same value in every incarnation."""
 
 import pytest
 
 from paramserver.consensus.core.replica import reads
 
 NAME = "read_token_repeats"
-HAZARD = "13: read-index tokens repeat in a later life of the reader"
+HAZARD = "13: ReadIndex tokens repeat after the reader restarts"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_reads.py::test_forwarded_numbers_never_come_again_in_a_later_life",
 ]

@@ -1,5 +1,6 @@
-"""What a replica holds is served as the newest, unasked: a leader that was deposed and does not know it, or a follower
-that lags, gives old weights."""
+"""Replicas serve linearizable pulls without confirmation, so a deposed leader or lagging follower returns old
+weights.
+"""
 
 import pytest
 
@@ -7,7 +8,7 @@ from paramserver.server.rpc.freshness import Confirmation
 from paramserver.server.rpc.pull import PullRequirement, PullService
 
 NAME = "reads_of_unconfirmed_state"
-HAZARD = "15: a process paused past the election timeout and resumed answers stale reads"
+HAZARD = "15: a replica serves stale reads after a pause longer than the election timeout"
 CAUGHT_BY = [
     "tests/unit/server/rpc/test_rpc_reads.py::test_a_linearizable_pull_serves_nothing_before_it_is_confirmed",
     "tests/simulation/test_simulation_system.py::test_reads_that_must_be_new_are_answered_and_miss_nothing",

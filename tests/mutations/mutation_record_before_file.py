@@ -5,7 +5,7 @@ import pytest
 from paramserver.consensus.storage.snapshots import SnapshotFile
 
 NAME = "record_before_file"
-HAZARD = "24: snapshot saved and its record written in the wrong order"
+HAZARD = "24: the snapshot record is logged before the snapshot file is durable"
 CAUGHT_BY = [
     (
         "tests/unit/consensus/runtime/test_runtime_snapshots.py"

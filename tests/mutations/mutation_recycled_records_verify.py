@@ -6,13 +6,13 @@ from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.storage.wal import records
 
 NAME = "recycled_records_verify"
-HAZARD = "40: recycled log segments whose old records still verify"
+HAZARD = "40: old records in a recycled log segment pass verification"
 CAUGHT_BY = ["tests/unit/consensus/storage/test_damage.py::test_records_of_another_place_never_verify"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     said = [b""]
-    """The place in the header that is being read, which is now believed."""
+    """The position stored in the current record header, which the mutation trusts."""
 
     def anywhere(data: bytes, offset: int, segment: int, *, base: int = 0) -> bool:
         at = offset - base + records._PLACE_AT

@@ -5,7 +5,7 @@ from paramserver.consensus.storage.interface import FileSystem
 
 NAME = "replicated_forgets_its_crash"
 HAZARD = (
-    "23: under durability `replicated` a replica whose machine stopped votes and counts as if it had forgotten nothing "
+    "23: with durability `replicated`, a replica votes after a machine crash as if it had lost no entries "
     "(W7 forgetful-replicas, W8 durability)"
 )
 CAUGHT_BY = [

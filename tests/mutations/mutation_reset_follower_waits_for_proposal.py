@@ -1,4 +1,4 @@
-"""A follower's sign of life does not make a leader look at what it needs."""
+"""A follower's heartbeat response, restart or reconnection does not trigger replication."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A leader takes a proposal without an answer for lost, and proposes what is sent again once more; apply takes both."""
+"""The leader proposes a retried push while the first proposal is pending, and the state machine applies both."""
 
 import pytest
 

@@ -1,11 +1,11 @@
-"""Apply takes an update under the roster of another round."""
+"""The state machine accepts an update under the member list (roster) of a different round."""
 
 import pytest
 
 from paramserver.server.shard.state import ShardInfo
 
 NAME = "roster_of_another_round"
-HAZARD = "38: in another form: a round is applied before group 0 has decided who is on it (E2)"
+HAZARD = "38: a round is applied before the metadata group has decided its members (E2)"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_rounds.py::test_a_roster_is_for_one_round",
 ]

@@ -1,11 +1,11 @@
-"""Sessions don't remember what they were answered: a command that is sent again is executed again."""
+"""Sessions do not store responses, so a retried command is executed again."""
 
 import pytest
 
 from paramserver.server.catalogue.sessions import CommandResult, SessionRecord
 
 NAME = "session_forgets_its_answers"
-HAZARD = "31: a retry after a timeout applies twice, at group 0"
+HAZARD = "31: the metadata group applies a retried command twice"
 CAUGHT_BY = [
     "tests/paper/test_paper_sessions.py::test_6_3_a_command_in_the_log_twice_is_executed_once",
     "tests/paper/test_paper_sessions.py::test_6_3_the_state_machine_keeps_the_response_and_gives_it_again",

@@ -1,4 +1,4 @@
-"""The index of a snapshot is noted when it is asked for, the state is taken later, on its thread."""
+"""A snapshot's index is recorded at request time, but its state is captured later on another thread."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.consensus.runtime.machine import MachineHost
 from paramserver.consensus.runtime.snapshots.writer import SnapshotWriter
 
 NAME = "snapshot_index_apart"
-HAZARD = "9: the applied index stored apart from the state it describes"
+HAZARD = "9: a snapshot's index and state are captured at different times"
 CAUGHT_BY = [
     "tests/unit/consensus/runtime/test_runtime_snapshots.py::test_the_index_of_a_snapshot_is_that_of_the_state_it_describes"
 ]

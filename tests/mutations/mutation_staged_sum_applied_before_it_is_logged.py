@@ -1,11 +1,11 @@
-"""A leader releases a sum that the log was too busy to take, so the replicas apply one that was staged earlier."""
+"""The leader releases a sum that is not logged yet, so the replicas apply an earlier staged sum."""
 
 import pytest
 
 from paramserver.server.shard.staging import ReleasedSums
 
 NAME = "staged_sum_applied_before_it_is_logged"
-HAZARD = "34: a release applies another sum than the one whose norm it carries (S19)"
+HAZARD = "34: a release carries the norm of one sum but applies a different sum (S19)"
 CAUGHT_BY = ["tests/unit/server/shard/test_shard_staging.py::test_a_new_leader_applies_the_sums_that_it_staged_itself"]
 
 

@@ -1,11 +1,11 @@
-"""A leader whose disk stands still, or whose state is in doubt, steps down although nobody who is left can win."""
+"""A leader with a stalled disk or suspect state steps down even if no other replica can win an election."""
 
 import pytest
 
 from paramserver.consensus.core.replica.transfer import Transfer
 
 NAME = "stalled_leader_leaves_nobody"
-HAZARD = "16: a disk stalls, and the group is left without anybody who could lead"
+HAZARD = "16: a leader with a stalled disk steps down, and no replica can replace it"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_transfer.py::test_stalled_leader_that_those_who_are_left_need_keeps_trying",
 ]

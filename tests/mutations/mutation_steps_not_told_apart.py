@@ -1,5 +1,4 @@
-"""Nobody looks whether a step was applied before: a leader takes what is sent again for the next step, and apply takes
-any."""
+"""Steps are not deduplicated. The leader treats a retry as the next step, and the state machine accepts any step."""
 
 from dataclasses import replace
 

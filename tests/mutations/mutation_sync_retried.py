@@ -5,7 +5,7 @@ import pytest
 from paramserver.consensus.storage.wal.wal import Wal
 
 NAME = "sync_retried"
-HAZARD = "22: a failed fsync retried until it succeeds"
+HAZARD = "22: a failed fsync is retried until it succeeds"
 CAUGHT_BY = ["tests/unit/consensus/storage/test_crash_points.py::test_a_failed_sync_is_the_end"]
 
 

@@ -1,4 +1,4 @@
-"""The log above a snapshot is released while that snapshot is on its way to a peer."""
+"""The entries after a snapshot are released while that snapshot is being sent to a peer."""
 
 import pytest
 

@@ -1,11 +1,11 @@
-"""A restarted rank is given its record of the step before the one that it asks for."""
+"""A restarted rank requests its tracked state for step N and receives the state for step N - 1."""
 
 import pytest
 
 from paramserver.server.shard.rank_values import RankValues
 
 NAME = "tracked_state_one_step_off"
-HAZARD = "37: the weights are of one step and the tracked state is of another (S17)"
+HAZARD = "37: the weights and the tracked state come from different steps (S17)"
 CAUGHT_BY = [
     "tests/simulation/test_simulation_recipe.py::test_a_restarted_rank_resumes_from_the_record_of_its_step",
 ]

@@ -1,4 +1,4 @@
-"""A receiver forgets what it holds when its process restarts."""
+"""A restarted receiver discards its partially received snapshot."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.consensus.storage.interface import File
 from paramserver.consensus.storage.snapshots import SnapshotFile
 
 NAME = "transfer_starts_over"
-HAZARD = "25: the sender starts over for ever instead of resuming by (snapshot id, offset)"
+HAZARD = "25: a snapshot transfer keeps restarting instead of resuming at its offset"
 CAUGHT_BY = [
     "tests/unit/consensus/runtime/test_snapshot_transfer.py::test_a_receiver_that_was_killed_goes_on_with_what_it_holds",
 ]

@@ -1,4 +1,4 @@
-"""Whoever is told to campaign does."""
+"""A replica that receives `CampaignNow` campaigns unconditionally."""
 
 import pytest
 

@@ -1,11 +1,11 @@
-"""The leader goes on confirming reads while it hands over."""
+"""The leader continues to confirm reads during a leadership transfer."""
 
 import pytest
 
 from paramserver.consensus.core.replica.transfer import Transfer
 
 NAME = "transferring_leader_confirms_reads"
-HAZARD = "14: reads answered by the old leader while leadership is being transferred"
+HAZARD = "14: the old leader serves reads during a leadership transfer"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_reads.py::test_reads_are_refused_while_leadership_is_handed_over",
 ]

@@ -1,4 +1,4 @@
-"""A new leader begins to count at zero."""
+"""A new leader does not count inherited entries toward the limit on uncommitted bytes."""
 
 import pytest
 

@@ -1,11 +1,11 @@
-"""Payload is left to the log on disk before it is there."""
+"""An entry's payload is evicted from memory before it is on disk."""
 
 import pytest
 
 from paramserver.consensus.core.raft import RaftCore
 
 NAME = "unloaded_before_durable"
-HAZARD = "5: what was only queued to be written is taken for durable, and its payload is dropped"
+HAZARD = "5: a queued write is treated as durable, and its payload is dropped"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_unloading.py::test_a_leader_keeps_what_is_not_applied",
     "tests/unit/consensus/core/test_core_unloading.py::test_a_follower_leaves_what_it_applied_and_nothing_else",

@@ -1,4 +1,4 @@
-"""Group 0 publishes whatever version it is told, also one below the newest."""
+"""The metadata group (group 0) publishes any version, even if a newer version exists."""
 
 from dataclasses import replace
 from typing import Any
@@ -11,7 +11,7 @@ from paramserver.server.catalogue.sessions import CommandResult
 from paramserver.server.catalogue.state import ModelRecord, VersionRecord
 
 NAME = "versions_run_backwards"
-HAZARD = "31: in the form of a version that is published late, over a newer one (P2)"
+HAZARD = "31: a delayed publish replaces a newer version (P2)"
 CAUGHT_BY = ["tests/unit/server/catalogue/test_catalogue_publishing.py::test_versions_only_rise_and_two_are_kept"]
 
 

@@ -1,4 +1,4 @@
-"""The table at a segment's head leaves out the hard state, so a vote goes with the segment that held its record."""
+"""Segment headers omit the hard state, so a vote is lost when the segment with its record is recycled."""
 
 from dataclasses import replace
 
@@ -9,7 +9,7 @@ from paramserver.consensus.storage.wal.live_entries import LiveLog
 from paramserver.consensus.storage.wal.tables import GroupRow
 
 NAME = "vote_lost_with_segment"
-HAZARD = "40: votes lost with a recycled segment"
+HAZARD = "40: a vote is lost when its log segment is recycled"
 CAUGHT_BY = ["tests/unit/consensus/storage/test_wal.py::test_votes_outlive_the_segment_they_were_written_to"]
 
 _row = LiveLog.row

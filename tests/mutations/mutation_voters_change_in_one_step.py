@@ -4,7 +4,7 @@ from paramserver.consensus.core.interface import Configuration
 from paramserver.consensus.core.replica import reconfiguration
 
 NAME = "voters_change_in_one_step"
-HAZARD = "18: several voters change without a joint configuration between, so that two majorities can decide apart"
+HAZARD = "18: several voters change without a joint configuration, which allows two disjoint majorities"
 CAUGHT_BY = [
     "tests/paper/test_paper_membership.py::test_dissertation_4_3_two_majorities_never_decide_apart",
     "tests/unit/consensus/core/test_core_membership.py::test_a_change_of_voters_passes_through_a_joint_configuration",

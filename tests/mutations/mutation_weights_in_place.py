@@ -1,4 +1,4 @@
-"""The next version is computed into the buffer that holds this one."""
+"""An update writes the next version into the current version's buffer."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.numerics.types import Flat
 from paramserver.server.shard.state import BlockVersion, Shard
 
 NAME = "weights_in_place"
-HAZARD = "37: weights overwritten in place"
+HAZARD = "37: weights are overwritten in place"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_machine.py::test_the_version_before_stays_as_it_was",
 ]

@@ -1,8 +1,7 @@
-"""Runs the tests that a mutation names, with the bug put back, and judges what happened.
+"""Runs each mutation's tests with the bug installed, and checks that they fail.
 
-`python -m tests.mutations.runner` (`make mutants`) does so for all of them, two at a time, after it has seen that the
-same tests pass without any mutation. It prints a line each, last `N caught, M missed`, and exits with 1 when any was
-missed.
+`python -m tests.mutations.runner` (`make mutants`) first checks that the tests pass without a mutation. It then prints
+one line per mutation and a final `N caught, M missed`, and exits with 1 if a mutation was missed.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _FAILED = re.compile(r"^FAILED (\S+)", re.MULTILINE)
 
 @dataclass(frozen=True)
 class Verdict:
-    """`output` is what pytest printed."""
+    """The result of testing one mutation. `output` is pytest's output."""
 
     mutation: Mutation
     caught_by: str
@@ -45,7 +44,7 @@ class Verdict:
 
 
 def pytest_run(*arguments: str, seconds: float) -> subprocess.CompletedProcess[str]:
-    # Inside pytest-xdist the child must not take itself for one of its workers, nor take options meant for us.
+    # The child must not inherit this process's pytest options or its pytest-xdist worker identity.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
     patience = Patience(seconds)
@@ -63,12 +62,12 @@ def pytest_run(*arguments: str, seconds: float) -> subprocess.CompletedProcess[s
 
 
 def judge(mutation: Mutation) -> Verdict:
-    """Caught means: a named test ran and failed. A mutation that breaks collection or setting up proves nothing."""
+    """Run the mutation's tests. Only a test failure counts as caught; a collection or setup error does not."""
     began = time.monotonic()
     try:
         done = pytest_run("-x", "--mutation", mutation.name, *mutation.caught_by, seconds=MUTATION_S_MAX)
     except subprocess.TimeoutExpired as error:
-        return Verdict(mutation, "", time.monotonic() - began, f"no end within {MUTATION_S_MAX} s\n{error.output}")
+        return Verdict(mutation, "", time.monotonic() - began, f"timed out after {MUTATION_S_MAX} s\n{error.output}")
     failed = _FAILED.search(done.stdout) if done.returncode == 1 else None
     return Verdict(mutation, failed.group(1) if failed else "", time.monotonic() - began, done.stdout)
 
@@ -78,7 +77,7 @@ def named_tests(mutations: Sequence[Mutation]) -> list[str]:
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.mutations.runner", description="put known bugs back")
+    parser = argparse.ArgumentParser(prog="python -m tests.mutations.runner", description="run the mutation tests")
     parser.add_argument("names", nargs="*", metavar="NAME", help="only these mutations (default: all)")
     parser.add_argument("--jobs", type=int, default=2, help="how many at a time (default: 2)")
     options = parser.parse_args(words)
@@ -87,7 +86,7 @@ def main(words: Sequence[str] | None = None) -> int:
     clean = pytest_run("-n", str(options.jobs), *named_tests(mutations), seconds=CLEAN_S_MAX)
     if clean.returncode != 0:
         print(clean.stdout)
-        print("without any mutation these tests must pass, and they don't: nothing is shown")
+        print("these tests fail without a mutation; fix them before you test mutations")
         return 1
     missed = 0
     with ThreadPoolExecutor(options.jobs) as pool:

@@ -1,7 +1,7 @@
-"""Within how many seeds the simulator notices a mutation: `python -m tests.mutations.seeds [NAME ...] [--seeds 60]`.
+"""Measures how many seeds the simulator needs to detect each mutation.
 
-The seeds are those of `paramserver sim run --seeds 0:N`, in order. Prints a line a mutation: how many seeds until the
-first that was violated, and what the simulator said; or that none was.
+Run `python -m tests.mutations.seeds [NAME ...] [--seeds 60]`. It uses the same seeds as `paramserver sim run --seeds
+0:N`. For each mutation, it prints the number of seeds up to the first failure, and the failure message.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SECONDS_MAX = 300.0
 
 
 def first_failing(name: str, seeds: int, kind: str, seconds: float = SECONDS_MAX) -> tuple[int, str]:
-    """(seeds until the first that fails, what was violated); (0, how far it got) when none fails."""
+    """Return the number of seeds tried and the first failure, or 0 and a summary if no seed fails."""
     began = time.monotonic()
     patch = pytest.MonkeyPatch()
     catalogue.find(name).install(patch)
@@ -31,7 +31,7 @@ def first_failing(name: str, seeds: int, kind: str, seconds: float = SECONDS_MAX
                 return 0, f"none within {seed} seeds"
             try:
                 report = run_one(seed, kind=kind)
-            except Exception as error:  # The bug broke the simulator itself, which is noticed as well.
+            except Exception as error:  # A crash of the simulator also counts as detection.
                 return seed + 1, f"{type(error).__name__}: {error}"[:160]
             if not report.ok:
                 return seed + 1, str(report.failure).splitlines()[0][:160]
@@ -41,14 +41,14 @@ def first_failing(name: str, seeds: int, kind: str, seconds: float = SECONDS_MAX
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.mutations.seeds", description="what does chance find?")
+    parser = argparse.ArgumentParser(prog="python -m tests.mutations.seeds", description="simulate each mutation")
     parser.add_argument("names", nargs="*", metavar="NAME", help="only these mutations (default: all)")
     parser.add_argument("--seeds", type=int, default=60, help="look at this many seeds at most (default: 60)")
     parser.add_argument("--kind", choices=["", *KINDS], default="", help="one kind for all seeds (default: as drawn)")
     parser.add_argument("--jobs", type=int, default=1, help="how many at a time (default: 1)")
     options = parser.parse_args(words)
     names = options.names or [mutation.name for mutation in catalogue.load_all()]
-    # A process for each, for a mutation may reach what was made before it.
+    # Use a new process per mutation, so that one mutation cannot affect the next.
     with multiprocessing.get_context("spawn").Pool(options.jobs, maxtasksperchild=1) as pool:
         running = [pool.apply_async(first_failing, (name, options.seeds, options.kind)) for name in names]
         for name, found in zip(names, running, strict=True):

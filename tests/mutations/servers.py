@@ -1,10 +1,10 @@
-"""Real clusters whose servers have a known bug: `paramserver chaos run` must find it.
+"""Checks that `paramserver chaos run` detects known bugs in real servers.
 
-    python -m tests.mutations.servers [NAME...]        (`make chaos-mutants`)
+Run `python -m tests.mutations.servers [NAME...]` or `make chaos-mutants`. Each case names a mutation, a fault that
+exposes it, and the counter that must report it. The command prints one line per case and a final `N caught, M missed`,
+and exits with 1 if a case was missed.
 
-Each case is a mutation, the one fault that shows it, and what the run then has to count. Prints a line each, last
-`N caught, M missed`, and exits with 1 when any was missed. Owns the cases, and how a server gets its bug: through
-`startup/sitecustomize.py`, by the environment of its process. Nothing in the product knows of it.
+`startup/sitecustomize.py` installs the bug in each server, so the product needs no test hook.
 """
 
 from __future__ import annotations
@@ -27,15 +27,18 @@ from paramserver.processes import patience
 ROOT = Path(__file__).resolve().parents[2]
 MUTATION = "PARAMSERVER_TEST_MUTATION"
 SETTLE_S = 3.0
-"""A broken cluster does not become whole: nobody waits long for it."""
+"""A mutated cluster does not recover, so the wait for recovery is short."""
 LEAST = 0.2
-"""As `patience.LEAST`. Its hang is expected, and beside other tests the wait for that would take minutes."""
+"""Overrides `patience.LEAST`. A hang is expected here, and detecting it on a busy machine would take minutes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Broken:
-    """`counts`: the figure of the summary that must not be 0. `ends`: or a server must have noticed by itself, and
-    ended with these words, before anything could be counted. `seed` draws who is struck, and how."""
+    """A mutation and the fault that exposes it.
+
+    The bug is caught if the summary field named by `counts` is nonzero, or if a server exits with a message that
+    contains `ends`. `seed` determines the fault's target and parameters.
+    """
 
     name: str
     mutation: str
@@ -62,7 +65,7 @@ BROKEN = (
 
 
 def run(broken: Broken, *, mutated: bool = True) -> ChaosResult:
-    """`mutated` False: the same run of sound servers, which must find nothing."""
+    """Run the case. With `mutated=False`, the servers have no bug and the run must find no problem."""
     plan = FaultPlan(
         name=broken.mutation.replace("_", "-"),
         margin=2,
@@ -93,7 +96,7 @@ def run(broken: Broken, *, mutated: bool = True) -> ChaosResult:
 
 
 def found(broken: Broken, result: ChaosResult) -> str:
-    """What of it the run told; empty when it told nothing."""
+    """Return the run's evidence of the bug, or an empty string if there is none."""
     if count := getattr(result.summary, broken.counts):
         return f"{broken.counts} {count}"
     said = [problem for problem in result.problems if broken.ends and broken.ends in problem]

@@ -1,4 +1,4 @@
-"""Each known bug, put back, makes a named test fail. A slice of them here; `make mutants` runs all."""
+"""Checks the mutation catalogue and runs every sixth mutation. `make mutants` runs all of them."""
 
 from collections import Counter
 
@@ -16,7 +16,7 @@ SLICE = MUTATIONS[::6]
 def test_every_hazard_has_a_mutation() -> None:
     numbers = {mutation.hazard_number for mutation in MUTATIONS}
     assert sorted(set(KNOWN_BUGS) - numbers - set(NOT_YET)) == []
-    assert sorted(numbers & set(NOT_YET)) == [], "no excuse is needed any more"
+    assert sorted(numbers & set(NOT_YET)) == [], "these hazards have a mutation; remove them from NOT_YET"
 
 
 def test_names_are_unique() -> None:
@@ -24,6 +24,7 @@ def test_names_are_unique() -> None:
 
 
 def test_named_tests_exist() -> None:
+    """Every mutation names at least one test, and pytest can collect all the named tests."""
     assert [mutation.name for mutation in MUTATIONS if not mutation.caught_by] == []
     done = pytest_run("--collect-only", *named_tests(MUTATIONS), seconds=60)
     assert done.returncode == 0, done.stdout
@@ -33,5 +34,6 @@ def test_named_tests_exist() -> None:
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("mutation", SLICE, ids=lambda mutation: mutation.name)
 def test_mutation_is_caught(mutation: Mutation) -> None:
+    """With the bug installed, at least one test in the mutation's `CAUGHT_BY` list fails."""
     verdict = judge(mutation)
     assert verdict.caught_by, verdict.output

@@ -1,7 +1,7 @@
-"""Puts a known bug into a server that is a process of its own: Python imports a module of this name at its start.
+"""Installs a mutation in a server subprocess. Python imports this module at startup.
 
-With this folder and the repository's root on PYTHONPATH, and PARAMSERVER_TEST_MUTATION=NAME. So real servers are
-broken as tests are by `--mutation`, and nothing in the product knows of it. Must not know: which bug.
+Put this directory and the repository root on PYTHONPATH, and set PARAMSERVER_TEST_MUTATION=NAME. The effect is the same
+as `--mutation` in a pytest process.
 """
 
 import importlib
