@@ -50,8 +50,8 @@ def test_figure_2_vote_is_durable_before_the_response() -> None:
 def test_figure_2_log_is_durable_before_the_response() -> None:
     """A follower acknowledges entry 2 only after persisting it, and still has the entry after a restart."""
     host = follower(1)
-    (told,) = of(AppendResponse, host.append(entry(1, 2), after=(1, 1)))
-    assert told.match_index == 1, "the immediate response must cover only durable entries"
+    (response,) = of(AppendResponse, host.append(entry(1, 2), after=(1, 1)))
+    assert response.match_index == 1, "the immediate response must cover only durable entries"
     assert only(AppendResponse, host.persist()).match_index == 2
     host.start()
     assert host.terms() == [1, 1]
