@@ -11,13 +11,13 @@ CAUGHT_BY = ["tests/unit/consensus/storage/test_damage.py::test_records_of_anoth
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    said = [b""]
+    position = [b""]
     """The position stored in the current record header, which the mutation trusts."""
 
     def anywhere(data: bytes, offset: int, segment: int, *, base: int = 0) -> bool:
         at = offset - base + records._PLACE_AT
-        said[0] = data[at : at + records._PLACE.size]
+        position[0] = data[at : at + records._PLACE.size]
         return True
 
     monkeypatch.setattr(records, "in_place", anywhere)
-    monkeypatch.setattr(records, "seed", lambda segment, offset: crc32c(said[0]))
+    monkeypatch.setattr(records, "seed", lambda segment, offset: crc32c(position[0]))

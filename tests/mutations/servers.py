@@ -99,8 +99,8 @@ def found(broken: Broken, result: ChaosResult) -> str:
     """Return the run's evidence of the bug, or an empty string if there is none."""
     if count := getattr(result.summary, broken.counts):
         return f"{broken.counts} {count}"
-    said = [problem for problem in result.problems if broken.ends and broken.ends in problem]
-    return said[0] if said else ""
+    hit = [problem for problem in result.problems if broken.ends and broken.ends in problem]
+    return hit[0] if hit else ""
 
 
 def main(words: Sequence[str] | None = None) -> int:
@@ -115,11 +115,11 @@ def main(words: Sequence[str] | None = None) -> int:
     for one in chosen:
         began_s = time.monotonic()
         result = run(one)
-        said = found(one, result)
-        missed += not said
+        hit = found(one, result)
+        missed += not hit
         seconds = time.monotonic() - began_s
-        print(f"{'caught' if said else 'MISSED'}  {one.mutation:<28} {one.name}; {one.kind}: {said} ({seconds:.1f} s)")
-        if not said:
+        print(f"{'caught' if hit else 'MISSED'}  {one.mutation:<28} {one.name}; {one.kind}: {hit} ({seconds:.1f} s)")
+        if not hit:
             print(*result.problems, sep="\n")
         sys.stdout.flush()
     print(f"{len(chosen) - missed} caught, {missed} missed")
