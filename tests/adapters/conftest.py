@@ -13,7 +13,7 @@ def pytest_report_header():
 
 @pytest.fixture(autouse=devices.CUDA)
 def first_device_is_current():
-    """Lightning and Transformers select their device, which would hide a fault in the next test."""
+    """Reset the current device. Lightning and Transformers change it, which could hide a bug in the next test."""
     yield
     import torch
 

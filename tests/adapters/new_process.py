@@ -1,4 +1,4 @@
-"""Makes the test's process look like a new process of a script, to the code that tells restarts from new runs."""
+"""Simulates a new script process for the code that distinguishes restarts from new runs."""
 
 import sys
 

@@ -70,7 +70,7 @@ def _index(device):
 
 
 class Event:
-    """It is always complete."""
+    """A mock CUDA event that is always complete."""
 
     def __init__(self, *_, **__):
         pass
@@ -82,7 +82,7 @@ class Event:
 
 
 class Stream:
-    """Its methods call those of `Event` as PyTorch's do, so that a test can record them there."""
+    """A mock CUDA stream. Like PyTorch's stream, it delegates to `Event`, where tests can record the calls."""
 
     def __init__(self, device=None, priority=0):
         self.device = torch.device("cuda", _native.get_device() if device is None else _index(device))

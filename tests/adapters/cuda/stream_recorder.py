@@ -21,7 +21,7 @@ class Recorder:
     def __init__(self):
         self.faults = []
         self.counts = Counter()
-        """Waits of the script's threads, copies and bytes in each direction, and the size of the largest result."""
+        """Counts host waits, copies and bytes per direction, and records the size of the largest result."""
         self.copy_streams = set()
         self.operators = []
         """The name of each operator on a device, and the types of its tensors there."""

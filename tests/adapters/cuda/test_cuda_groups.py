@@ -1,4 +1,4 @@
-"""NCCL takes only tensors on the one GPU that each process uses, wherever the script keeps its parameters."""
+"""Tests that process groups pass NCCL only tensors on the process's own GPU, wherever the parameters are stored."""
 
 import contextlib
 
@@ -32,8 +32,8 @@ def train(net, optimizer, device):
         optimizer.zero_grad()
 
 
-def use(case, servers):
-    """Trains with steps and with rounds, and publishes the result."""
+def train_and_publish(case, servers):
+    """Train with `DistributedOptimizer` and then with DiLoCo, and publish the result."""
     device, net, group = devices.own(), linear(), None
     if case == "without set_device":
         net = DistributedDataParallel(net.to(device), device_ids=[device])
@@ -55,10 +55,11 @@ def use(case, servers):
 
 @pytest.mark.parametrize("case", ["without set_device", "offloaded", "on the host"])
 def test_a_group_trains_and_publishes(processes, servers, case):
+    """Two processes keep their parameters off the current device. The published weights match plain SGD."""
     net = linear()
     for _ in range(2):
         train(net, torch.optim.SGD(net.parameters(), lr=0.1), "cpu")
-    processes.run(use, case=case, servers=servers)
+    processes.run(train_and_publish, case=case, servers=servers)
     with paramserver.connect(servers) as client:
         torch.testing.assert_close(paramserver.Subscriber(client, case).pull().torch(), net.state_dict())
 
@@ -74,5 +75,6 @@ def change_offloaded_gradient(servers):
 
 
 def test_offloaded_gradients_are_watched_without_parameter_hooks(processes, servers):
+    """With FSDP2's CPU offload, no parameter hook is installed, but step() still detects a modified gradient."""
     for error in processes.errors(change_offloaded_gradient, servers=servers):
         assert "its gradient was changed" in error

@@ -11,6 +11,7 @@ from tests.adapters.devices import COUNT, DEVICE
 
 
 def test_a_step_matches_the_cpu_and_its_hooks_run_on_another_thread():
+    """One SGD step on the device matches the CPU, and the gradient hook runs once on autograd's thread."""
     here = nn.Sequential(nn.Linear(4, 8, bias=False), nn.BatchNorm1d(8), nn.Linear(8, 1))
     there, threads = copy.deepcopy(here).to(DEVICE), []
     batch = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
@@ -32,6 +33,7 @@ def test_device_memory_is_not_host_memory():
 
 
 def test_each_device_has_its_own_generator():
+    """Drawing a random number on one device changes only that device's generator state."""
     before = torch.get_rng_state(), *torch.cuda.get_rng_state_all()
     torch.rand(1, device=DEVICE)
     after = torch.get_rng_state(), *torch.cuda.get_rng_state_all()

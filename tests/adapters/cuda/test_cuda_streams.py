@@ -62,7 +62,8 @@ def record(servers, monkeypatch, net, recorder=None, scaled=False, **options):
 
 
 @pytest.mark.parametrize("options", [{}, {"overlap": False}, {"local_update": True}, {"scaled": True}], ids=str)
-def test_no_access_races_and_the_waits_do_not_grow_with_the_model(servers, monkeypatch, options):
+def test_steps_have_no_races_and_a_constant_number_of_host_waits(servers, monkeypatch, options):
+    """With two or seven layers, backward() never blocks the host, and step() blocks it equally often."""
     waits = []
     for count in (2, 7):
         recorder, backward, step = record(servers, monkeypatch, layers(count, normalized), **options)
@@ -74,6 +75,7 @@ def test_no_access_races_and_the_waits_do_not_grow_with_the_model(servers, monke
 
 @pytest.mark.parametrize("local_update", [False, True])
 def test_each_bucket_is_one_page_locked_copy_on_the_copy_stream(servers, monkeypatch, local_update):
+    """Ten layers form five buckets. Each gradient and weight bucket is copied once, on a non-default stream."""
     recorder, backward, step = record(servers, monkeypatch, layers(10), local_update=local_update)
     means = 5 * local_update
     assert (backward["copies to cpu"], backward["bytes to cpu"]) == (5, 10 * LAYER_BYTES)
@@ -90,6 +92,7 @@ def test_an_optimizer_on_the_workers_does_not_wait_per_tensor(servers, monkeypat
 
 
 def test_frozen_layers_are_not_copied(servers, monkeypatch):
+    """Only the last two layers are trainable. Adding frozen layers does not add uploads or host waits."""
     monkeypatch.setattr(changes, "FULL_CHECK_BYTES", LAYER_BYTES)
     waits = []
     for count in (6, 12):
@@ -102,7 +105,7 @@ def test_frozen_layers_are_not_copied(servers, monkeypatch):
     assert waits[0] == waits[1]
 
 
-def test_a_script_may_use_a_stream_of_its_own(servers, monkeypatch):
+def test_training_on_a_user_stream_has_no_races(servers, monkeypatch):
     with torch.cuda.stream(torch.cuda.Stream(DEVICE)), torch.autograd.set_multithreading_enabled(False):
         assert record(servers, monkeypatch, layers(5, normalized))[0].faults == []
 
@@ -110,13 +113,14 @@ def test_a_script_may_use_a_stream_of_its_own(servers, monkeypatch):
 @pytest.mark.parametrize(
     ("call", "fault"), [("_wait", "on a stream"), ("_synchronize", "on the host"), ("_record_stream", "record_stream")]
 )
-def test_the_recorder_reports_a_call_that_is_left_out(servers, monkeypatch, call, fault):
+def test_recorder_detects_a_missing_synchronization_call(servers, monkeypatch, call, fault):
     setattr(recorder := Recorder(), call, lambda *_: None)
     record(servers, monkeypatch, layers(4), recorder)
     assert any(fault in one for one in recorder.faults)
 
 
 def test_the_gradients_of_tables_do_not_make_backward_wait(servers, monkeypatch):
+    """Six embedding lookups block the host once each. backward() adds no wait, and step() adds two."""
     net, keys = nn.ModuleList(Embedding(9, 4) for _ in range(3)).to(DEVICE), torch.arange(9, device=DEVICE)
     with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.1), net) as optimizer:
         with Recorder().recording(monkeypatch) as recorder:
@@ -129,7 +133,10 @@ def test_the_gradients_of_tables_do_not_make_backward_wait(servers, monkeypatch)
 
 
 def test_the_scale_is_inverted_without_float64_on_the_device(servers, monkeypatch):
-    """MPS has no float64. The GradScaler of CUDA uses it in its own check, so this sets the scaler's attributes."""
+    """A step with a scaled loss matches plain SGD and runs no float64 operator, which MPS would reject.
+
+    CUDA's GradScaler uses float64 itself, so the test sets `grad_scale` and `found_inf` directly.
+    """
     net, reference = layers(1), layers(1)
     with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.1), net) as optimizer:
         optimizer.grad_scale, optimizer.found_inf = torch.tensor([4.0, 0.0], device=DEVICE)
@@ -143,7 +150,8 @@ def test_the_scale_is_inverted_without_float64_on_the_device(servers, monkeypatc
 
 
 @pytest.mark.parametrize("withdrawn", [False, True])
-def test_backward_returns_while_the_copies_have_not_arrived(servers, monkeypatch, withdrawn):
+def test_backward_returns_before_the_gradient_copies_complete(servers, monkeypatch, withdrawn):
+    """The copy events are blocked until backward() has returned. The weights still match plain SGD."""
     net, reference, arrived, synchronize = layers(6), layers(6), threading.Event(), torch.cuda.Event.synchronize
     monkeypatch.setattr(torch.cuda.Event, "synchronize", lambda event: arrived.wait(60) and synchronize(event))
     with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.1), net) as optimizer:
@@ -162,6 +170,7 @@ def test_backward_returns_while_the_copies_have_not_arrived(servers, monkeypatch
 
 
 def test_step_rejects_a_non_finite_gradient_that_was_copied_early(servers):
+    """One gradient is infinite. step() raises without changing the servers, and a retry matches plain SGD."""
     net, reference = layers(6), layers(6)
     with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.1), net) as ours:
         for module, optimizer in ((net, ours), (reference, torch.optim.SGD(reference.parameters(), 0.1))):
@@ -179,6 +188,7 @@ def test_step_rejects_a_non_finite_gradient_that_was_copied_early(servers):
 
 
 def test_ctrl_c_between_two_buckets_leaves_the_parameters_of_one_step(servers, monkeypatch):
+    """Ctrl-C interrupts the second bucket's upload. All parameters still receive the new weights."""
     net, reference, calls, send = layers(6), layers(6), Counter(), staging.Upload._send
 
     def interrupted(bucket):

@@ -1,4 +1,4 @@
-"""Tensors on a device: their fingerprints, modules that move, and the calls that take them."""
+"""Tests for CUDA tensors: fingerprints, modules that move between devices, and calls that accept device tensors."""
 
 import json
 
@@ -33,6 +33,7 @@ def samples():
 
 @pytest.mark.parametrize("piece", [1024, 4096, fingerprint.PIECE_WORDS])
 def test_fingerprints_name_exactly_the_changed_tensor(monkeypatch, piece):
+    """Changed, negated, reordered or truncated values are detected in the right tensor, for any chunk size."""
     known = fingerprints(samples())
     monkeypatch.setattr(fingerprint, "PIECE_WORDS", piece)
     assert differing(known, samples()) == []
@@ -46,6 +47,7 @@ def test_fingerprints_name_exactly_the_changed_tensor(monkeypatch, piece):
 
 
 def test_a_fingerprint_needs_little_memory(monkeypatch):
+    """Fingerprinting a 1 MiB tensor in chunks of 4,096 words creates no temporary larger than one int64 chunk."""
     monkeypatch.setattr(fingerprint, "PIECE_WORDS", 4096)
     large = torch.ones(1 << 18, device=DEVICE)
     with Recorder().recording(monkeypatch) as recorder:
@@ -56,6 +58,8 @@ def test_a_fingerprint_needs_little_memory(monkeypatch):
 
 @pytest.mark.parametrize(("first", "then"), [("cpu", DEVICE), ("cuda:0", DEVICE), (DEVICE, "cpu")])
 def test_a_module_that_is_moved_after_the_constructor_resumes(servers, first, then):
+    """The module moves after the optimizer is wrapped. It resumes bit-identically, and a real change still raises."""
+
     def run(job, until, change=False):
         net = Net(norm=True).to(first)
         net.branch.requires_grad_(False)
@@ -75,6 +79,7 @@ def test_a_module_that_is_moved_after_the_constructor_resumes(servers, first, th
 
 
 def test_diloco_does_not_mistake_a_move_for_a_change(servers, caplog):
+    """A module moves to the GPU after DiLoCo is created. The step counts, and no change is reported."""
     net = Net().cpu()
     net.branch.requires_grad_(False)
     inner = torch.optim.SGD(net.parameters(), 0.1)
@@ -85,15 +90,17 @@ def test_diloco_does_not_mistake_a_move_for_a_change(servers, caplog):
 
 
 @pytest.mark.parametrize("local_update", [False, True])
-def test_layers_on_several_devices_and_a_default_device(servers, local_update):
-    def made():
+def test_model_split_across_devices_matches_plain_sgd(servers, local_update):
+    """Layers on the CPU and on GPUs train correctly, even inside a `torch.device` context."""
+
+    def build():
         net = Net()
         for layer, device in ((net.norm, "cpu"), (net.branch, "cuda:0")):
             layer.to(device).register_forward_pre_hook(lambda _, given, device=device: given[0].to(device))
             layer.register_forward_hook(lambda _, __, result: result.to(DEVICE))
         return net, torch.optim.SGD(net.parameters(), 0.1)
 
-    (net, stock), (reference, plain) = made(), made()
+    (net, stock), (reference, plain) = build(), build()
     with torch.device(DEVICE):
         optimizer = Job(servers).wrap(stock, net, local_update=local_update)
     with optimizer:
@@ -107,7 +114,7 @@ def test_layers_on_several_devices_and_a_default_device(servers, local_update):
     assert_close(net, reference)
 
 
-def test_devices_without_cuda_streams_copy_the_same_buckets(servers, monkeypatch):
+def test_training_without_cuda_streams_matches_plain_sgd(servers, monkeypatch):
     monkeypatch.setattr(staging, "current_stream", lambda device: None)
     net, reference = Net(norm=True), Net(norm=True)
     with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.1), net) as optimizer:
@@ -126,6 +133,8 @@ def test_the_plain_client_reads_tensors_of_a_device_without_cupy(servers):
 
 @pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
 def test_lightning_broadcasts_keep_tensors_on_the_device(servers, caplog):
+    """A nested mix of device and CPU tensors keeps its values and devices in `strategy.broadcast`."""
+
     class Module(L.LightningModule):
         def __init__(self):
             super().__init__()
@@ -148,7 +157,8 @@ def test_lightning_broadcasts_keep_tensors_on_the_device(servers, caplog):
 
 
 @pytest.mark.parametrize("broken", [False, True])
-def test_the_command_that_checks_a_gpu(monkeypatch, capsys, broken):
+def test_check_gpu_detects_incomplete_copies(monkeypatch, capsys, broken):
+    """`check-gpu` exits with 0 normally. If downloads return zeros, every case fails and it exits with 1."""
     monkeypatch.setattr(gpu_check, "WIDTH", 64)
     monkeypatch.setattr(staging, "BUCKET_BYTES", 40_000)
     if broken:  # The host reads a bucket before its copy has arrived.
@@ -158,7 +168,7 @@ def test_the_command_that_checks_a_gpu(monkeypatch, capsys, broken):
     assert ["differs from the result of SGD" in one for one in problems] == [broken] * len(gpu_check.CASES)
 
 
-def test_the_command_names_a_device_that_does_not_exist(capsys):
+def test_check_gpu_rejects_a_missing_or_cpu_device(capsys):
     assert main(["check-gpu", "--device", "cuda:99"]) == 1
     assert "there is no device cuda:99" in capsys.readouterr().err
     assert main(["check-gpu", "--device", "cpu"]) == 2

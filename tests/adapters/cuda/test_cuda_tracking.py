@@ -33,12 +33,15 @@ def trained(job, steps, device):
 
 @pytest.mark.parametrize("device", [devices.DEVICE, devices.of_process(1)], ids=["same GPU", "another GPU"])
 def test_a_module_that_is_not_on_the_current_device_resumes_exactly(servers, device):
+    """A run with dropout stops after three steps. On the same or another GPU, it resumes with identical losses."""
     job = Job(servers)
     trained(job, 3, devices.DEVICE)
     assert trained(job, 6, device) == trained(Job(servers), 6, devices.DEVICE)
 
 
 def test_the_generators_of_all_devices_are_restored():
+    """A restored state repeats the draws of every GPU, even if the state also lists a GPU that no longer exists."""
+
     def draws():
         return [torch.rand(2, device=f"cuda:{index}").tolist() for index in range(devices.COUNT)]
 

@@ -27,7 +27,8 @@ def train(module, output, **given):
     return trainer.model, [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
 
 
-def test_it_matches_the_stock_trainer_and_resumes_exactly(servers, tmp_path, monkeypatch):
+def test_trainer_matches_the_stock_trainer_and_resumes_exactly(servers, tmp_path, monkeypatch):
+    """On a GPU, the losses match the stock Trainer. An interrupted run resumes with bit-identical weights."""
     _, stock_losses = train(transformers, tmp_path / "stock")
     monkeypatch.setenv("LOCAL_RANK", str(torch.device(DEVICE).index))
     intact, losses = train(paramserver.transformers, tmp_path / "intact", servers=servers)
@@ -42,7 +43,10 @@ def test_it_matches_the_stock_trainer_and_resumes_exactly(servers, tmp_path, mon
 
 
 def test_a_rank_without_local_rank_counts_the_labels_of_all_ranks(servers, tmp_path, monkeypatch):
-    """It uses DataParallel, which is not simulated, so the test ends before the forward pass."""
+    """Without LOCAL_RANK, `num_items_in_batch` still includes the other rank's seven labels.
+
+    Such a rank uses DataParallel, which is not simulated, so the test stops before the forward pass.
+    """
 
     class Counting(paramserver.transformers.Trainer):
         def training_step(self, model, inputs, num_items_in_batch=None):
@@ -68,6 +72,7 @@ def test_a_rank_without_local_rank_counts_the_labels_of_all_ranks(servers, tmp_p
 
 
 def test_other_accelerators_use_the_device_of_the_local_rank(tmp_path, monkeypatch):
+    """With four mock XPUs and LOCAL_RANK=2, the arguments select `xpu:2`."""
     chosen = []
     monkeypatch.setattr(transformers.training_args, "is_torch_xpu_available", lambda: True)
     monkeypatch.setattr(torch.xpu, "device_count", lambda: 4)

@@ -59,7 +59,10 @@ def test_the_configuration_and_its_rules_are_valid() -> None:
         ((GONE, GONE, GONE), {"ClusterDown": "critical"}),
     ],
 )
-def test_alerts_when_servers_are_lost(targets: tuple[str, ...], alerts: dict[str, str], tmp_path: Path) -> None:
+def test_lost_servers_fire_the_expected_alerts(
+    targets: tuple[str, ...], alerts: dict[str, str], tmp_path: Path
+) -> None:
+    """Servers go down or leave service discovery. At minute five, exactly the listed alerts are firing."""
     firing = [
         {"labels": f'{{alertname="Paramserver{name}",severity="{severity}"}}', "value": 1}
         for name, severity in alerts.items()
@@ -82,6 +85,7 @@ def test_alerts_when_servers_are_lost(targets: tuple[str, ...], alerts: dict[str
 def test_the_dashboard_never_shows_zero_for_lost_servers(
     title: str, targets: tuple[str, ...], value: int | None, tmp_path: Path
 ) -> None:
+    """When servers are lost, each panel shows the correct count or no data, instead of a misleading zero."""
     panels = json.loads((DEPLOY / "grafana" / "paramserver.json").read_text())["panels"]
     (query,) = [target["expr"] for panel in panels if panel["title"] == title for target in panel["targets"]]
     expect(tmp_path, targets, query, [] if value is None else [{"labels": "{}", "value": value}])

@@ -49,6 +49,7 @@ def digests(podman, name):
 
 
 def test_a_killed_server_container_does_not_change_the_weights(podman):
+    """One of three servers is killed during a job. Both workers finish with the reference run's digest."""
     start(podman, "certs")
     digests(podman, "certs")
     for node in (1, 2, 3):

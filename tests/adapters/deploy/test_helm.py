@@ -86,6 +86,7 @@ def test_the_plain_manifests_are_what_helm_renders() -> None:
 
 
 def test_backups_outlive_the_release(api: Daemons) -> None:
+    """The backup volume claim survives disabling backups and uninstalling the chart, and a reinstall succeeds."""
     release = Release(api, "backups")
     release.upgrade(backup={"enabled": True})
     release.upgrade(backup={"enabled": False})
@@ -111,6 +112,7 @@ def test_the_plain_manifests_apply_and_their_delete_command_keeps_backups(api: D
 
 
 def test_numbers_in_a_values_file_stay_as_written(api: Daemons) -> None:
+    """Large integers, fractions and zero reach the containers unchanged, without scientific notation."""
     release = Release(api, "numbers")
     release.upgrade(
         image={"tag": 20260101},
@@ -130,6 +132,7 @@ def test_numbers_in_a_values_file_stay_as_written(api: Daemons) -> None:
 
 
 def test_an_upgrade_replaces_the_job_only_if_it_changed(api: Daemons) -> None:
+    """Changing a server setting leaves the Job untouched. Changing the job's settings and image replaces it."""
     release = Release(api, "job")
     release.upgrade(job={"enabled": True})
     first = release.objects("job")
@@ -140,9 +143,8 @@ def test_an_upgrade_replaces_the_job_only_if_it_changed(api: Daemons) -> None:
     assert (worker["image"], worker["env"]["STEPS"], worker["env"]["LOCAL_RANK"]) == ("paramserver:next", "900", "0")
 
 
-def test_names_resolve_in_other_namespaces_and_the_documented_certificates_cover_them(
-    api: Daemons, tmp_path: Path
-) -> None:
+def test_member_names_are_qualified_and_covered_by_the_documented_certificates(api: Daemons, tmp_path: Path) -> None:
+    """Member addresses include the namespace, and the manual's `certs create` command covers each address."""
     release = Release(api, "training")
     release.upgrade()
     environment = release.container("statefulset")["env"]
@@ -160,6 +162,7 @@ def test_names_resolve_in_other_namespaces_and_the_documented_certificates_cover
 
 
 def test_an_upgrade_keeps_short_names_until_asked(api: Daemons) -> None:
+    """A release with short host names keeps them through upgrades until `qualifiedNames` is set."""
     release = Release(api, "short")
     for values, domain in (
         ({"qualifiedNames": False}, ""),

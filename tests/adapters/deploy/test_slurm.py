@@ -91,6 +91,7 @@ class Job:
 
 
 def test_default_job_starts_six_workers_with_local_ranks(slurm: Daemons, tmp_path: Path) -> None:
+    """Three nodes run two workers each, with correct global and local ranks. The servers then stop cleanly."""
     report = "echo worker $SLURMD_NODENAME $RANK/$WORLD_SIZE $LOCAL_RANK/$LOCAL_WORLD_SIZE"
     job = Job(slurm, tmp_path, "sh", "-c", report)
     assert job.ended() == "COMPLETED", job.output()
@@ -100,6 +101,7 @@ def test_default_job_starts_six_workers_with_local_ranks(slurm: Daemons, tmp_pat
 
 
 def test_a_cancelled_run_resumes_on_other_machines(slurm: Daemons, tmp_path: Path) -> None:
+    """A job is cancelled after five steps. A second job on a different set of nodes resumes at step 5."""
     settings = {"WORKERS": "1", "PARAMSERVER_DURABILITY": "replicated"}
     first = Job(slurm, tmp_path, "sh", "-c", "paramserver worker --steps 5 && echo paused && sleep 600", **settings)
     wait_for(lambda: first.output().count("] paused") == 3, "five steps", 240, 0.5)
@@ -114,7 +116,7 @@ def test_a_cancelled_run_resumes_on_other_machines(slurm: Daemons, tmp_path: Pat
     second.assert_clean_stop()
 
 
-def test_a_failed_launcher_ends_the_step(slurm: Daemons, tmp_path: Path) -> None:
+def test_failed_launcher_fails_the_job(slurm: Daemons, tmp_path: Path) -> None:
     job = Job(slurm, tmp_path, "sh", "-c", "[ $RANK != 1 ] && sleep 600", WORKERS="1")
     assert job.ended() == "FAILED", job.output()
 

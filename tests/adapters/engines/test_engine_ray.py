@@ -1,4 +1,4 @@
-"""Workers that are Ray's actors: one is killed, Ray starts it again, and the bits are those of a run without a kill."""
+"""Tests that training with Ray actors survives a killed worker."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from paramserver.processes.child import Child
 
 ROOT = Path(__file__).parents[3]
 WORKERS, STEPS = 2, 200
-END_S = 240.0
-WORD = re.compile(r"\(Worker pid=(\d+)\)\S* rank (\d+) is at step (\d+)")
-ALONE = """
+TIMEOUT_S = 240.0
+PROGRESS_LINE = re.compile(r"\(Worker pid=(\d+)\)\S* rank (\d+) is at step (\d+)")
+LOCAL_RAY_SCRIPT = """
 import functools, runpy, sys
 import ray
 ray.init = functools.partial(
@@ -29,7 +29,7 @@ ray.init = functools.partial(
 )
 runpy.run_path(sys.argv.pop(1), run_name="__main__")
 """
-"""The example as it is, on a cluster of Ray that listens on this machine only."""
+"""Runs the unchanged example on a Ray cluster that listens only on loopback."""
 
 
 @pytest.fixture(scope="module")
@@ -41,14 +41,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def sockets() -> Iterator[str]:
-    """Names of Ray's sockets lie below, and have to be short."""
+    """A directory for Ray's Unix sockets, whose paths must be short."""
     folder = tempfile.mkdtemp(prefix="psray-", dir="/tmp")
     yield folder
     shutil.rmtree(folder, ignore_errors=True)
 
 
 def start(cluster: Cluster, folder: Path, sockets: str, name: str) -> Child:
-    words = [sys.executable, "-c", ALONE, sockets, str(ROOT / "examples" / "ray_train.py")]
+    words = [sys.executable, "-c", LOCAL_RAY_SCRIPT, sockets, str(ROOT / "examples" / "ray_train.py")]
     words += ["--servers", cluster.endpoints, "--workers", str(WORKERS), "--steps", str(STEPS), "--name", name]
     quiet = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_DEDUP_LOGS": "0", "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
     child = Child(name, [*words, "--session-dir", str(folder)], folder / f"{name}.log", environment=quiet)
@@ -56,18 +56,20 @@ def start(cluster: Cluster, folder: Path, sockets: str, name: str) -> Child:
     return child
 
 
-@pytest.mark.timeout(2 * END_S)
+@pytest.mark.timeout(2 * TIMEOUT_S)
 def test_ray_restarts_a_worker_and_nothing_is_lost(cluster: Cluster, tmp_path: Path, sockets: str) -> None:
+    """One of two actors is killed, and Ray restarts it. The final weights are bit-identical to a fault-free run."""
+
     def run(name: str, *, kill: bool) -> str:
         child = start(cluster, tmp_path, sockets, name)
         try:
             if kill:
-                cluster.wait_for(lambda: bool(WORD.search(child.output())), "the first steps", END_S)
-                found = WORD.findall(child.output())[0]
+                cluster.wait_for(lambda: bool(PROGRESS_LINE.search(child.output())), "the first steps", TIMEOUT_S)
+                found = PROGRESS_LINE.findall(child.output())[0]
                 os.kill(int(found[0]), signal.SIGKILL)
-            digest = child.await_line(f"{WORKERS} workers took {STEPS} steps, digest ", END_S)
+            digest = child.await_line(f"{WORKERS} workers took {STEPS} steps, digest ", TIMEOUT_S)
             if kill:
-                assert len({pid for pid, rank, _ in WORD.findall(child.output()) if rank == found[1]}) == 2
+                assert len({pid for pid, rank, _ in PROGRESS_LINE.findall(child.output()) if rank == found[1]}) == 2
         finally:
             child.terminate()
         return digest

@@ -1,4 +1,4 @@
-"""Workers that torchrun started: one is killed, torchrun starts all of them again, and no bit is another."""
+"""Tests that training under torchrun survives a killed worker."""
 
 from __future__ import annotations
 
@@ -15,21 +15,22 @@ from paramserver.processes.child import Child
 
 ROOT = Path(__file__).parents[3]
 STEPS = 60
-END_S = 240.0
+TIMEOUT_S = 240.0
 LEASE_MS = 2000
-"""Without session files a rank waits until that of the one before has ended."""
+"""Without session files, a restarted worker waits for its previous lease to expire."""
 PID = re.compile(r"^pid (\d+)$", re.MULTILINE)
 DIGEST = re.compile(rf"step {STEPS}, digest (\w+)")
-TELLS_PID = """
+PRINT_PID_SCRIPT = """
 import os, runpy, sys
 print("pid", os.getpid(), flush=True)
 runpy.run_path(sys.argv.pop(1), run_name="__main__")
 """
 
 
-@pytest.mark.timeout(2 * END_S)
+@pytest.mark.timeout(2 * TIMEOUT_S)
 def test_torchrun_restarts_workers_and_nothing_is_lost(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(TELLS_PID)
+    """One worker is killed, and torchrun restarts both. The final weights are bit-identical to a fault-free run."""
+    (tmp_path / "train.py").write_text(PRINT_PID_SCRIPT)
 
     def run(cluster: Cluster, name: str, *, kill: bool) -> set[str]:
         words = [sys.executable, "-m", "torch.distributed.run", "--nnodes", "1", "--nproc-per-node", "2"]
@@ -40,9 +41,9 @@ def test_torchrun_restarts_workers_and_nothing_is_lost(tmp_path: Path) -> None:
         job.start()
         try:
             if kill:
-                cluster.wait_for(lambda: "step 5 " in job.output(), "the first steps", END_S)
+                cluster.wait_for(lambda: "step 5 " in job.output(), "the first steps", TIMEOUT_S)
                 os.kill(int(PID.findall(job.output())[0]), signal.SIGKILL)
-            assert job.wait(END_S) == 0, job.last_words()
+            assert job.wait(TIMEOUT_S) == 0, job.last_words()
         finally:
             job.terminate()
         assert len(PID.findall(job.output())) == (4 if kill else 2)

@@ -16,7 +16,7 @@ from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.processes.ports import ReservedPorts
 
 BIN, APP = Path(sys.executable).parent, Path(__file__).parent / "app"
-NODES, ROUNDS, PATIENT_S = 3, 3, 400
+NODES, ROUNDS, TIMEOUT_S = 3, 3, 400
 SEEDS = os.environ.get("FLOWER_SEEDS", "1").split(",")
 
 
@@ -43,7 +43,7 @@ def flower(cluster, tmp_path_factory):
         command = [str(BIN / "flower-superlink"), "--insecure", "--disable-runtime-dependency-installation"]
         children = [cluster.start_child("superlink", [*command, "--host", "127.0.0.1", "--port", port], environment)]
         try:
-            wait_for(lambda: listening(int(port)), "the SuperLink listens", PATIENT_S)
+            wait_for(lambda: listening(int(port)), "the SuperLink listens", TIMEOUT_S)
             for number, own in enumerate(others):
                 command = [str(BIN / "flower-supernode"), "--insecure", "--superlink", f"127.0.0.1:{port}"]
                 command += ["--host", "127.0.0.1", "--port", own, "--node-config", f"partition-id={number}"]
@@ -66,12 +66,12 @@ def run(flower, report, until, **config):
     report.touch()
     settings = " ".join(f"{key.replace('_', '-')}={json.dumps(value)}" for key, value in config.items())
     command = [BIN / "flwr", "run", APP, "test", "--run-config", f'{settings} rounds={ROUNDS} report="{report}"']
-    subprocess.run(command, env=flower, check=True, timeout=PATIENT_S)
+    subprocess.run(command, env=flower, check=True, timeout=TIMEOUT_S)
 
     def events():
         return [json.loads(line) for line in report.read_text().splitlines(keepends=True) if line.endswith("\n")]
 
-    wait_for(lambda: until(events()), f"progress in {report.name}", PATIENT_S)
+    wait_for(lambda: until(events()), f"progress in {report.name}", TIMEOUT_S)
     return events()
 
 
@@ -79,16 +79,17 @@ def finished(events):
     return any("final" in one for one in events)
 
 
-@pytest.mark.timeout(4 * PATIENT_S)
+@pytest.mark.timeout(4 * TIMEOUT_S)
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("strategy", ["FedAvg", "FedAdam"])
-def test_killing_the_server_app_and_a_server_changes_no_bit(cluster, flower, tmp_path, strategy, seed):
+def test_run_is_bit_identical_after_the_server_app_and_a_server_are_killed(cluster, flower, tmp_path, strategy, seed):
+    """Both are killed in round 2. The next run repeats that round with the same clients and gets the same weights."""
     config = {"strategy": strategy, "seed": int(seed), "name": f"{strategy}-{seed}"}
     expected = run(flower, tmp_path / "intact", finished, **config | {"name": f"intact-{strategy}-{seed}"})
 
     before = run(flower, tmp_path / "killed", lambda events: len(events) == 2, **config, pause_in=2)
     os.kill(before[-1]["pid"], signal.SIGKILL)
-    victim = cluster.await_leaders([0], PATIENT_S)[0]
+    victim = cluster.await_leaders([0], TIMEOUT_S)[0]
     cluster.kill(victim)
     after = run(flower, tmp_path / "resumed", finished, **config)
     cluster.restart(victim)

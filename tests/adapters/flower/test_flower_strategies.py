@@ -107,7 +107,8 @@ def start(strategy, grid=None, seed=0, arrays=None, rounds=ROUNDS, evaluate_fn=N
 
 
 @pytest.mark.parametrize("kind", STRATEGIES)
-def test_a_resumed_run_equals_flowers_own_without_faults(client, kind):
+def test_resumed_run_matches_plain_flower(client, kind):
+    """After a crash at each of five points, the run repeats at most one round and gets Flower's weights and metrics."""
     for seed, crash_at in enumerate((1, 2, 3, 6, 7)):
         name = f"{kind}-{seed}"
         with pytest.raises(Crash):
@@ -118,6 +119,8 @@ def test_a_resumed_run_equals_flowers_own_without_faults(client, kind):
 
 
 def test_a_seed_fixes_the_sampling_although_flower_draws_from_the_same_generator(client):
+    """The result depends only on `seed`, even if other code draws from the global generator and shuffles the nodes."""
+
     class Jittery(Grid):
         def get_node_ids(self):
             return random.sample(range(1, 11), 10)
@@ -130,6 +133,7 @@ def test_a_seed_fixes_the_sampling_although_flower_draws_from_the_same_generator
 
 
 def test_a_run_of_format_1_resumes(client):
+    """A stored format 1 run resumes after round 2 and matches plain FedAdam."""
     with paramserver.Publisher(client, "stored") as publisher:
         publisher.publish(paramserver.load_weights(FIXTURE), version=2)
     resumed = start(Durable(flwr.FedAdam(), "stored", servers=client), grid := Grid())
@@ -158,13 +162,14 @@ class Failing(Grid):
     [("FedAvg", "error", "7 of 7 .*no module named"), ("FedAdam", "timeout", "no reply"), ("fixed", "one", "1 of 7")],
 )
 def test_rounds_without_a_result_are_repeated_by_the_next_run(client, kind, how, cause):
+    """Clients fail in rounds 2 to 4, so the run raises with the cause. A restart resumes after round 1."""
     with pytest.raises(FailedPrecondition, match=f"after round 1 had a result.*{cause}"):
         start(Durable(STRATEGIES[kind](), f"failing-{how}", servers=client), Failing({2, 3, 4}, how))
     assert client.describe(f"failing-{how}").published[-1].version == 1
     assert start(Durable(STRATEGIES[kind](), f"failing-{how}", servers=client)) == start(STRATEGIES[kind]())
 
 
-def test_a_run_continues_after_a_failed_round_as_flowers_own(client):
+def test_run_continues_after_a_failed_round_like_plain_flower(client):
     found = start(Durable(STRATEGIES["FedAdam"](), "hiccup", servers=client), Failing({2}))
     assert found == start(STRATEGIES["FedAdam"](), Failing({2}))
 
@@ -202,7 +207,7 @@ def assert_restored(strategy):
     assert not hasattr(strategy, "warm_up")
 
 
-def test_state_returns_with_its_types(client):
+def test_restored_state_keeps_its_types(client):
     start(Durable(Keeping(nested), "typed", servers=client), rounds=2)
     start(Durable(resumed := Keeping(nested), "typed", servers=client))
     assert_restored(resumed)
@@ -238,6 +243,7 @@ def test_state_that_would_change_its_type_is_rejected_when_it_is_first_stored(cl
 
 
 def test_a_finished_run_can_be_extended_with_other_settings(servers, caplog):
+    """A two-round run is extended to four rounds with a new `eta`. The new value is kept, and the change is logged."""
     start(Durable(flwr.FedAdam(), "extended", servers=servers), rounds=2)
     changed = flwr.FedAdam(eta=0.5)
     assert list(start(Durable(changed, "extended", servers=servers))[1]) == [1, 2, 3, 4]
@@ -246,10 +252,11 @@ def test_a_finished_run_can_be_extended_with_other_settings(servers, caplog):
 
 
 STARTED = "paramserver.worker.adapters.flower.durable._started"
-"""A new process has started no run."""
+"""The set of runs that this process has started. Tests clear it to simulate a new process."""
 
 
 def test_a_second_phase_under_the_same_name_is_rejected(client):
+    """Passing a finished run's result as `initial_arrays` raises, unless more rounds are requested."""
     durable = Durable(flwr.FedAvg(), "phases", servers=client)
     first = durable.start(Grid(), regression.initial(), 1, train_config=ConfigRecord({"lr": 0.05}))
     with pytest.raises(FailedPrecondition, match="initial_arrays is the result of 'phases'"):
@@ -258,6 +265,7 @@ def test_a_second_phase_under_the_same_name_is_rejected(client):
 
 
 def test_other_initial_values_are_ignored_with_a_warning(client, caplog, monkeypatch):
+    """A restart with different initial arrays logs a warning and continues from the stored run."""
     other = ArrayRecord({**regression.initial(), "w": Array(np.ones(8, np.float32))})
     for arrays, rounds, warns in (None, 1, False), (other, 1, True), (other, 2, True), (None, 2, False):
         caplog.clear()
@@ -268,6 +276,7 @@ def test_other_initial_values_are_ignored_with_a_warning(client, caplog, monkeyp
 
 
 def test_a_trial_does_not_inherit_a_finished_run(client, monkeypatch):
+    """Reusing a finished run's name raises in the same process, or in a new process with a different `eta`."""
     start(Durable(flwr.FedAdam(eta=0.1), "sweep", servers=client), rounds=1)
     with pytest.raises(FailedPrecondition, match="this process has opened it before"):
         start(Durable(flwr.FedAdam(eta=0.1), "sweep", servers=client), rounds=1)
@@ -277,6 +286,7 @@ def test_a_trial_does_not_inherit_a_finished_run(client, monkeypatch):
 
 
 def test_another_strategy_or_other_arrays_are_rejected_and_change_nothing(client):
+    """A different strategy, a different shape, fewer rounds or a non-Flower model each raise with the cause."""
     start(Durable(flwr.FedAdam(), "taken", servers=client))
     before = client.describe("taken").published
     wider = ArrayRecord({**regression.initial(), "w": Array(np.zeros(9, np.float32))})
@@ -294,7 +304,10 @@ def test_another_strategy_or_other_arrays_are_rejected_and_change_nothing(client
         start(Durable(flwr.FedAvg(), "policy", servers=client))
 
 
-def test_state_that_cannot_be_stored_is_named(client):
+def test_unstorable_state_raises_with_the_attribute_name(client):
+    """A lock is rejected before the model is created. A generator assigned later is rejected before round 1 is
+    stored.
+    """
     strategy = flwr.FedAvg()
     strategy.guard = threading.Lock()
     with pytest.raises(InvalidArgument, match=r"strategy\.guard is a lock(.|\n)*ignore=\['guard'\]"):
@@ -311,6 +324,7 @@ def test_state_that_cannot_be_stored_is_named(client):
 
 @pytest.mark.parametrize("cause", ["share an object", "function that changed"])
 def test_changes_that_a_restart_would_lose_are_rejected(client, cause):
+    """The run raises if it modifies an array that two attributes share, or reassigns a function attribute."""
     strategy = flwr.FedAvg()
     strategy.moment, strategy.rule = np.zeros(2), min
     strategy.moments = [strategy.moment]
@@ -325,7 +339,9 @@ def test_changes_that_a_restart_would_lose_are_rejected(client, cause):
         start(Durable(strategy, cause, servers=client), evaluate_fn=change)
 
 
-def test_strategies_that_would_not_be_stored_are_rejected(client):
+def test_unsupported_strategies_and_wrapper_misuse_are_rejected(client):
+    """`Durable` rejects a custom start(), a legacy strategy, a class, attribute assignment and being wrapped."""
+
     class OwnLoop(flwr.FedAvg):
         def start(self, *arguments):
             pass
@@ -339,7 +355,9 @@ def test_strategies_that_would_not_be_stored_are_rejected(client):
         start(flwr.DifferentialPrivacyServerSideFixedClipping(Durable(flwr.FedAvg(), "inner"), 0.1, 1.0, 10))
 
 
-def test_a_new_initial_value_that_the_run_has_changed_is_reported(client, caplog):
+def test_stored_attribute_overrides_a_new_initial_value_with_a_warning(client, caplog):
+    """The run has decayed `rate`. A restart with a different initial rate continues from the stored value."""
+
     class Decaying(flwr.FedAvg):
         def __init__(self, rate):
             super().__init__()
@@ -357,6 +375,8 @@ def test_a_new_initial_value_that_the_run_has_changed_is_reported(client, caplog
 
 
 def test_an_infinite_constant_can_be_allowed(client):
+    """A mask that contains -inf raises by default, and is stored with `NonFinite.ALLOW`."""
+
     class Constant(flwr.FedAvg):
         def configure_train(self, *_):
             return []
@@ -378,6 +398,8 @@ def test_a_diverged_round_is_not_stored(client):
 
 
 def test_a_second_server_app_cannot_write_while_the_first_runs(servers):
+    """A second run with the same name raises `RankTaken` and does not affect the first run's weights."""
+
     def intrude(number, arrays):
         state = random.getstate()
         with pytest.raises(RankTaken, match="is published by"):

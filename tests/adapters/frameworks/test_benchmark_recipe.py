@@ -13,6 +13,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def test_a_partial_run_is_merged_into_the_stored_results(tmp_path: Path) -> None:
+    """`--only agreement` adds its row and keeps the stored row. The report marks the other rows as unmeasured."""
     out = tmp_path / "recipe.json"
     kept = json.loads((ROOT / "benchmarks/results/recipe.json").read_text())["rows"]["recovery"]
     out.write_text(json.dumps({"rows": {"recovery": kept}}))

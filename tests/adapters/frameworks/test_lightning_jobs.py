@@ -13,9 +13,9 @@ from paramserver.processes.child import Child
 
 ROOT = Path(__file__).parents[3]
 JOB = str(Path(__file__).with_name("lightning_job.py"))
-END_S = 600.0
+TIMEOUT_S = 600.0
 
-pytestmark = pytest.mark.timeout(2 * END_S)
+pytestmark = pytest.mark.timeout(2 * TIMEOUT_S)
 
 WITHOUT_STRATEGY = """
 import lightning, torch, paramserver.torch
@@ -49,7 +49,7 @@ def run(servers, directory, words, kills=""):
     job = Child("job", [sys.executable, "-m", *map(str, words)], directory / "job.log", environment=environment)
     job.start()
     try:
-        assert job.wait(END_S) == 0, job.output()[-6000:]
+        assert job.wait(TIMEOUT_S) == 0, job.output()[-6000:]
     finally:
         job.terminate()
     return job.output()
@@ -76,6 +76,7 @@ def reference(servers, tmp_path_factory):
 
 
 def test_results_match_ddp(reference):
+    """Each rank sees the same samples as under DDP, and gets matching weights, metrics and best checkpoint."""
     for ours, ddp in zip(results(reference / "servers"), results(reference / "ddp"), strict=True):
         assert ours["step"] == 12, "EarlyStopping ends the run after four epochs"
         for key in ("seen", "step", "best", "predicted"):
@@ -89,7 +90,8 @@ def test_ranks_take_different_samples(reference):
     assert sorted(first + second) == list(range(40))
 
 
-def test_workers_that_are_killed_alone_change_nothing(servers, reference, tmp_path):
+def test_killed_workers_resume_with_bit_identical_results(servers, reference, tmp_path):
+    """A worker is killed during training, validation and testing. The weights and metrics equal a fault-free run."""
     kills = [
         "on_after_backward:1:4",  # within an epoch, with accumulated gradients
         "on_validation_batch_end:0:6",  # at the end of an epoch, while the other rank waits in a collective call

@@ -135,12 +135,13 @@ SETTINGS = {
 
 @pytest.mark.parametrize("settings", SETTINGS.values(), ids=SETTINGS)
 def test_a_run_resumes_exactly_from_any_point(servers, tmp_path, settings, monkeypatch):
+    """A run is interrupted at ten points. It finishes with bit-identical results and no duplicate checkpoints."""
     expected = Run(servers, tmp_path, accumulate_grad_batches=2, **settings).fit()
     run = Run(servers, tmp_path, accumulate_grad_batches=2, **settings)
     for _ in POINTS:
         with pytest.raises(Interrupted):
             run.fit(Kill(run.directory, POINTS, interrupt))
-    new_process(monkeypatch)  # the run has finished, so this process could be a new fold
+    new_process(monkeypatch)  # Reopening a finished run in one process would look like a new fold.
     assert_identical(run.fit(), expected)
     assert len(list(run.directory.glob("*.ckpt"))) >= 3
     assert not list(run.directory.glob("*-v1.ckpt"))
@@ -148,6 +149,7 @@ def test_a_run_resumes_exactly_from_any_point(servers, tmp_path, settings, monke
 
 @pytest.mark.cuda
 def test_local_updates_give_the_same_run_after_interruptions(servers, tmp_path):
+    """A run with `local_update=True` is interrupted ten times. It is bit-identical to a fault-free default run."""
     settings = {"accumulate_grad_batches": 2, "gradient_clip_val": 0.5}
     expected = Run(servers, tmp_path, **settings).fit()
     run = Run(servers, tmp_path, **settings)
@@ -158,6 +160,8 @@ def test_local_updates_give_the_same_run_after_interruptions(servers, tmp_path):
 
 
 def test_a_gradient_scaler_resumes_and_works_with_clipping(servers, tmp_path):
+    """A mixed-precision run overflows at first and is interrupted later. It resumes with the same weights and scale."""
+
     def fit(run, *callbacks):
         scaler = torch.amp.GradScaler("cpu", init_scale=2.0**19, growth_interval=3)  # overflows at first
         result = run.fit(*callbacks, plugins=[MixedPrecision("16-mixed", "cpu", scaler)], gradient_clip_val=0.5)
@@ -173,6 +177,7 @@ def test_a_gradient_scaler_resumes_and_works_with_clipping(servers, tmp_path):
 
 @pytest.mark.cuda
 def test_a_finished_run_is_unchanged_by_fit_and_can_be_extended(servers, tmp_path):
+    """Repeating fit() changes nothing. Raising the limit matches one longer run, and lowering it raises."""
     run = Run(servers, tmp_path)
     run.fit(max_steps=3)
     assert_identical(run.fit(max_epochs=2)["weights"], run.fit(max_epochs=2)["weights"])
@@ -183,6 +188,8 @@ def test_a_finished_run_is_unchanged_by_fit_and_can_be_extended(servers, tmp_pat
 
 
 def test_a_fold_or_trial_does_not_inherit_an_earlier_run(servers, tmp_path, monkeypatch):
+    """Reusing a name raises in the same process, or with different hyperparameters or data. A plain restart works."""
+
     class Unseeded(Module):
         def __init__(self, smoothing=0.0):
             torch.seed()
@@ -205,6 +212,7 @@ def test_a_fold_or_trial_does_not_inherit_an_earlier_run(servers, tmp_path, monk
 
 
 def test_an_older_ckpt_path_must_belong_to_the_run(servers, tmp_path):
+    """A run accepts its own older checkpoint, but rejects older and newer checkpoints of another run."""
     run, other = Run(servers, tmp_path), Run(servers, tmp_path)
     run.fit(max_epochs=2)
     first, last = sorted(run.directory.glob("*.ckpt"))
@@ -220,6 +228,9 @@ def test_an_older_ckpt_path_must_belong_to_the_run(servers, tmp_path):
 
 @pytest.mark.parametrize(("file", "step"), [("epoch=0-step=5", 5), ("step=5", 5), ("step=7", 7)])
 def test_a_job_moves_from_plain_lightning_and_back(servers, tmp_path, file, step):
+    """A run starts from a plain Lightning checkpoint and is interrupted twice. Its weights and saved optimizer state
+    match plain Lightning.
+    """
     plain, calm, moved = (Run(one, tmp_path, use_distributed_sampler=False) for one in (None, servers, servers))
     plain.fit(ModelCheckpoint(plain.directory, "{step}", every_n_train_steps=1, save_top_k=-1), max_epochs=2)
     path = plain.directory / f"{file}.ckpt"
@@ -236,6 +247,8 @@ def test_a_job_moves_from_plain_lightning_and_back(servers, tmp_path, file, step
 
 
 def test_a_moved_job_with_loader_workers_resumes_in_the_same_order(servers, tmp_path):
+    """A run with a DataLoader worker starts from a plain checkpoint. An interruption does not change its weights."""
+
     def loader():
         return DataLoader(Samples(20), batch_size=4, shuffle=True, num_workers=1)
 
@@ -248,6 +261,7 @@ def test_a_moved_job_with_loader_workers_resumes_in_the_same_order(servers, tmp_
 
 
 def test_ckpt_path_is_not_compared_with_a_replica_that_is_behind():
+    """One replica is isolated at step 0. The check still compares the checkpoint with the committed step 1."""
     options = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "1", "--prefer-after-ms", "0"))
     weights = {"w": np.zeros(3, np.float32)}
     with (
@@ -264,6 +278,8 @@ def test_ckpt_path_is_not_compared_with_a_replica_that_is_behind():
 
 
 def test_stored_results_are_not_reported_for_other_test_data(servers, monkeypatch):
+    """A restarted evaluation returns the same results for the same data, and raises for different data."""
+
     def test(size):
         monkeypatch.setattr(
             "paramserver.worker.adapters.lightning.collectives._calls", Counter()
@@ -322,7 +338,7 @@ class SkippedStep(Module):
         ([StochasticWeightAveraging(0.1)], {}, "StochasticWeightAveraging"),
     ],
 )
-def test_what_cannot_work_is_rejected_by_name(servers, tmp_path, callbacks, settings, cause):
+def test_unsupported_feature_raises_an_error_that_names_it(servers, tmp_path, callbacks, settings, cause):
     with pytest.raises(errors.ParameterServerError, match=cause):
         Run(servers, tmp_path).fit(*callbacks, **settings)
 

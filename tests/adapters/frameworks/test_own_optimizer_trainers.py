@@ -1,4 +1,4 @@
-"""The Trainer and Lightning with optimizers that run on the workers: the stock results, also after a restart."""
+"""Tests for the Transformers Trainer and Lightning with optimizers that run on the workers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ class Interrupt(transformers.TrainerCallback):
             raise Interrupted
 
 
-def test_the_trainer_with_adafactor(servers, tmp_path, monkeypatch):
+def test_trainer_with_adafactor_matches_stock_and_resumes_exactly(servers, tmp_path, monkeypatch):
+    """The logs match the stock Trainer. Restarting an interrupted or finished run gives bit-identical weights."""
+
     def trained(name, *callbacks):
         new_process(monkeypatch)
         given = {"callbacks": list(callbacks)} | ({} if name == "stock" else {"servers": servers})
@@ -58,6 +60,7 @@ def test_the_trainer_with_adafactor(servers, tmp_path, monkeypatch):
 
 
 def test_the_servers_keep_the_last_weights_when_the_trainer_loads_the_best(servers, tmp_path):
+    """`load_best_model_at_end` changes only the local model. The servers still have the last step's weights."""
     best = {"load_best_model_at_end": True, "save_strategy": "epoch"}
     last = make(tmp_path / "last", stock=True, optim="adafactor")
     ours = make(tmp_path / "best", given={"servers": servers}, optim="adafactor", **best)
@@ -77,7 +80,7 @@ class Module(Classifier):
 
 
 class Average(L.Callback):
-    """Its state does not fit into a record."""
+    """A moving average that is too large for a tracked-state record."""
 
     def __init__(self, interrupt_at=None):
         self.values, self.interrupt_at = torch.zeros(2500, 128), interrupt_at
@@ -94,7 +97,8 @@ class Average(L.Callback):
         self.values = state["values"]
 
 
-def test_lightning_with_lamb_and_a_large_average(servers, monkeypatch):
+def test_lightning_with_lamb_and_large_state_resumes_exactly(servers, monkeypatch):
+    """The weights and a large moving average are bit-identical to plain Lightning, even after two restarts."""
     monkeypatch.setenv("PL_GLOBAL_SEED", "1")
     monkeypatch.setenv("PL_SEED_WORKERS", "0")
 

@@ -104,6 +104,7 @@ JOBS = {
 
 @pytest.mark.parametrize("job", JOBS.values(), ids=JOBS)
 def test_a_job_that_fails_repeatedly_equals_plain_lightning(servers, name, tmp_path, job):
+    """After four crashes, the job finishes with bit-identical results. A further start trains on no samples."""
     expected, _ = fit(**job)
     for _ in POINTS:
         with pytest.raises(Crash):
@@ -116,6 +117,7 @@ def test_a_job_that_fails_repeatedly_equals_plain_lightning(servers, name, tmp_p
 
 @pytest.mark.parametrize("point", ["on_after_backward:0:3", "on_validation_batch_end:0:3"])
 def test_sigterm_stores_the_current_step(servers, name, tmp_path, point):
+    """On SIGTERM, the job stores its current step and exits with 143. A restart is bit-identical to plain Lightning."""
     with pytest.raises(SystemExit, match="143"):
         fit(RunCallback(name, servers=servers), Kill(tmp_path, [point], lambda _: signal.raise_signal(signal.SIGTERM)))
     with paramserver.connect(servers) as client:
@@ -124,6 +126,7 @@ def test_sigterm_stores_the_current_step(servers, name, tmp_path, point):
 
 
 def test_the_best_checkpoint_is_remembered_although_the_logger_has_a_new_directory(servers, name, tmp_path):
+    """After a crash and restart, `best_model_path` still points to the first attempt's log directory."""
     for _ in range(2):
         kill, best = Kill(tmp_path, ["on_after_backward:0:5"], crash), ModelCheckpoint(monitor="step", mode="min")
         with contextlib.suppress(Crash):
@@ -134,6 +137,7 @@ def test_the_best_checkpoint_is_remembered_although_the_logger_has_a_new_directo
 
 @pytest.mark.parametrize(("every", "step"), [(None, 3), (1, 4)], ids=["between epochs", "within an epoch"])
 def test_a_checkpoint_starts_a_run_and_is_ignored_after_a_restart(servers, name, tmp_path, every, step):
+    """A job starts from `ckpt_path` and crashes. A restart with the same argument matches plain Lightning exactly."""
     fit(ModelCheckpoint(tmp_path, every_n_train_steps=every, save_top_k=-1), enable_checkpointing=True)
     (path,) = tmp_path.glob(f"*step={step}.ckpt")
     with pytest.raises(Crash):
@@ -146,7 +150,7 @@ def test_a_checkpoint_starts_a_run_and_is_ignored_after_a_restart(servers, name,
     torch.testing.assert_close(result, fit(ckpt_path=path)[0], rtol=0, atol=0)
 
 
-def test_a_trial_run_stores_nothing_and_an_unsupported_callback_is_named(servers, name):
+def test_fast_dev_run_stores_nothing_and_an_unsupported_callback_raises(servers, name):
     fit(RunCallback(name, servers=servers), fast_dev_run=True)
     with pytest.raises(errors.InvalidArgument, match="StochasticWeightAveraging"):
         fit(RunCallback(name, servers=servers), StochasticWeightAveraging(0.1))

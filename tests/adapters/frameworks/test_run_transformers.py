@@ -140,6 +140,7 @@ def with_accelerate(directory, name=None, servers=None, crash=None):
 
 
 def compare_with_framework(job, directory, name, servers, **settings):
+    """Crash the job four times. Check that it then matches the plain framework, and that a rerun takes no steps."""
     _, expected = job(f"{directory}/expected", **settings)
     counts, results = zip(
         *(job(directory, name, servers, at, **settings) for at in (2, 4, 6, 8, None, None)), strict=True
@@ -179,7 +180,10 @@ def compare_on_rank(directory, servers):
     return accelerate.PartialState().num_processes
 
 
-def test_two_ranks_of_accelerate_and_of_the_trainer_resume_exactly_and_the_example_runs(servers, tmp_path):
+def test_two_ranks_resume_exactly_and_the_example_runs(servers, tmp_path):
+    """Accelerate and the Trainer survive repeated crashes on two ranks. The example stores the weights that it
+    saves.
+    """
     letters = tokenizers.models.BPE({letter: at for at, letter in enumerate("?etaoins")}, [], unk_token="?")
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizers.Tokenizer(letters))
     for part in (tokenizer, initial := new_trainer(str(tmp_path)).model):
@@ -193,6 +197,6 @@ def test_two_ranks_of_accelerate_and_of_the_trainer_resume_exactly_and_the_examp
     assert digest(tuned.parameters()) != digest(initial.parameters())
 
 
-def test_a_setting_that_cannot_resume_is_named(servers, tmp_path):
+def test_ignore_data_skip_is_rejected(servers, tmp_path):
     with pytest.raises(errors.InvalidArgument, match="ignore_data_skip"):
         train(new_trainer(str(tmp_path), ignore_data_skip=True), "unused", servers=servers)

@@ -110,7 +110,7 @@ class OwnArguments(transformers.TrainingArguments):
 
 
 class OwnTrainer(transformers.Trainer):
-    """It has an argument and a counter of its own, a step without super(), and it uses the accelerator's ranks."""
+    """A subclass with an extra argument, a counter, and a step that uses collectives and does not call super()."""
 
     def __init__(self, scale, **keywords):
         super().__init__(**keywords)
@@ -150,6 +150,7 @@ class Interrupt(transformers.TrainerCallback):
 
 @pytest.mark.parametrize("make", [sft, dpo, seq2seq, own])
 def test_an_interrupted_run_of_one_rank_matches_the_unchanged_class(servers, tmp_path, make):
+    """A run is interrupted between two log entries. Its log and saved argument type match the original trainer."""
     stock = make(unchanged, tmp_path / "stock")
     stock.train()
     given = {"name": make.__name__, "servers": servers}
@@ -164,6 +165,7 @@ def test_an_interrupted_run_of_one_rank_matches_the_unchanged_class(servers, tmp
 
 
 def test_ported_classes_can_be_ported_again_and_derived_from():
+    """`fault_tolerant` is idempotent, and a subclass of its result keeps the original field defaults."""
     assert fault_tolerant(transformers.Trainer, transformers.TrainingArguments) == (Trainer, TrainingArguments)
     config = fault_tolerant(trl.SFTConfig)
     assert fault_tolerant(config) is config
@@ -172,7 +174,9 @@ def test_ported_classes_can_be_ported_again_and_derived_from():
     assert defaults[0] == defaults[1]
 
 
-def test_what_cannot_be_ported_is_named(tmp_path):
+def test_fault_tolerant_rejects_unsupported_classes_and_options(tmp_path):
+    """A train() without super(), an instance instead of a class, and `sync_ref_model` each raise with the cause."""
+
     class OwnLoop(transformers.Trainer):
         def train(self):
             return transformers.Trainer.train(self)
@@ -233,6 +237,7 @@ def job(directory):
 
 @pytest.mark.timeout(600)
 def test_two_ranks_match_ddp_through_a_killed_server_and_worker(tmp_path):
+    """A server and a worker are killed during SFT. The logs of three trainers and the LoRA adapter match DDP."""
     tokenizer().save_pretrained(tmp_path / "tiny")
     llama().save_pretrained(tmp_path / "tiny")
     with Cluster() as cluster:

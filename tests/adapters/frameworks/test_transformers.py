@@ -30,7 +30,7 @@ from paramserver.transformers import Trainer, TrainingArguments
 from tests.adapters.frameworks.transformers_helpers import ROOT, assert_close, history, make, rows, tiny
 from tests.adapters.new_process import new_process
 
-END_S = 500.0
+TIMEOUT_S = 500.0
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -52,6 +52,7 @@ def noisy(features: list[dict[str, Any]]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("max_grad_norm", [1.0, 0.0])
 def test_one_rank_matches_the_stock_trainer(servers: str, tmp_path: Path, max_grad_norm: float) -> None:
+    """With and without clipping, the training log and the evaluation loss match the stock Trainer."""
     stock = make(tmp_path / "stock", stock=True, dropout=0.1, max_grad_norm=max_grad_norm)
     stock.train()
     given = {"servers": servers, "name": f"one-{max_grad_norm}"}
@@ -71,6 +72,8 @@ def test_the_default_arguments_of_transformers_work(servers: str, tmp_path: Path
 
 @pytest.mark.parametrize(("optim", "first"), [("adamw_torch", 3), ("adafactor", 5)])
 def test_a_job_moves_from_the_stock_trainer_and_back(servers: str, tmp_path: Path, optim: str, first: int) -> None:
+    """A run resumes from a stock checkpoint, and the stock Trainer resumes from ours. Both reach the same weights."""
+
     class Fail(transformers.TrainerCallback):
         def __init__(self, step: int) -> None:
             self.step = step
@@ -95,6 +98,8 @@ def test_a_job_moves_from_the_stock_trainer_and_back(servers: str, tmp_path: Pat
 
 
 def test_the_main_process_runs_first(servers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rank 1 is started first, but `main_process_first()` lets rank 0 enter the block before it."""
+
     def prepare(args: Any) -> None:
         with args.main_process_first():
             order.append(args.process_index)
@@ -111,6 +116,8 @@ def test_the_main_process_runs_first(servers: str, tmp_path: Path, monkeypatch: 
 
 
 def test_a_run_resumes_only_with_matching_arguments(servers: str, tmp_path: Path) -> None:
+    """An unrelated checkpoint, fewer steps or a new data seed raises. The same arguments or more epochs resume."""
+
     def again(**options: Any) -> Any:
         return make(tmp_path / "again", given={"servers": servers}, **options)
 
@@ -133,6 +140,8 @@ def test_a_run_resumes_only_with_matching_arguments(servers: str, tmp_path: Path
 
 
 def test_a_fold_or_trial_does_not_inherit_an_earlier_run(servers: str, tmp_path: Path, monkeypatch: Any) -> None:
+    """Reusing a name raises in the same process, or with different data or hyperparameters. A plain restart works."""
+
     def trial(fold: int = 0, seed: int = 0, **options: Any) -> Any:
         given = {"servers": servers, "train_dataset": rows(20)[fold::2]}
         trainer = make(tmp_path / f"fold{fold}/folds", given=given, **{"max_steps": 2} | options)
@@ -160,12 +169,14 @@ def test_a_fold_or_trial_does_not_inherit_an_earlier_run(servers: str, tmp_path:
     [{"deepspeed": "ds.json"}, {"fsdp": True}, {"fp16": True}, {"auto_find_batch_size": True}],
     ids=lambda option: next(iter(option)),
 )
-def test_unsupported_arguments_are_named(tmp_path: Path, option: dict[str, Any]) -> None:
+def test_unsupported_arguments_are_rejected(tmp_path: Path, option: dict[str, Any]) -> None:
     with pytest.raises(InvalidArgument, match=next(iter(option))):
         TrainingArguments(str(tmp_path), **option)
 
 
-def test_unsupported_optimizers_and_data_are_named(servers: str, tmp_path: Path) -> None:
+def test_unsupported_optimizers_and_data_are_rejected(servers: str, tmp_path: Path) -> None:
+    """SparseAdam, an IterableDataset and an unsharded custom loader each raise with the cause."""
+
     class Stream(torch.utils.data.IterableDataset):
         def __iter__(self) -> Iterator[Any]:
             return iter(rows(4))
@@ -189,7 +200,7 @@ def run_job(launcher: list[str], job: str, directory: Path, **environment: str) 
     child = Child(job, command, directory / "job.log", environment=environment)
     child.start()
     try:
-        assert child.wait(END_S) == 0, child.output()
+        assert child.wait(TIMEOUT_S) == 0, child.output()
     finally:
         child.terminate()
     return child.output()
@@ -213,6 +224,7 @@ def compare_with_ddp(directory: Path) -> None:
 
 
 def test_two_ranks_under_torchrun_match_ddp(servers: str, tmp_path: Path) -> None:
+    """Both ranks log the same metrics as under DDP, and the run writes the two expected checkpoints."""
     launcher = ["torch.distributed.run", "--nnodes", "1", "--nproc-per-node", "2", "--rdzv-backend", "c10d"]
     launcher += ["--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
     run_job(launcher, "compare_with_ddp", tmp_path, PARAMSERVER_SERVERS=servers, GLOO_SOCKET_IFNAME="lo")
@@ -257,6 +269,10 @@ def kill_and_run_the_example(directory: Path) -> None:
 
 
 def test_killed_workers_change_nothing_and_the_example_runs(tmp_path: Path) -> None:
+    """Each rank is killed once, and the weights, logs and checkpoints equal a fault-free run.
+
+    The same job then runs the GPT-2 example, with and without LoRA.
+    """
     letters = {letter: index for index, letter in enumerate("?abcdefghijklmnopqrstuvwxyz ")}
     tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE(letters, [], unk_token="?"))
     transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(tmp_path / "tiny")
@@ -290,5 +306,5 @@ if __name__ == "__main__":
     globals()[sys.argv[1]](Path(sys.argv[2]))
 
 
-def test_the_training_args_of_an_earlier_release_find_their_class():
+def test_training_args_pickled_by_an_earlier_release_still_load():
     assert pickle.loads(b"cparamserver.worker.transformers\nTrainingArguments\n.") is TrainingArguments

@@ -1,4 +1,4 @@
-"""Helpers shared with test_transformers.py."""
+"""A tiny GPT-2, synthetic data, a trainer factory and log comparisons for the Transformers tests."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The device path on a GPU: the bits of NumPy, what memory that runs out and a broken kernel end with, training.
+"""Tests for the CuPy path on a real GPU: exact results, out-of-memory errors, kernel faults and training.
 
-`make test-gpu` runs this and all of tests/unit/worker/device with real streams.
+`make test-gpu` runs this module and tests/unit/worker/device with real streams.
 """
 
 from __future__ import annotations
@@ -33,11 +33,12 @@ ROOT = Path(__file__).parents[3]
 STEPS = 200
 
 
-def test_every_bit_is_that_of_numpy() -> None:
+def test_results_are_bit_identical_to_numpy() -> None:
     assert [row["check"] for row in checks.all_of(devices.get("cupy")) if not row["equal"]] == []
 
 
 def test_host_memory_is_page_locked_and_copies_do_not_wait_for_the_null_stream() -> None:
+    """A download into page-locked memory completes while a long kernel is still running on the null stream."""
     import cupy
 
     device = devices.get("cupy")
@@ -45,8 +46,8 @@ def test_host_memory_is_page_locked_and_copies_do_not_wait_for_the_null_stream()
     pinned = backend.pinned(1 << 20, np.float32)
     attributes = cupy.cuda.runtime.pointerGetAttributes(pinned.ctypes.data)
     assert attributes.type == 1  # cudaMemoryTypeHost
-    # A kernel on the null stream that takes 400 ms is not waited for: both streams are non-blocking. Memory and modules
-    # are there before, for CUDA may wait for the whole device to make them.
+    # Allocate and compile first, because CUDA may synchronize the device for both. The backend's streams are non-
+    # blocking, so they must not wait for the 400 ms kernel.
     spin = cupy.RawKernel(SPIN, "spin")
     spin((1,), (1,), (np.int64(1),))
     array = backend.zeros(1 << 20, np.float32)
@@ -63,7 +64,8 @@ def test_the_automatic_choice_is_the_gpu() -> None:
     assert device.name == "cupy", device.problem
 
 
-def test_strided_arrays_are_filled_after_what_reads_the_old_weights_and_keep_denormals() -> None:
+def test_pull_into_strided_arrays_is_stream_ordered_and_keeps_denormals() -> None:
+    """A copy that is queued before the pull sees the old values. The pulled denormals are not flushed to zero."""
     import cupy
 
     denormal = {name: np.full(shape, 1e-40, np.float32) for name, shape in SHAPES.items()}
@@ -73,7 +75,7 @@ def test_strided_arrays_are_filled_after_what_reads_the_old_weights_and_keep_den
             out = {name: cupy.zeros((*shape, 2), np.float64)[..., 0] for name, shape in SHAPES.items()}
             spin = cupy.RawKernel(SPIN, "spin")
             spin((1,), (1,), (np.int64(1),))
-            old = {name: array.copy() for name, array in out.items()}  # all is compiled now
+            old = {name: array.copy() for name, array in out.items()}  # Compile the copy kernel.
             spin((1,), (1,), (np.int64(200 * SPIN_CYCLES),))
             old = {name: array.copy() for name, array in out.items()}
             got = model.pull(out=out)
@@ -83,8 +85,8 @@ def test_strided_arrays_are_filled_after_what_reads_the_old_weights_and_keep_den
             assert array.get().tobytes() == got[name].astype(np.float64).tobytes()
 
 
-def test_memory_that_runs_out_is_an_error_after_which_the_same_step_is_computed() -> None:
-    """Fault: a GPU that fails, with CuPy's own limit."""
+def test_step_can_be_retried_after_out_of_memory() -> None:
+    """An allocation exceeds CuPy's pool limit and raises a retryable error. The retried step is applied once."""
     import cupy
 
     cluster = FakeCluster()
@@ -97,10 +99,10 @@ def test_memory_that_runs_out_is_an_error_after_which_the_same_step_is_computed(
         pool.free_all_blocks()
         pool.set_limit(size=pool.total_bytes() + (1 << 20))
         try:
-            with pytest.raises(errors.DeviceOutOfMemory) as refused:
+            with pytest.raises(errors.DeviceOutOfMemory) as caught:
                 with device.guarded("computing a gradient"):
                     cupy.zeros(64 << 20, np.uint8)
-            assert refused.value.retryable
+            assert caught.value.retryable
         finally:
             pool.set_limit(size=0)
         link.discard()
@@ -110,7 +112,7 @@ def test_memory_that_runs_out_is_an_error_after_which_the_same_step_is_computed(
     assert applied_once(cluster, 1)
 
 
-BROKEN = """
+KERNEL_FAULT_SCRIPT = """
 import cupy, numpy as np
 from tests.unit.worker.device.helpers import SPIN, SPIN_CYCLES
 from tests.unit.worker.fake import FakeCluster
@@ -134,26 +136,32 @@ with client_of(cluster) as client:
         assert (len(cluster.frames), model.step) == (BLOCKS, 0)
         print("DeviceFailed:", error, flush=True)
 import os
-os._exit(0)  # CUDA's own end is not to be waited for
+os._exit(0)  # Skip CUDA's teardown.
 """
 
 
-def test_a_kernel_that_goes_wild_sends_no_part_of_the_step() -> None:
-    """Fault: a GPU that fails. In a process of its own, for the device is lost to it."""
-    ran = subprocess.run([sys.executable, "-c", BROKEN], cwd=ROOT, capture_output=True, text=True, timeout=110)
+def test_kernel_fault_sends_no_part_of_the_step() -> None:
+    """After an illegal memory access, the push raises `DeviceFailed` and sends nothing.
+
+    The test uses a subprocess, because the fault makes the CUDA context unusable.
+    """
+    ran = subprocess.run(
+        [sys.executable, "-c", KERNEL_FAULT_SCRIPT], cwd=ROOT, capture_output=True, text=True, timeout=110
+    )
     assert ran.returncode == 0, ran.stderr
     assert "DeviceFailed: " in ran.stdout, ran.stderr
 
 
 @pytest.mark.parametrize("precision", ["fp32", "mixed"])
 def test_the_cnn_learns_on_the_device(precision: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The bundled CNN exceeds 80% accuracy after 200 steps against a mock cluster."""
     cluster = FakeCluster()
 
     def on_fake(servers: str, **options: Any) -> Any:
         network: Any = functools.partial(FakeNetwork, cluster)
         return connect(list(cluster.addresses.values()), network=network, **options)
 
-    monkeypatch.setattr(fake, "LEARNING_RATE", np.float32(0.1))  # of what the fake cluster applies, whatever is asked
+    monkeypatch.setattr(fake, "LEARNING_RATE", np.float32(0.1))  # The mock ignores the requested rate.
     monkeypatch.setattr(loop, "connect", on_fake)
     monkeypatch.setattr(loop, "keep_memory", lambda: "")
     config = TrainConfig(

@@ -11,6 +11,8 @@ from tests.adapters.new_process import new_process
 
 
 def test_a_fold_or_trial_does_not_inherit_an_earlier_run(monkeypatch):
+    """Reusing a name raises in the same process or with a different command line. A plain restart resumes."""
+
     def trial(initial, steps=2):
         params = {"w": np.full(3, initial, np.float32)}
         with paramserver.connect(cluster.endpoints, timeout=100) as client:

@@ -1,4 +1,4 @@
-"""optax's transformations mean on the servers what they mean with the mean gradient in one process, or they raise."""
+"""Tests that an optax transformation on the servers either matches optax on the mean gradient or raises."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def assert_close(found, expected, rtol=1e-4):
     ],
     ids=["adamw", "sgd", "momentum", "adam"],
 )
-def test_a_chain_on_the_servers_is_optax_on_the_mean_gradient_also_after_a_restart(client, transformation):
+def test_server_side_chain_matches_optax_across_a_restart(client, transformation):
     assert_close(on_servers(client, transformation, 2, stops=(3, STEPS)), by_optax(transformation, 2))
 
 
@@ -111,7 +111,7 @@ def test_a_chain_on_the_servers_is_optax_on_the_mean_gradient_also_after_a_resta
         (optax.scale_by_adam(), "only descend"),
     ],
 )
-def test_what_the_servers_cannot_run_is_named(client, transformation, words):
+def test_unsupported_transformation_is_rejected_with_its_name(client, transformation, words):
     with pytest.raises(errors.InvalidArgument, match=words):
         optimizer(client, next(names), transformation)
 
@@ -122,7 +122,7 @@ def test_a_mask_that_changes_is_rejected(client):
         opt.step(jax.tree.map(jnp.zeros_like, PARAMS), opt.init(PARAMS))
 
 
-def test_options_that_the_chain_decides_are_rejected(client):
+def test_options_that_conflict_with_the_chain_are_rejected(client):
     with pytest.raises(errors.InvalidArgument, match="max_grad_norm="):
         optimizer(client, next(names), RECIPE, max_grad_norm=2.0)
     opt = optimizer(client, next(names), RECIPE)
@@ -141,7 +141,7 @@ def test_options_that_the_chain_decides_are_rejected(client):
         (lambda opt: optax.chain(optax.scale_by_schedule(SCHEDULE), opt), 1, "a restart does not restore"),
     ],
 )
-def test_a_chain_around_the_optimizer_that_would_mean_something_else_raises(client, around, ranks, words):
+def test_outer_chain_that_would_change_the_result_is_rejected(client, around, ranks, words):
     with pytest.raises(errors.InvalidArgument, match=words):
         on_servers(client, paramserver.sgd(0.1), ranks, around, stops=(3, STEPS))
 
@@ -153,7 +153,8 @@ def test_linear_transformations_may_come_before_the_optimizer(client):
     assert_close(on_servers(client, paramserver.adam(0.1), 2, around), by_optax(around(optax.adam(0.1)), 2))
 
 
-def test_parameters_that_are_not_the_servers_are_rejected(client):
+def test_update_rejects_parameters_that_differ_from_the_servers(client):
+    """update() raises if the script rescaled the last update, or did not pull after a restart."""
     name = next(names)
     opt = optimizer(client, name, optax.sgd(0.1))
     updates, state = opt.update(PARAMS, opt.init(PARAMS), PARAMS)
@@ -205,7 +206,9 @@ def with_nnx(tx, until):
 
 
 @pytest.mark.parametrize("script", [with_train_state, with_nnx])
-def test_flax_follows_optax_and_resumes_with_the_same_bits(client, script):
+def test_flax_matches_optax_and_resumes_bit_identically(client, script):
+    """The guide's TrainState and NNX loops match plain optax. A restart at step 3 does not change the result."""
+
     def run(*stops):
         name = next(names)
         for stop in stops:

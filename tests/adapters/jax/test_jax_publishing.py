@@ -1,4 +1,4 @@
-"""JAX arrays are published with their bits, also those of types that NumPy does not have."""
+"""Tests that JAX arrays are published exactly, including dtypes that NumPy lacks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paramserver.worker.publish.contents import NamedTensors, packed
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16", "float8_e4m3fn", "float8_e5m2", "int8", "bool"])
-def test_an_array_comes_back_with_its_values(dtype: str) -> None:
+def test_packed_array_keeps_its_values(dtype: str) -> None:
     expected = jnp.arange(-6, 6).reshape(3, 4).astype(dtype)
     for given in (expected, np.asarray(expected)):
         found = NamedTensors(packed({"w": given}, None, NonFinite.REJECT).raw)["w"]

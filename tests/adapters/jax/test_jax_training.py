@@ -1,4 +1,4 @@
-"""JAX trained by real servers, against optax in one process: the same path, also when a server is killed."""
+"""Compares JAX training on real servers with single-process optax, with and without faults."""
 
 from __future__ import annotations
 
@@ -68,8 +68,8 @@ def loss(params: Any, x: Any, labels: Any) -> Any:
 loss_and_gradient = jax.jit(jax.value_and_grad(loss))
 
 
-def alone(transformation: optax.GradientTransformation, ranks: int) -> tuple[list[float], Any]:
-    """Losses of rank 0, and the weights at the end, of optax in one process on the mean of the ranks' gradients."""
+def optax_reference(transformation: optax.GradientTransformation, ranks: int) -> tuple[list[float], Any]:
+    """Run optax in one process on the ranks' mean gradient. Return rank 0's losses and the final weights."""
     params = initial()
     state = transformation.init(params)
     losses = []
@@ -109,24 +109,23 @@ def on_servers(
         return losses, params, opt.model.pull().digest()
 
 
-def assert_follows(found: tuple[list[float], Any], expected: tuple[list[float], Any]) -> None:
-    assert expected[0][-1] < 0.9 * expected[0][0], "it learns"
+def assert_matches(found: tuple[list[float], Any], expected: tuple[list[float], Any]) -> None:
+    assert expected[0][-1] < 0.9 * expected[0][0], "the reference loss must fall"
     np.testing.assert_allclose(found[0], expected[0], rtol=RTOL)
     for one, other in zip(jax.tree.leaves(found[1]), jax.tree.leaves(expected[1]), strict=True):
-        # Of the tensor's size: a weight that happens to lie at zero has no digits to compare.
+        # Scale the tolerance by the tensor's magnitude, because a relative tolerance fails for weights near zero.
         np.testing.assert_allclose(one, other, rtol=RTOL, atol=RTOL * float(jnp.abs(other).max()))
 
 
 @pytest.mark.parametrize(("optimizer", "reference"), [SGD, ADAM], ids=["sgd", "adam"])
-def test_one_rank_follows_optax(cluster: Cluster, optimizer: Any, reference: Any) -> None:
+def test_one_rank_matches_optax(cluster: Cluster, optimizer: Any, reference: Any) -> None:
     losses, params, _ = on_servers(cluster, f"one-{optimizer}", optimizer)
-    assert_follows((losses, params), alone(reference(), 1))
+    assert_matches((losses, params), optax_reference(reference(), 1))
 
 
 @pytest.mark.parametrize(("optimizer", "reference"), [SGD, ADAM], ids=["sgd", "adam"])
-def test_two_ranks_follow_optax_on_the_mean_of_their_gradients(
-    cluster: Cluster, optimizer: Any, reference: Any
-) -> None:
+def test_two_ranks_match_optax_on_the_mean_gradient(cluster: Cluster, optimizer: Any, reference: Any) -> None:
+    """After 200 steps, both ranks have identical weights, which match single-process optax."""
     with ThreadPoolExecutor(2) as threads:
         ends = [
             end.result(TIMEOUT_S)
@@ -136,16 +135,16 @@ def test_two_ranks_follow_optax_on_the_mean_of_their_gradients(
             ]
         ]
     assert ends[0][2] == ends[1][2]
-    assert_follows(ends[0][:2], alone(reference(), 2))
+    assert_matches(ends[0][:2], optax_reference(reference(), 2))
 
 
-def test_optaxs_manner_follows_it_too(cluster: Cluster) -> None:
+def test_optax_style_update_matches_optax(cluster: Cluster) -> None:
     losses, params, _ = on_servers(cluster, "manner", ADAM[0], as_optax=True)
-    assert_follows((losses, params), alone(ADAM[1](), 1))
+    assert_matches((losses, params), optax_reference(ADAM[1](), 1))
 
 
-def test_a_killed_server_changes_no_bit(cluster: Cluster) -> None:
-    """Neither of the losses nor of the weights: what died is known to the servers alone."""
+def test_training_is_bit_identical_when_a_server_is_killed(cluster: Cluster) -> None:
+    """A leader is killed at step 60 and restarted at step 140. The losses and weights equal a fault-free run."""
     calm = on_servers(cluster, "calm", ADAM[0])
     killed: list[int] = []
 
@@ -167,7 +166,7 @@ def test_a_killed_server_changes_no_bit(cluster: Cluster) -> None:
 # --- examples/embed_jax.py
 
 
-def launched(servers: str, model: str) -> subprocess.Popen[str]:
+def launch_example(servers: str, model: str) -> subprocess.Popen[str]:
     words = ["launch", "-n", "2", "--servers", servers, "--", sys.executable, str(ROOT / "examples/embed_jax.py")]
     return subprocess.Popen(
         [sys.executable, "-m", "paramserver", *words, str(EXAMPLE_STEPS), model],
@@ -178,15 +177,15 @@ def launched(servers: str, model: str) -> subprocess.Popen[str]:
     )
 
 
-def test_the_example_outlives_a_worker_that_is_killed(cluster: Cluster) -> None:
-    """And ends with the bits that it has undisturbed."""
-    with launched(cluster.endpoints, "example-calm") as job:
+def test_example_survives_a_killed_worker(cluster: Cluster) -> None:
+    """Rank 1 is killed at step 50 and restarted. The example converges to the same digest as a fault-free run."""
+    with launch_example(cluster.endpoints, "example-calm") as job:
         try:
             calm, error = job.communicate(timeout=TIMEOUT_S)
         finally:
             job.kill()
     assert job.returncode == 0, error
-    with launched(cluster.endpoints, "example-disturbed") as job:
+    with launch_example(cluster.endpoints, "example-disturbed") as job:
         watchdog = threading.Timer(TIMEOUT_S, job.kill)
         watchdog.start()
         try:
@@ -215,7 +214,8 @@ def test_the_example_outlives_a_worker_that_is_killed(cluster: Cluster) -> None:
     assert last < first / 4
 
 
-def test_groups_a_schedule_and_clipping_are_those_of_optax(cluster: Cluster) -> None:
+def test_parameter_groups_schedule_and_clipping_match_optax(cluster: Cluster) -> None:
+    """Five AdamW steps with masked weight decay give the same gradient norms and weights as optax."""
     params = {"w": jnp.ones((3, 2)), "b": jnp.ones(2)}
     schedule = optax.linear_schedule(0.1, 0.01, 5)
     theirs = optax.chain(
@@ -238,7 +238,8 @@ def test_groups_a_schedule_and_clipping_are_those_of_optax(cluster: Cluster) -> 
 
 
 @pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.ssp(2)], ids=str)
-def test_asynchronous_ranks_update_in_turn_as_one_optax_optimizer(cluster: Cluster, mode: Any) -> None:
+def test_asynchronous_ranks_match_one_shared_optax_optimizer(cluster: Cluster, mode: Any) -> None:
+    """Two ranks push stale gradients in a fixed order. Each result matches one Adam that gets the same sequence."""
     shared, reference = {"w": jnp.arange(5, dtype=jnp.float32)}, optax.adam(0.1)
     moments = reference.init(shared)
     with paramserver.connect(cluster.endpoints, timeout=TIMEOUT_S) as client:

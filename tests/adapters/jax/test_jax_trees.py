@@ -1,5 +1,4 @@
-"""What goes in and comes out of paramserver.jax, against the cluster in this process: names, devices, kinds of floats,
-optax's manner, and bad input: each message naming the leaf."""
+"""Tests for `paramserver.jax` on a mock cluster: pytrees, devices, dtypes, the optax interface and invalid input."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 
 RATE = 0.5
-"""Of the cluster in this process, which knows plain SGD with this rate and nothing else."""
+"""The mock cluster always applies plain SGD with this learning rate."""
 
 
 class Layer(NamedTuple):
@@ -66,10 +65,11 @@ def equal(tree: Any, value: float) -> bool:
     )
 
 
-# --- in and out
+# --- inputs and outputs
 
 
-def test_a_step_gives_the_servers_weights_as_the_tree_that_came(opt: Optimizer) -> None:
+def test_step_returns_updated_weights_in_the_input_structure(opt: Optimizer) -> None:
+    """Each of two steps returns the SGD result as a pytree of float32 arrays, and the state counts the steps."""
     state = opt.init(params_of())
     assert state == State(0)
     assert [tensor.name for tensor in opt.model.spec.tensors] == NAMES
@@ -81,7 +81,7 @@ def test_a_step_gives_the_servers_weights_as_the_tree_that_came(opt: Optimizer) 
     assert equal(params, 1 - RATE * 6)
 
 
-def test_initial_values_are_used_once_in_the_models_life(client: paramserver.Client, opt: Optimizer) -> None:
+def test_reopened_model_ignores_new_initial_values(client: paramserver.Client, opt: Optimizer) -> None:
     _, state = opt.step(params_of(2), opt.init(params_of()))
     opt.model.close()
     again = optimizer(client, "demo", paramserver.sgd(RATE))
@@ -89,7 +89,7 @@ def test_initial_values_are_used_once_in_the_models_life(client: paramserver.Cli
     assert equal(again.pull(), 0)
 
 
-def test_init_again_changes_nothing_and_with_other_parameters_is_refused(opt: Optimizer) -> None:
+def test_second_init_is_a_no_op_and_rejects_different_shapes(opt: Optimizer) -> None:
     _, state = opt.step(params_of(2), opt.init(params_of()))
     model = opt.model
     assert opt.init(params_of(5)) == state
@@ -107,7 +107,7 @@ def test_init_again_changes_nothing_and_with_other_parameters_is_refused(opt: Op
         ({7: jnp.ones(1)}, ["7"]),
     ],
 )
-def test_names_are_paths(tree: Any, names: list[str]) -> None:
+def test_leaves_are_named_by_their_paths(tree: Any, names: list[str]) -> None:
     assert list(named(tree)) == names
     back = rebuilt(named(tree), like=tree)
     assert jax.tree.structure(back) == jax.tree.structure(tree)
@@ -115,16 +115,17 @@ def test_names_are_paths(tree: Any, names: list[str]) -> None:
 
 
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16, jnp.float32, np.float64])
-def test_gradients_of_any_kind_of_float(opt: Optimizer, dtype: Any) -> None:
+def test_step_accepts_gradients_of_any_float_dtype(opt: Optimizer, dtype: Any) -> None:
     state = opt.init(params_of())
     grads = jax.tree.map(lambda leaf: np.asarray(leaf).astype(dtype), params_of(2))
-    if dtype != np.float64:  # which JAX has only with jax_enable_x64
+    if dtype != np.float64:  # JAX needs jax_enable_x64 for float64.
         grads = jax.tree.map(jnp.asarray, grads)
         assert grads["scale"].dtype == dtype
     assert equal(opt.step(grads, state)[0], 0)
 
 
-def test_with_x64_gradients_are_rounded_and_parameters_refused(opt: Optimizer) -> None:
+def test_float64_gradients_are_accepted_and_parameters_rejected(opt: Optimizer) -> None:
+    """With x64 enabled, init() rejects float64 parameters, and step() rounds float64 gradients to float32."""
     single = params_of()
     x64 = jax.enable_x64 if hasattr(jax, "enable_x64") else jax.experimental.enable_x64
     with x64(True):
@@ -137,7 +138,8 @@ def test_with_x64_gradients_are_rounded_and_parameters_refused(opt: Optimizer) -
     assert equal(params, 0)
 
 
-def test_weights_may_be_donated_and_come_back_where_they_were(opt: Optimizer) -> None:
+def test_weights_stay_on_their_device_and_can_be_donated(opt: Optimizer) -> None:
+    """Each step returns weights on the original device. Donating them to jit does not affect the next pull."""
     device = jax.devices()[-1]
     params = jax.device_put(params_of(), device)
     state = opt.init(params)
@@ -150,17 +152,18 @@ def test_weights_may_be_donated_and_come_back_where_they_were(opt: Optimizer) ->
         assert np.array_equal(opt.pull()["layers"][0].kernel, kept), step
 
 
-def test_what_was_donated_is_named_before_anything_is_sent(opt: Optimizer) -> None:
+def test_deleted_leaf_is_rejected_before_anything_is_sent(opt: Optimizer) -> None:
+    """Every call that receives a donated array raises with the leaf's name. The step can then be retried."""
     state = opt.init(params_of())
-    gone = params_of()
-    gone["scale"].delete()  # as donate_argnums does
+    donated = params_of()
+    donated["scale"].delete()  # as donate_argnums does
     words = "leaf 'scale': expected an array with values, received one that was deleted; if it was donated"
     for call in (
-        lambda: opt.step(gone, state),
-        lambda: opt.accumulate(gone),
-        lambda: opt.update(gone, state, params_of()),
-        lambda: opt.update(params_of(), state, gone),
-        lambda: named(gone),
+        lambda: opt.step(donated, state),
+        lambda: opt.accumulate(donated),
+        lambda: opt.update(donated, state, params_of()),
+        lambda: opt.update(params_of(), state, donated),
+        lambda: named(donated),
     ):
         with pytest.raises(errors.InvalidArgument, match=words):
             call()
@@ -168,7 +171,7 @@ def test_what_was_donated_is_named_before_anything_is_sent(opt: Optimizer) -> No
     opt.step(params_of(), state)
 
 
-def test_weights_of_a_step_keep_their_values_when_the_next_ones_come(opt: Optimizer) -> None:
+def test_later_steps_do_not_overwrite_returned_weights(opt: Optimizer) -> None:
     state = opt.init(params_of())
     first, state = opt.step(params_of(1), state)
     for _ in range(4):
@@ -176,7 +179,7 @@ def test_weights_of_a_step_keep_their_values_when_the_next_ones_come(opt: Optimi
     assert equal(first, 1 - RATE)
 
 
-def test_gradients_in_pieces(opt: Optimizer) -> None:
+def test_step_applies_the_weighted_sum_of_accumulated_gradients(opt: Optimizer) -> None:
     state = opt.init(params_of())
     assert opt.accumulate(params_of(2), weight=0.5) == 1
     assert opt.accumulate(params_of(6), weight=0.5) == 2
@@ -184,14 +187,15 @@ def test_gradients_in_pieces(opt: Optimizer) -> None:
     assert equal(params, 1 - RATE * 4)
 
 
-def test_frozen_leaves_keep_their_bits(client: paramserver.Client) -> None:
+def test_frozen_leaves_are_not_updated(client: paramserver.Client) -> None:
     opt = optimizer(client, "demo", paramserver.sgd(RATE), frozen=["scale"])
     params, _ = opt.step(params_of(2), opt.init(params_of(3)))
     assert params["scale"] == 3
     assert np.all(np.asarray(params["layers"][0].kernel) == 3 - RATE * 2)
 
 
-def test_a_step_whose_time_ran_out_goes_on(cluster: FakeCluster, client: paramserver.Client) -> None:
+def test_wait_completes_a_step_that_timed_out(cluster: FakeCluster, client: paramserver.Client) -> None:
+    """A step times out while rank 1 is missing. After rank 1 pushes, wait() returns the updated weights."""
     opt = optimizer(client, "demo", paramserver.sgd(RATE), ranks=2)
     state = opt.init(params_of())
     with pytest.raises(errors.DeadlineExceeded, match="step 0 of 'demo'"):
@@ -206,10 +210,10 @@ def test_a_step_whose_time_ran_out_goes_on(cluster: FakeCluster, client: paramse
         assert equal(rebuilt(pushed.result(), like=params), 1 - RATE * 3)
 
 
-# --- optax's manner
+# --- the optax interface
 
 
-def test_update_is_what_optax_adds(opt: Optimizer) -> None:
+def test_update_works_with_optax_apply_updates(opt: Optimizer) -> None:
     params = params_of()
     state = opt.init(params)
     updates, state = opt.update(params_of(2), state, params)
@@ -217,7 +221,8 @@ def test_update_is_what_optax_adds(opt: Optimizer) -> None:
     assert state == State(1)
 
 
-def test_it_is_the_last_link_of_a_chain(opt: Optimizer) -> None:
+def test_optimizer_can_be_last_in_an_optax_chain(opt: Optimizer) -> None:
+    """With one rank, clipping may precede the optimizer. The update then reflects the clipped gradient."""
     chain = optax.chain(optax.clip_by_global_norm(1.0), opt)
     params = params_of()
     state = chain.init(params)
@@ -228,7 +233,9 @@ def test_it_is_the_last_link_of_a_chain(opt: Optimizer) -> None:
     assert state[-1] == State(1)
 
 
-def test_a_tree_of_another_kind_gets_updates_in_its_own_order(opt: Optimizer, client: paramserver.Client) -> None:
+def test_updates_follow_the_leaf_order_of_params(opt: Optimizer, client: paramserver.Client) -> None:
+    """The parameters are a named tuple in reverse order. Each leaf still gets the update for its name."""
+
     class Reversed(NamedTuple):
         b: Any
         a: Any
@@ -252,7 +259,8 @@ def test_a_state_is_a_pytree(opt: Optimizer) -> None:
 
 
 @pytest.mark.parametrize("call", ["init", "step", "update", "accumulate", "state", "named"])
-def test_inside_jit_it_says_where_it_belongs(opt: Optimizer, call: str) -> None:
+def test_call_inside_jit_raises_with_advice(opt: Optimizer, call: str) -> None:
+    """Each call rejects a tracer and explains what to jit instead. The model is unchanged and still usable."""
     state = opt.init(params_of())
     plain = params_of(1)
     calls: dict[str, Callable[[Any, Any], Any]] = {
@@ -278,7 +286,7 @@ BAD = errors.InvalidArgument
 KERNEL = r"'layers\.0\.kernel'"
 
 
-def changed(leaf: str, value: Any) -> Any:
+def with_leaf(leaf: str, value: Any) -> Any:
     tree = params_of(2)
     if leaf != "kernel":
         return {**tree, leaf: value}
@@ -298,11 +306,12 @@ def changed(leaf: str, value: Any) -> Any:
         ("more", jnp.ones(1), BAD, "'more': expected a tensor of the model, received an unknown one"),
     ],
 )
-def test_rows_5_and_7_what_is_no_gradient_names_its_leaf(
+def test_invalid_gradient_is_rejected_with_the_leaf_name(
     opt: Optimizer, leaf: str, value: Any, kind: type[Exception], words: str
 ) -> None:
+    """step() and update() reject non-finite, misshapen, mistyped, missing and extra leaves, and send nothing."""
     state = opt.init(params_of())
-    grads = changed(leaf, value)
+    grads = with_leaf(leaf, value)
     for call in (lambda: opt.step(grads, state), lambda: opt.update(grads, state, params_of())):
         with pytest.raises(kind, match=words):
             call()
@@ -311,7 +320,7 @@ def test_rows_5_and_7_what_is_no_gradient_names_its_leaf(
     assert equal(opt.step(params_of(2), state)[0], 0), "nothing was sent"
 
 
-def test_row_6_an_absurd_norm(client: paramserver.Client) -> None:
+def test_gradient_above_reject_norm_is_rejected(client: paramserver.Client) -> None:
     opt = optimizer(client, "demo", paramserver.sgd(RATE), reject_norm=10.0)
     state = opt.init(params_of())
     with pytest.raises(errors.NormTooLarge, match="gradient of step 0: expected a norm of at most 10, received"):
@@ -319,7 +328,7 @@ def test_row_6_an_absurd_norm(client: paramserver.Client) -> None:
     assert opt.model.counts.rejected == 1
 
 
-def test_row_7_created_again_with_other_leaves(client: paramserver.Client, opt: Optimizer) -> None:
+def test_reopening_with_different_shapes_reports_both_specs(client: paramserver.Client, opt: Optimizer) -> None:
     opt.init(params_of())
     other = optimizer(client, "demo", paramserver.sgd(RATE))
     with pytest.raises(errors.SpecMismatch) as caught:
@@ -331,23 +340,23 @@ def test_row_7_created_again_with_other_leaves(client: paramserver.Client, opt: 
 @pytest.mark.parametrize(
     ("params", "words"),
     [
-        (changed("scale", jnp.bfloat16(1)), r"leaf 'scale': expected float32, received bfloat16; .*astype\(jnp"),
-        (changed("kernel", jnp.ones(3, jnp.int32)), r"leaf 'layers\.0\.kernel': expected float32, received int32"),
-        (changed("scale", 1.5), "leaf 'scale': expected float32, received float64"),
-        (changed("scale", jax.ShapeDtypeStruct((3,), jnp.float32)), "leaf 'scale': expected an array, received Sh"),
-        (changed("scale", jnp.zeros((3, 0))), r"'scale'.*expected dimensions >= 1, received \(3, 0\)"),
+        (with_leaf("scale", jnp.bfloat16(1)), r"leaf 'scale': expected float32, received bfloat16; .*astype\(jnp"),
+        (with_leaf("kernel", jnp.ones(3, jnp.int32)), r"leaf 'layers\.0\.kernel': expected float32, received int32"),
+        (with_leaf("scale", 1.5), "leaf 'scale': expected float32, received float64"),
+        (with_leaf("scale", jax.ShapeDtypeStruct((3,), jnp.float32)), "leaf 'scale': expected an array, received Sh"),
+        (with_leaf("scale", jnp.zeros((3, 0))), r"'scale'.*expected dimensions >= 1, received \(3, 0\)"),
         ({"a": {"b": jnp.ones(1)}, "a.b": jnp.ones(1)}, r"leaves \['a'\]\['b'\] and \['a\.b'\]: .*received 'a\.b'"),
         ({}, r"init\(\): a pytree without leaves"),
     ],
 )  # fmt: skip
-def test_row_7_parameters_that_there_are_not(opt: Optimizer, params: Any, words: str) -> None:
+def test_init_rejects_invalid_parameters(opt: Optimizer, params: Any, words: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=words):
         opt.init(params)
     assert opt.init(params_of()) == State(0)
 
 
 @pytest.mark.parametrize("key", ["", "x" * 201, "a\nb", "a\x1b[31m", "~x", ".x", "a\\b"], ids=ascii)
-def test_row_8_names(client: paramserver.Client, opt: Optimizer, key: str) -> None:
+def test_invalid_leaf_and_model_names_are_rejected(client: paramserver.Client, opt: Optimizer, key: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=r"tensor .*: expected .*, received") as caught:
         opt.init({key: jnp.ones(1)} if key else {"": {"": jnp.ones(1)}})
     assert str(caught.value).isprintable()
@@ -355,7 +364,8 @@ def test_row_8_names(client: paramserver.Client, opt: Optimizer, key: str) -> No
         optimizer(client, key, paramserver.sgd(RATE)).init(params_of())
 
 
-def test_row_12_the_state_of_another_step(opt: Optimizer) -> None:
+def test_state_of_the_wrong_step_or_type_is_rejected(opt: Optimizer) -> None:
+    """At step 1, a state for step 0, 7 or -1 raises, and so does an object that is not a valid `State`."""
     first = opt.init(params_of())
     opt.step(params_of(1), first)
     with pytest.raises(errors.FailedPrecondition, match=r"step 0 cannot be pushed; the next step is 1"):
@@ -369,18 +379,18 @@ def test_row_12_the_state_of_another_step(opt: Optimizer) -> None:
             opt.step(params_of(1), state)
 
 
-def test_row_12_params_that_are_not_those_of_the_model(opt: Optimizer) -> None:
+def test_update_rejects_missing_or_misshapen_params(opt: Optimizer) -> None:
     state = opt.init(params_of())
     with pytest.raises(errors.InvalidArgument, match=r"update\(\) without params; expected the weights"):
         opt.update(params_of(1), state)
     with pytest.raises(
         errors.InvalidArgument, match=r"params: leaf 'scale': expected shape \(\), received shape \(2,\)"
     ):
-        opt.update(params_of(1), state, changed("scale", jnp.ones(2)))
+        opt.update(params_of(1), state, with_leaf("scale", jnp.ones(2)))
     assert opt.model.step == 0
 
 
-def test_row_13_a_rank_that_is_taken_or_is_none(cluster: FakeCluster, client: paramserver.Client) -> None:
+def test_taken_or_out_of_range_rank_is_rejected(cluster: FakeCluster, client: paramserver.Client) -> None:
     optimizer(client, "demo", paramserver.sgd(RATE), ranks=2).init(params_of())
     with client_of(cluster) as second:
         with pytest.raises(errors.RankTaken, match=r"rank 0 is taken by session 1, lease ends in"):
@@ -389,7 +399,10 @@ def test_row_13_a_rank_that_is_taken_or_is_none(cluster: FakeCluster, client: pa
             optimizer(second, "demo", paramserver.sgd(RATE), ranks=2, rank=2).init(params_of())
 
 
-def test_row_13_ranks_from_the_environment(client: paramserver.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_and_world_size_default_to_the_environment(
+    client: paramserver.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """PARAMSERVER_RANK and WORLD_SIZE select rank 1 of 2. A non-numeric rank raises."""
     monkeypatch.setenv("PARAMSERVER_RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
     optimizer(client, "demo", paramserver.sgd(RATE), rank=0).init(params_of())
@@ -402,7 +415,7 @@ def test_row_13_ranks_from_the_environment(client: paramserver.Client, monkeypat
         optimizer(client, "demo", paramserver.sgd(RATE))
 
 
-def test_row_15_deadlines(opt: Optimizer) -> None:
+def test_invalid_timeouts_are_rejected(opt: Optimizer) -> None:
     state = opt.init(params_of())
     for call in (lambda given: opt.step(params_of(1), state, timeout=given), lambda given: opt.pull(timeout=given)):
         for timeout in (10 * 365 * 86_400, -1, float("nan")):
@@ -410,21 +423,21 @@ def test_row_15_deadlines(opt: Optimizer) -> None:
                 call(timeout)
 
 
-def test_before_init(opt: Optimizer) -> None:
+def test_calls_before_init_raise(opt: Optimizer) -> None:
     calls = (opt.pull, lambda: opt.step(params_of(), State(0)), lambda: opt.accumulate(params_of()), lambda: opt.model)
     for call in calls:
         with pytest.raises(errors.FailedPrecondition, match=r"'demo' is not open yet; call init\(params\) first"):
             call()
 
 
-def test_options_that_there_are_not(client: paramserver.Client) -> None:
+def test_unknown_option_is_rejected(client: paramserver.Client) -> None:
     with pytest.raises(
         errors.InvalidArgument, match=r"options 'lr'; the valid options are block_bytes, clip_norm, codec"
     ):
         optimizer(client, "demo", paramserver.sgd(RATE), lr=0.1)
 
 
-def test_rebuilt_names_what_is_missing() -> None:
+def test_rebuilt_names_a_missing_or_misshapen_leaf() -> None:
     words = r"leaf 'scale': expected shape \(\), received nothing.*|leaf 'layers.0.kernel': .*received shape \(1,\)"
     given = {name: value for name, value in named(params_of()).items() if name != "scale"}
     with pytest.raises(errors.InvalidArgument, match=words):

@@ -46,7 +46,10 @@ def assert_close(model, expected):
 
 
 def test_the_run_averages_weights_and_statistics_with_another_worker(run, client):
-    """The other worker is a NumPy member whose weights never move, and whose statistics are zero."""
+    """After two rounds, the weights and BatchNorm statistics match a manual average of both workers.
+
+    The other worker is a NumPy client that contributes zero updates and zero statistics.
+    """
     model, plain = model_of(), model_of()
     diloco = paramserver.keras.DiLoCo(sync_every=8, min_workers=2, grace=100, **run)
 
@@ -69,6 +72,8 @@ def test_the_run_averages_weights_and_statistics_with_another_worker(run, client
 
 @pytest.mark.parametrize("steps_per_execution", [1, 2])
 def test_fit_stops_at_the_last_round_and_a_new_model_resumes(run, client, steps_per_execution, monkeypatch):
+    """A run stops after two rounds, and a new model extends it to four. The local and published weights match Keras."""
+
     def fitted(seed, rounds):
         new_process(monkeypatch)
         model = model_of(seed, steps_per_execution=steps_per_execution)
@@ -91,6 +96,8 @@ def test_fit_stops_at_the_last_round_and_a_new_model_resumes(run, client, steps_
 
 @pytest.mark.parametrize("rounds", [1, None])
 def test_a_fold_or_trial_does_not_inherit_an_earlier_run(run, rounds, monkeypatch):
+    """The same model may fit again. A new model in that process, or a restart with a new momentum, raises."""
+
     def fit(model):
         diloco = paramserver.keras.DiLoCo(sync_every=2, rounds=rounds, **run)
         try:
@@ -134,6 +141,7 @@ def test_fragments_lose_no_step_of_a_single_worker(run):
 
 @pytest.mark.parametrize("policy", [paramserver.NonFinite.SKIP, paramserver.NonFinite.REJECT])
 def test_a_nan_batch_does_not_reach_the_run(run, client, policy):
+    """A batch with NaN gives its round a weight of zero. Training continues with finite weights."""
     model, spoiled = model_of(optimizer=keras.optimizers.Adam()), X.copy()
     spoiled[0] = np.nan
     diloco = paramserver.keras.DiLoCo(sync_every=4, non_finite=policy, **run)
@@ -146,6 +154,8 @@ def test_a_nan_batch_does_not_reach_the_run(run, client, policy):
 
 
 def test_frozen_layers_must_match_the_run(run):
+    """A worker is rejected if its frozen layer has different values or is not frozen."""
+
     def fit(model):
         model.fit(X[:8], Y[:8], callbacks=[paramserver.keras.DiLoCo(sync_every=1, **run)], **FIT)
 

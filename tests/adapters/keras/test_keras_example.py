@@ -17,7 +17,10 @@ WAIT_S = 240.0
 
 @pytest.mark.timeout(WAIT_S + 30)
 def test_two_workers_learn_the_classes_that_only_the_other_has(tmp_path):
-    """The label is the position of a bright stripe. Worker 0 gets the even labels, and worker 1 the odd ones."""
+    """Worker 0 gets the even labels and worker 1 the odd labels. Both reach the same accuracy, above 50%.
+
+    The label is the position of a bright stripe.
+    """
     labels = np.arange(64) % 4
     images = np.random.default_rng(0).integers(0, 50, (64, 28, 28), np.uint8)
     for image, label in zip(images, labels, strict=True):

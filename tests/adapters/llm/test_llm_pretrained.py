@@ -1,5 +1,4 @@
-"""A small language model that people use is published, mirrored to a folder, and read from there by `from_pretrained`:
-the same words, also after its weights have changed."""
+"""Tests that a pretrained language model can be published, mirrored and loaded with `from_pretrained`."""
 
 from __future__ import annotations
 
@@ -21,16 +20,17 @@ MODEL, REVISION = "HuggingFaceTB/SmolLM2-135M-Instruct", "12fd25f77366fa6b3b4b76
 def checkpoint() -> Path:
     try:
         return Path(snapshot_download(MODEL, revision=REVISION, allow_patterns=["*.json", "*.txt", "*.safetensors"]))
-    except Exception as error:  # each client and proxy raises its own
+    except Exception as error:  # The exception type depends on the HTTP client and proxy.
         pytest.fail(
             f"{MODEL} could not be downloaded (270 MB): this test needs huggingface.co or HF_ENDPOINT: {error!r}"
         )
 
 
 @pytest.mark.timeout(600)
-def test_a_language_model_says_the_same_from_the_mirrored_folder(checkpoint: Path, tmp_path: Path) -> None:
+def test_mirrored_language_model_produces_identical_logits(checkpoint: Path, tmp_path: Path) -> None:
+    """Two versions of SmolLM2 are published and mirrored. Each loaded copy gives the source model's exact logits."""
     trained = AutoModelForCausalLM.from_pretrained(checkpoint, dtype=torch.bfloat16)
-    said: list[torch.Tensor] = []
+    logits: list[torch.Tensor] = []
     with (
         Cluster(1, options=ServerOptions()) as cluster,
         paramserver.connect(cluster.endpoints, timeout=60) as client,
@@ -41,11 +41,11 @@ def test_a_language_model_says_the_same_from_the_mirrored_folder(checkpoint: Pat
             mirror = ["weights", "mirror", "policy", str(tmp_path / "mirror"), "--count", "1", "--timeout", "300"]
             assert entry.run([*mirror, "--beside", str(checkpoint), "--servers", cluster.endpoints]) == 0
             latest = tmp_path / "mirror/latest"
-            asked = AutoTokenizer.from_pretrained(latest)("The capital of France is", return_tensors="pt")
+            prompt = AutoTokenizer.from_pretrained(latest)("The capital of France is", return_tensors="pt")
             found = AutoModelForCausalLM.from_pretrained(latest)
             with torch.no_grad():
-                said.append(found(**asked).logits)
-                assert torch.equal(said[-1], trained(**asked).logits)
+                logits.append(found(**prompt).logits)
+                assert torch.equal(logits[-1], trained(**prompt).logits)
                 for tensor in trained.parameters():
                     tensor.mul_(1.01)
-        assert not torch.equal(*said), "the second version is another one"
+        assert not torch.equal(*logits), "the two versions must differ"

@@ -1,5 +1,4 @@
-"""Hugging Face's `from_pretrained` reads the folder that `paramserver weights mirror --beside` keeps: bits, types, the
-newest version."""
+"""Tests that `from_pretrained` loads the directory that `paramserver weights mirror --beside` writes."""
 
 from __future__ import annotations
 
@@ -23,8 +22,11 @@ SHAPE = LlamaConfig(
 )
 
 
-def test_a_model_is_read_from_the_mirrored_folder(tmp_path: Path) -> None:
-    """Its head is tied to its embedding, and its checkpoint beside the configuration is an older one."""
+def test_from_pretrained_loads_the_newest_mirrored_version(tmp_path: Path) -> None:
+    """Two versions of a bf16 Llama with tied embeddings load bit-identically.
+
+    The `--beside` directory also contains older weights, which must not be used.
+    """
     model = LlamaForCausalLM(SHAPE).to(torch.bfloat16)
     model.save_pretrained(tmp_path / "begun")
     with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=30) as client:
@@ -36,10 +38,12 @@ def test_a_model_is_read_from_the_mirrored_folder(tmp_path: Path) -> None:
                 publisher.publish(model.state_dict(), version=version)
                 mirror = ["weights", "mirror", "policy", str(tmp_path / "mirror"), "--count", "1"]
                 assert entry.run([*mirror, "--beside", str(tmp_path / "begun"), "--servers", cluster.endpoints]) == 0
-                found, said = AutoModelForCausalLM.from_pretrained(tmp_path / "mirror/latest", output_loading_info=True)
-                assert not any(said.values()), said
+                found, loading_info = AutoModelForCausalLM.from_pretrained(
+                    tmp_path / "mirror/latest", output_loading_info=True
+                )
+                assert not any(loading_info.values()), loading_info
                 assert found.dtype == torch.bfloat16
                 for name, tensor in model.state_dict().items():
                     assert torch.equal(found.state_dict()[name], tensor), name
-                words = torch.tensor([[1, 2, 3]])
-                assert torch.equal(found(words).logits, model(words).logits)
+                tokens = torch.tensor([[1, 2, 3]])
+                assert torch.equal(found(tokens).logits, model(tokens).logits)

@@ -1,7 +1,7 @@
-"""The backend of vLLM's weight transfer, made by vLLM's own factory and driven as its workers drive it.
+"""Tests for the vLLM weight transfer backend, created through vLLM's own factory.
 
-vLLM's package runs models on a GPU only, so two things stand in here: for the model a module of torch with
-`load_weights`, and for a worker `Worker` below, which does for an engine what vLLM's does."""
+vLLM needs a GPU to run models, so the model and the worker are mocks from vllm_helpers.py.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +19,15 @@ from tests.adapters.llm.vllm_helpers import Net, Worker
 from tests.adapters.llm.vllm_helpers import cluster as cluster
 
 
-def test_vllm_finds_the_backend_by_itself() -> None:
+def test_vllm_plugin_registers_the_backend() -> None:
     (plugin,) = [one for one in entry_points(group="vllm.general_plugins") if one.name == "paramserver"]
     for _ in range(2):  # vLLM may load a plugin more than once
         plugin.load()()
     assert paramserver.vllm.BACKEND in WeightTransferEngineFactory._registry
 
 
-def test_workers_load_the_version_they_are_told(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workers_load_the_requested_version(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two workers load versions 1 and 2. After a rollback, requesting version 2 times out and changes nothing."""
     paramserver.vllm.register()
     trained, workers = Net(), [Worker(), Worker()]
     with paramserver.connect(cluster.endpoints, timeout=30) as client:
@@ -47,12 +48,12 @@ def test_workers_load_the_version_they_are_told(cluster: Cluster, monkeypatch: p
             monkeypatch.setattr("paramserver.worker.adapters.vllm.APPEAR_S", 0.1)
             with pytest.raises(paramserver.errors.DeadlineExceeded, match="version 2 of 'policy' is not published"):
                 paramserver.vllm.update(workers[0], 2)
-            assert torch.equal(workers[0].model.up.weight, trained.up.weight), "the weights are as they were"
+            assert torch.equal(workers[0].model.up.weight, trained.up.weight), "the weights must not change"
     for worker in workers:
         worker.engine.shutdown()
 
 
-def test_requests_that_are_wrong_are_refused() -> None:
+def test_unknown_option_and_update_before_init_are_rejected() -> None:
     worker = Worker()
     with pytest.raises(ValueError, match="nmae"):
         worker.init_weight_transfer_engine({"servers": "127.0.0.1:1", "nmae": "policy"})

@@ -15,7 +15,7 @@ import vllm.platforms
 from transformers.core_model_loading import revert_weight_conversion
 from vllm.platforms.cpu import CpuPlatform
 
-vllm.platforms._current_platform = CpuPlatform()  # the package for GPUs detects none; before other modules ask
+vllm.platforms._current_platform = CpuPlatform()  # The GPU build detects no platform. Set it before the imports.
 
 from vllm.config import DeviceConfig, ModelConfig, VllmConfig, set_current_vllm_config  # noqa: E402
 from vllm.distributed import (  # noqa: E402
@@ -105,7 +105,8 @@ def serve(cluster: Cluster, tmp_path: Path) -> Iterator[Callable[..., Served]]: 
         yield start
 
 
-def test_a_version_that_does_not_fit_changes_nothing(serve: Callable[..., Served]) -> None:
+def test_incompatible_version_is_rejected_and_changes_nothing(serve: Callable[..., Served]) -> None:
+    """A missing, extra or misshapen tensor raises. A valid version with DDP and torch.compile prefixes then loads."""
     served = serve(attention_bias=True)
     for name, tensor, cause in (
         ("self_attn.k_proj.weight", None, r"lacks values for model\.layers\.1\.self_attn\.qkv_proj\.weight"),
@@ -131,6 +132,7 @@ def test_a_tied_head_may_be_left_out(serve: Callable[..., Served]) -> None:
 def test_a_failure_in_the_middle_of_a_layer_restores_the_weights(
     serve: Callable[..., Served], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Loading runs out of memory within a fused layer. The old weights remain, and the next update succeeds."""
     served = serve(attention_bias=True)
     tensors = served.worker.engine._tensors
 
@@ -147,7 +149,7 @@ def test_a_failure_in_the_middle_of_a_layer_restores_the_weights(
 
 
 def test_experts_need_the_names_of_the_checkpoint(serve: Callable[..., Served]) -> None:
-    """Transformers 5 fuses and renames them in memory."""
+    """Mixtral rejects a version that lacks an expert, or that uses the fused in-memory names of Transformers 5."""
     served = serve("mixtral", num_local_experts=4)
     without_one = {name: one for name, one in served.step().items() if "experts.2.w3" not in name}
     for state in (served.trained.state_dict(), without_one):

@@ -1,4 +1,4 @@
-"""Helpers shared with test_llm_vllm.py."""
+"""A mock model, a mock vLLM worker and a cluster fixture for the vLLM tests."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Net(torch.nn.Module):
 
 
 class Worker:
-    """As vLLM's clients reach its workers: the four calls of `VLLMWeightSyncClient`."""
+    """A mock vLLM worker that implements the four calls of `VLLMWeightSyncClient`."""
 
     def __init__(self, model: Any = None, config: Any = None) -> None:
         self.model = model or Net()

@@ -69,7 +69,7 @@ def walk(path: str, mock: Any, real: Any, seen: list[str]) -> Iterator[str]:
             yield from walk(place, member, getattr(real, name), seen)
 
 
-def test_names_and_signatures() -> None:
+def test_mock_names_and_signatures_match_cupy() -> None:
     seen: list[str] = []
     with installed():
         mock = sys.modules["cupy"]

@@ -25,13 +25,13 @@ ALLOWED = {
     "scatter": {"cvt.f64.f32"},
     "decode_fp16": FP16_SUBNORMALS,
 }
-"""The floating-point instructions that each kernel may use. The comparison is that of the scale factor with 1."""
+"""The floating-point instructions that each kernel may use. `setp` compares the scale factor with 1."""
 REQUIRED = {"gather": {"mul.rn.f32", "cvt.rn.f32.f64"}, "scatter": {"cvt.f64.f32"}}
 """These must not flush subnormal numbers to zero, although CuPy passes -ftz=true."""
 
 
 def build(source: str, architecture: int, kind: str) -> bytes:
-    """`kind` is ptx or cubin. A warning fails the test, unless it says that the architecture is deprecated."""
+    """Compile to `kind` (ptx or cubin). Any warning other than a deprecation warning fails the test."""
     log = io.StringIO()
     target = f"-arch={'compute' if kind == 'ptx' else 'sm'}_{architecture}"
     options = (*CUPY_OPTIONS, target)
@@ -65,7 +65,8 @@ def problems(ptx: bytes) -> list[str]:
 
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES.values(), ids=ARCHITECTURES)
-def test_kernels(architecture: int) -> None:
+def test_kernels_compile_with_exact_arithmetic_and_expected_signatures(architecture: int) -> None:
+    """For each architecture, the PTX has only allowed floating-point instructions and the declared parameter types."""
     assert build(kernels.SOURCE, architecture, "cubin").startswith(b"\x7fELF")
     ptx = build(kernels.SOURCE, architecture, "ptx")
     assert problems(ptx) == []
@@ -86,6 +87,7 @@ def test_kernels(architecture: int) -> None:
     ],
 )
 def test_plain_c_arithmetic_is_caught(exact: str, plain: str, problem: str) -> None:
+    """Replacing an exact helper with a plain C operator flushes subnormals to zero, and the PTX check reports it."""
     assert kernels.SOURCE.count(exact) == 1
     assert problem in problems(build(kernels.SOURCE.replace(exact, plain), 90, "ptx"))
 

@@ -1,6 +1,6 @@
-"""What the tests of `DistributedOptimizer` share: a small network, a loss, and the same steps on torch's own optimizer.
+"""A small network, a loss and a plain PyTorch reference for the `DistributedOptimizer` tests.
 
-The servers of the cluster in memory compute plain SGD with a learning rate of 0.5. Must not know: what is tested.
+The mock cluster always applies plain SGD with a learning rate of 0.5.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ RATE = float(LEARNING_RATE)
 
 
 def net_of(seed: int = 0) -> torch.nn.Sequential:
-    """Of 4 and 3 blocks in its two layers, and a few elements."""
+    """Return a network whose two layers are slightly larger than four and three blocks."""
     torch.manual_seed(seed)
     return torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Tanh(), torch.nn.Linear(64, 48))
 
@@ -49,7 +49,7 @@ def same(one: torch.nn.Module, other: torch.nn.Module) -> bool:
 
 
 def trained(steps: int, loop: Callable[[torch.nn.Module, torch.optim.Optimizer, int], None], **options: Any) -> bool:
-    """Whether our optimizer and torch's own end at the same weights."""
+    """Run `loop` with our optimizer and with plain SGD. Return whether the final weights match."""
     mine, theirs = net_of(), net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, mine, **options) as optimizer:
         other = plain(theirs)
@@ -61,6 +61,7 @@ def trained(steps: int, loop: Callable[[torch.nn.Module, torch.optim.Optimizer, 
 
 
 def usual(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
+    """Take one standard training step."""
     optimizer.zero_grad()
     loss_of(net, step).backward()
     optimizer.step()

@@ -1,4 +1,4 @@
-"""A job whose ranks can die at chosen points, and the same job without servers."""
+"""A job with worker-side optimizers whose ranks can crash at chosen points, and its single-process reference."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ current = threading.local()
 
 
 class Killed(Exception):
-    """Leaves the optimizer's context, which then stores nothing more."""
+    """Simulates a crash. The optimizer stores nothing more after this exception leaves its context."""
 
 
 class Average:
-    """An average of the weights that does not fit into a record."""
+    """A moving average of the weights that is too large for a tracked-state record."""
 
     def __init__(self, net):
         self.net = net
@@ -46,7 +46,7 @@ def assert_same(found, expected):
 
 
 def reference(make, steps, ranks=2):
-    """What DDP computes. With two ranks the sum does not depend on the order."""
+    """Compute DDP's result in one process. With two ranks, the sum does not depend on the order."""
     net = Net()
     optimizers, average = make(groups_of(net), 0.01), Average(net)
     schedulers = [torch.optim.lr_scheduler.ExponentialLR(one, 0.9) for one in optimizers]
@@ -62,7 +62,7 @@ def reference(make, steps, ranks=2):
 
 
 class Run(Job):
-    """`kills`: (rank, step, point), each of which happens once. The rank then starts again."""
+    """A job that crashes and restarts a rank once at each (rank, step, point) in `kills`."""
 
     def __init__(self, servers, make=MUON, ranks=2, kills=(), **options):
         super().__init__(servers, ranks)

@@ -1,4 +1,4 @@
-"""Helpers shared with test_torch_schedulers.py."""
+"""Factories for the PyTorch learning rate schedulers that the tests cover."""
 
 from __future__ import annotations
 

@@ -44,6 +44,7 @@ class Rank:
 
 @pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.ssp(3)], ids=str)
 def test_stale_gradients_are_applied_in_turn_with_each_ranks_own_schedule(servers, mode, tmp_path):
+    """Two ranks step in a fixed order and reload a checkpoint midway. Each result matches one shared AdamW."""
     name, shared = f"in turn {mode}", network()
     reference = torch.optim.AdamW(shared.parameters(), 0.05)
     seen, steps = [network(), network()], [0, 0]
@@ -69,6 +70,7 @@ def test_stale_gradients_are_applied_in_turn_with_each_ranks_own_schedule(server
 
 
 def test_weights_that_a_late_rank_loads_do_not_replace_the_trained_model(servers):
+    """Rank 1 loads its own weights after rank 0 has trained. Its step raises and is not applied."""
     first = Rank(servers, "late", 0, paramserver.asp())
     first.train(1)
     net, options = network(), {"name": "late", "servers": servers, "rank": 1, "ranks": 2, "mode": paramserver.asp()}
@@ -81,6 +83,8 @@ def test_weights_that_a_late_rank_loads_do_not_replace_the_trained_model(servers
 
 
 def test_an_embedding_table_is_trained_by_ranks_that_do_not_wait(servers):
+    """Under ASP, rank 0 takes two steps and rank 1 takes one. The table contains all three updates."""
+
     def module():
         return torch.nn.Sequential(paramserver.torch.Embedding(10, 5, init_scale=0.0), torch.nn.Flatten(0))
 
@@ -108,6 +112,7 @@ def train_as_group(servers):
 
 
 def test_a_process_group_is_one_rank_that_waits_for_no_other(servers, tmp_path):
+    """Two DDP processes act as rank 0 under ASP. They match plain SGD although rank 1 never starts."""
     alone = network()
     for step in range(2):
         backward(alone, 0, step)

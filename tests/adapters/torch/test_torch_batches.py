@@ -37,7 +37,7 @@ def by_epochs(optimizer, loader, epochs=2):
 
 
 def batches_of(job, loop, make_loader, stops=()):
-    """The (step, batch) pairs of a script that is restarted before each step in `stops`, with those of repetitions."""
+    """Return every (step, batch) pair seen by a script that restarts before each step in `stops`."""
     seen = set()
     for stop in (*stops, None):
         for seed in (torch.manual_seed, random.seed, np.random.seed):
@@ -69,7 +69,9 @@ LOADERS = {
 
 
 @pytest.mark.parametrize("make_loader", LOADERS.values(), ids=LOADERS)
-def test_loader_workers_continue_the_augmentation_of_an_untracked_loader(servers, caplog, make_loader):
+def test_loader_workers_resume_their_random_augmentation(servers, caplog, make_loader):
+    """After two restarts, every step gets the same augmented batch as an uninterrupted, untracked loader."""
+
     class Untracked:
         epochs = range
 
@@ -82,7 +84,7 @@ def test_loader_workers_continue_the_augmentation_of_an_untracked_loader(servers
     assert "num_workers" not in caplog.text
 
 
-def test_workers_that_cannot_continue_are_reported(servers, caplog):
+def test_out_of_order_loader_workers_cause_a_warning(servers, caplog):
     batches_of(Job(servers), lambda *given: by_epochs(*given, 1), lambda: sampled(num_workers=1, in_order=False), [2])
     assert "loader's workers (num_workers) may differ" in caplog.text
 

@@ -76,14 +76,16 @@ def clamping(net, optimizer, step, rank, reach):
 
 
 @pytest.mark.parametrize(("body", "point", "marks"), [(validating, "inside", False), (clamping, "average", True)])
-def test_a_caught_ctrl_c_stores_no_half_iteration(one_server, caplog, body, point, marks):
+def test_caught_ctrl_c_does_not_store_a_partial_iteration(one_server, caplog, body, point, marks):
+    """The script catches a Ctrl-C in the middle of an iteration. After a restart, the result is bit-identical."""
     expected = run(one_server, body, marks=marks)
     assert "interrupted iteration" not in caplog.text
     assert_same(run(one_server, body, (0, 2, point), error=KeyboardInterrupt, marks=marks), expected)
 
 
 @pytest.mark.parametrize("ending", ["range", "break", "islice", "returning handler", "flushing handler", "error"])
-def test_weights_that_are_changed_after_the_loop_are_stored_unless_it_was_interrupted(one_server, ending):
+def test_weights_changed_after_the_loop_are_stored_unless_it_was_interrupted(one_server, ending):
+    """The script loads weights after its loop. They are stored, except after an exception or an exiting handler."""
     job, net = Job(one_server), Net()
     signal.signal(signal.SIGINT, handler := lambda *_: ending == "flushing handler" and sys.exit(optimizer.flush()))
     with job.wrap(torch.optim.NAdam(net.parameters()), net) as optimizer:
@@ -137,12 +139,16 @@ def skipping(net, optimizer, step, rank, reach):
     ],
 )
 def test_a_restart_sees_the_mean_of_every_backward_pass(one_server, body, stop):
+    """A rank restarts in a loop with extra backward passes. The result is bit-identical, and no temporary model
+    remains.
+    """
     assert_same(run(one_server, body, stop, ranks=2), run(one_server, body, ranks=2))
     with paramserver.connect(one_server) as client:
         assert not [one.name for one in client.models() if "-" in one.name.partition(".means-")[2]]
 
 
-def test_loops_that_cannot_be_repeated_are_named(one_server, monkeypatch, caplog):
+def test_loop_that_cannot_be_replayed_raises(one_server, monkeypatch, caplog):
+    """An extra backward pass raises in a plain range() loop, and after a restart if its mean was not kept."""
     monkeypatch.setattr(kept_means, "KEPT_MAX", 0)
     with pytest.raises(FailedPrecondition, match=r"additional backward pass.*Run"):
         run(one_server, estimating, marks=False)
@@ -152,6 +158,7 @@ def test_loops_that_cannot_be_repeated_are_named(one_server, monkeypatch, caplog
 
 
 def test_a_worker_that_may_not_delete_stops_keeping_means(one_server, monkeypatch, caplog):
+    """The worker may not delete models. It logs a warning and leaves only two temporary models behind."""
     left = []
 
     def forbidden(_client, name, **_):
@@ -168,7 +175,7 @@ def test_a_worker_that_may_not_delete_stops_keeping_means(one_server, monkeypatc
     assert "may not delete" in caplog.text
 
 
-def test_ranks_with_different_backward_passes_are_told(one_server):
+def test_ranks_with_different_numbers_of_backward_passes_raise(one_server):
     def uneven(net, optimizer, step, rank, _):
         if rank:
             backward(net, step, rank)
@@ -209,6 +216,7 @@ for name in sys.argv[2:]:
 
 
 def test_sys_exit_stores_nothing_unless_the_loop_has_ended(one_server):
+    """sys.exit() inside the loop or an exception handler leaves step 2 stored. After the loop, it stores step 3."""
     expected = {"returns": 3, "after": 3, "inside": 2, "handler": 2}
     subprocess.run([sys.executable, "-c", SCRIPT, one_server, *expected], check=True)
     with paramserver.connect(one_server) as client:

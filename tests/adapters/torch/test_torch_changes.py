@@ -30,6 +30,7 @@ def streaming(net, optimizer, rank=0):
 
 @both_forms
 def test_gradients_are_sent_during_the_backward_pass_and_applied_in_step(servers, form):
+    """backward() sends every gradient, but the servers stay at version 2 until step() is called."""
     net = Net()
     with Job(servers).wrap(*form(net)) as optimizer:
         streaming(net, optimizer)
@@ -55,6 +56,7 @@ GRADIENT_CHANGES = {
 @pytest.mark.parametrize("change", GRADIENT_CHANGES.values(), ids=GRADIENT_CHANGES)
 @pytest.mark.cuda
 def test_a_changed_gradient_raises_and_training_can_continue(servers, form, change, late):
+    """A gradient is modified before step(), which raises and applies nothing. The next attempt matches plain SGD."""
     net, reference = Net(), Net()
     with Job(servers).wrap(*form(net)) as optimizer:
         if late:
@@ -96,8 +98,11 @@ def scaled(net, optimizer):
 @both_forms
 @pytest.mark.parametrize("finish", [second_pass, other_batch, other_rate, scaled])
 @pytest.mark.cuda
-def test_a_step_that_was_sent_early_is_withdrawn_when_it_turns_out_differently(servers, form, finish):
-    """Only rank 0 withdraws, unless the rate changes; rank 1 must send its gradient again."""
+def test_gradients_sent_early_are_withdrawn_if_the_step_changes(servers, form, finish):
+    """After the gradients are sent, the script adds a pass, replaces the batch, or changes the rate or loss scale.
+
+    The result matches plain SGD. If only rank 0 withdraws its gradient, rank 1 must also send again.
+    """
     job = Job(servers, 2)
 
     def run(rank):
@@ -127,7 +132,7 @@ def test_a_step_that_was_sent_early_is_withdrawn_when_it_turns_out_differently(s
 
 @both_forms
 @pytest.mark.cuda
-def test_the_usual_gradscaler_loop(servers, form):
+def test_standard_gradscaler_loop_matches_pytorch(servers, form):
     net, reference = Net(), Net()
     with Job(servers).wrap(*form(net)) as ours:
         for module, optimizer in ((net, ours), (reference, torch.optim.SGD(reference.parameters(), 0.1))):
@@ -141,6 +146,7 @@ def test_the_usual_gradscaler_loop(servers, form):
 
 
 def test_scaled_gradients_are_not_applied_after_the_scalers_step_failed(servers):
+    """scaler.step() fails on an invalid rate. Calling it again raises, but a recomputed step succeeds."""
     net, scaler = Net(), torch.amp.GradScaler(DEVICE)
     with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.1), net) as optimizer:
         scaler.scale(loss_of(net, 0)).backward()
@@ -164,6 +170,7 @@ PARAMETER_CHANGES = {
 @pytest.mark.parametrize("change", PARAMETER_CHANGES.values(), ids=PARAMETER_CHANGES)
 @pytest.mark.cuda
 def test_a_changed_parameter_raises_until_the_change_is_undone(servers, form, change):
+    """A parameter is modified outside step(). The next step raises, and `broadcast_parameters()` restores the value."""
     net = Net()
     with Job(servers).wrap(*form(net)) as optimizer:
         streaming(net, optimizer)
@@ -198,7 +205,8 @@ def test_a_parameter_that_a_local_optimizer_trains_raises(servers):
 @both_forms
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.cuda
-def test_weights_that_are_loaded_into_a_new_model_are_trained_also_after_a_restart(servers, form, ranks):
+def test_weights_loaded_after_wrapping_become_the_initial_weights(servers, form, ranks):
+    """Loading the same weights again after a restart does not reset training. Loading different weights raises."""
     job = Job(servers, ranks)
 
     def run(rank, until):
@@ -222,7 +230,7 @@ def test_weights_that_are_loaded_into_a_new_model_are_trained_also_after_a_resta
             next(optimizer.model.steps(5))
 
 
-def test_ranks_that_load_different_weights_are_told(servers):
+def test_ranks_that_load_different_weights_raise(servers):
     job, nets = Job(servers, 2), [Net(), Net()]
     optimizers = [job.wrap(torch.optim.SGD(net.parameters(), 0.1), net, rank) for rank, net in enumerate(nets)]
     with optimizers[0], optimizers[1]:
@@ -234,7 +242,8 @@ def test_ranks_that_load_different_weights_are_told(servers):
 
 
 @both_forms
-def test_any_rank_can_create_a_model_and_keeps_the_schedule_when_rank_0_leaves(servers, form):
+def test_elastic_worker_keeps_its_schedule_after_rank_0_leaves(servers, form):
+    """Two workers join with `rank="any"`, and the first leaves. The second matches plain SGD with a decaying rate."""
     job, nets = Job(servers, 2), [Net(), Net(seed=1)]
     first, optimizer = (job.wrap(*form(net), "any", mode=paramserver.bsp(elastic=True)) for net in nets)
     first.close()
@@ -271,7 +280,8 @@ except paramserver.errors.SessionFileError as error:
 """
 
 
-def test_two_optimizers_in_one_process_under_launch(servers):
+def test_two_optimizers_in_one_launched_process_match_pytorch(servers):
+    """Both optimizers train correctly. An extra client raises, because the session file is already in use."""
     launch = [sys.executable, "-m", "paramserver", "launch", "--max-restarts", "0", "--servers", servers, "--"]
     ran = subprocess.run([*launch, sys.executable, "-c", TWO_OPTIMIZERS], capture_output=True, text=True)
     assert ran.returncode == 0, ran.stderr
@@ -281,6 +291,7 @@ def test_two_optimizers_in_one_process_under_launch(servers):
 @pytest.mark.cuda
 @pytest.mark.parametrize("store_frozen", [True, False])
 def test_tensors_of_one_element_may_have_any_stride(servers, store_frozen):
+    """One-element slices with unusual strides work as parameters, gradients and gathered values."""
     pair = torch.tensor([[1.0, 2.0]], device=DEVICE)
     net = torch.nn.ParameterDict({"gain": pair[:, 0].clone(), "offset": pair[:, 1].clone(), "frozen": pair[:, 1]})
     net["frozen"].requires_grad_(False)
@@ -293,6 +304,8 @@ def test_tensors_of_one_element_may_have_any_stride(servers, store_frozen):
 
 @pytest.mark.parametrize("types", [(torch.float32, torch.bfloat16), (torch.bfloat16, torch.float32)], ids=str)
 def test_a_module_that_is_converted_after_the_constructor_resumes(servers, types):
+    """The module changes dtype after the optimizer is wrapped. A restart at step 2 gives bit-identical weights."""
+
     def run(job, until):
         net = Net().to(types[0])
         net.register_forward_pre_hook(lambda _, given: (given[0].to(types[1]),))

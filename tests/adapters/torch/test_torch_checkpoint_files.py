@@ -40,7 +40,7 @@ def assert_is_the_model(path: Path, key: str | None = None) -> None:
     ],
 )
 @pytest.mark.parametrize("zipped", [True, False])
-def test_the_state_dict_is_found(tmp_path: Path, saved: Any, zipped: bool) -> None:
+def test_state_dict_is_found_in_common_checkpoint_layouts(tmp_path: Path, saved: Any, zipped: bool) -> None:
     torch.save(saved, tmp_path / "saved.pt", _use_new_zipfile_serialization=zipped)
     assert_is_the_model(tmp_path / "saved.pt")
 
@@ -70,7 +70,7 @@ def test_sharded_bin_files_keep_their_types(tmp_path: Path) -> None:
         (ADAM, "contains no state dict"),
     ],
 )
-def test_other_contents_are_rejected(tmp_path: Path, saved: Any, cause: str) -> None:
+def test_files_with_python_objects_or_no_state_dict_are_rejected(tmp_path: Path, saved: Any, cause: str) -> None:
     torch.save(saved, tmp_path / "saved.pt")
     with pytest.raises(CheckpointError, match=cause):
         read(tmp_path / "saved.pt")

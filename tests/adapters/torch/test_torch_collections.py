@@ -65,6 +65,7 @@ def step(net, optimizer, features):
 @pytest.mark.cuda
 @pytest.mark.parametrize(("weighted", "width", "any_key"), [(False, 8, False), (True, 4, False), (False, 4, ["z"])])
 def test_bags_train_like_torchrec(client, weighted, width, any_key):
+    """A converted EmbeddingBagCollection matches TorchRec's keys and values for five steps, including empty bags."""
     tables = [
         EmbeddingBagConfig(9, 4, "z", feature_names=["a", "b"]),
         EmbeddingBagConfig(20, width, "c"),
@@ -81,6 +82,7 @@ def test_bags_train_like_torchrec(client, weighted, width, any_key):
 
 
 def test_sequences_train_like_torchrec(client):
+    """A converted EmbeddingCollection matches TorchRec's values, lengths and indices for three steps."""
     tables = [torchrec.EmbeddingConfig(9, 4, name, feature_names=list(name)) for name in ("ca", "ab")]
     theirs = torchrec.EmbeddingCollection(tables, need_indices=True)
     ours, stock = convert_collections(copy.deepcopy(theirs)), adagrad(theirs)
@@ -93,6 +95,7 @@ def test_sequences_train_like_torchrec(client):
 
 
 def test_plain_tensors_and_any_key_need_no_torchrec(client, monkeypatch):
+    """Without TorchRec, the collections train and pool dicts of tensors with extreme 64-bit keys."""
     monkeypatch.setitem(sys.modules, "torchrec", None)
     net, keys = (
         EmbeddingCollection(PLAIN, any_key=True, init_scale=0),
@@ -107,7 +110,8 @@ def test_plain_tensors_and_any_key_need_no_torchrec(client, monkeypatch):
         assert {name: one[:, 0].tolist() for name, one in pooled.items()} == {"a": [1, 5], "b": [0, 22]}
 
 
-def test_stored_rows_follow_the_names_of_the_tables(client):
+def test_stored_rows_are_matched_by_table_name(client):
+    """Reordering or enlarging the tables keeps their rows. Renaming a table raises."""
     name, features = next(NAMES), {"a": KEYS, "b": KEYS}
     with distributed(client, net := EmbeddingBagCollection(PLAIN), name) as optimizer:
         step(net, optimizer, batch(0))
@@ -157,7 +161,8 @@ def test_an_unsupported_configuration_is_rejected(tables, options, cause):
         EmbeddingBagCollection(tables, **options)
 
 
-def test_announced_rows_are_bit_identical_and_need_no_lookup(client, monkeypatch):
+def test_prefetched_rows_are_bit_identical_and_need_no_lookup(client, monkeypatch):
+    """Prefetching the next batch avoids its lookup. A wrong or stale prefetch falls back to one lookup."""
     lookups, real = [], Tables.lookup
     monkeypatch.setattr(Tables, "lookup", lambda *given, **named: lookups.append(1) or real(*given, **named))
     monkeypatch.setattr("paramserver.worker.tables.lanes.SILENCE_S", 60)
@@ -191,7 +196,7 @@ def test_reading_ahead_of_a_tracked_loader_is_rejected(client):
             step(net, optimizer, batch(int(now)))
 
 
-def test_torchrecs_rows_are_not_dropped_silently_after_the_conversion():
+def test_loading_torchrec_rows_after_the_conversion_raises():
     table = EmbeddingBagConfig(name="user", num_embeddings=5, embedding_dim=4, feature_names=["user"])
     net = torch.nn.Sequential(torchrec.EmbeddingBagCollection([table]))
     saved = net.state_dict()

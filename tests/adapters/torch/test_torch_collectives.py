@@ -96,6 +96,8 @@ def total(value):
 
 @pytest.mark.cuda
 def test_every_operation_gives_the_result_that_pytorch_documents(launch):
+    """Two ranks call each supported reduction, tensor collective and object collective, and check the values."""
+
     def script(rank):
         assert (dist.get_rank(), dist.get_world_size(), dist.get_backend()) == (rank, 2, "paramserver")
         assert list(torch.utils.data.DistributedSampler(range(4), shuffle=False)) == [rank, rank + 2]
@@ -141,6 +143,8 @@ def test_every_operation_gives_the_result_that_pytorch_documents(launch):
 
 
 def test_the_size_limit_is_exact_and_both_ranks_reject_more_without_waiting(launch):
+    """A tensor of exactly `BYTES_MAX` bytes is sent. One more byte raises on both ranks, and the group stays usable."""
+
     def script(rank):
         dist.broadcast(value := torch.arange(BYTES_MAX // 8) * rank, 1)
         assert torch.equal(value, torch.arange(BYTES_MAX // 8))
@@ -173,12 +177,12 @@ def sharded(net):
         ("FSDP2", lambda x: Job("unused").wrap(paramserver.sgd(1.0), sharded(torch.nn.Linear(2, 2)))),
     ],
 )
-def test_what_is_not_supported_raises_by_name(launch, name, call):
+def test_unsupported_operation_raises_an_error_that_names_it(launch, name, call):
     with pytest.raises((FailedPrecondition, RuntimeError), match=f'{name}.* is not supported by the "paramserver"'):
         launch.process(lambda rank: call(torch.ones(2)), 0)
 
 
-def test_the_backend_needs_the_launcher_and_other_backends_still_meet_as_before(launch, monkeypatch):
+def test_backend_requires_the_launcher_and_leaves_gloo_rendezvous_unchanged(launch, monkeypatch):
     monkeypatch.delenv("PARAMSERVER_LAUNCH")
     monkeypatch.delenv("MASTER_ADDR", raising=False)
     with pytest.raises(FailedPrecondition, match="paramserver launch"):
@@ -187,7 +191,7 @@ def test_the_backend_needs_the_launcher_and_other_backends_still_meet_as_before(
         dist.init_process_group("gloo", rank=0, world_size=1)
 
 
-def test_a_rank_that_does_not_call_is_named(launch):
+def test_collective_timeout_names_the_missing_rank(launch):
     def script(rank):
         exchange = dist.group.WORLD.exchange
         exchange._model(None)
@@ -209,7 +213,7 @@ def test_ranks_that_make_different_calls_both_raise(launch):
 
 @pytest.mark.parametrize("early", [False, True], ids=["after", "before"])
 def test_a_rank_that_restarts_at_any_call_gets_the_value_of_that_call(launch, early):
-    """Every call has the same operation and shape. Rank 1 crashes once just before, or after, each of them."""
+    """Rank 1 crashes before or after each of 20 identical-looking calls. Every call still returns its own sum."""
     crashed = set()
 
     def call(rank, label):
@@ -245,6 +249,7 @@ def test_a_rank_that_restarts_at_any_call_gets_the_value_of_that_call(launch, ea
 
 
 def test_a_restart_passes_through_finished_loops_and_a_loop_that_was_left_early(launch):
+    """Rank 1 crashes in and after a series of three loops. Both ranks get the same results between the loops."""
     crashes = {3, 5, "closed"}
 
     def crash(rank, point):
@@ -272,7 +277,8 @@ def test_a_restart_passes_through_finished_loops_and_a_loop_that_was_left_early(
 
 
 @pytest.mark.parametrize("last", [False, True])
-def test_a_rank_that_restarts_past_a_call_without_track_is_named(launch, last):
+def test_restart_past_a_collective_without_track_raises(launch, last):
+    """Without track(), rank 1 restarts after a step and skips an all_reduce. Rank 0's error recommends track()."""
     crashes = [2 if last else 1]
 
     def script(rank):
@@ -296,6 +302,8 @@ def test_a_rank_that_restarts_past_a_call_without_track_is_named(launch, last):
 
 @pytest.mark.parametrize("change", ["skips", "adds"])
 def test_a_restarted_rank_that_makes_other_set_up_calls_gets_an_error(launch, change):
+    """A restarted script skips or adds a collective before its loop. Both ranks raise and describe the mismatch."""
+
     def script(rank):
         if not (restarted and change == "skips"):
             total(1)
@@ -315,7 +323,9 @@ def test_a_restarted_rank_that_makes_other_set_up_calls_gets_an_error(launch, ch
 
 
 @pytest.mark.parametrize("loop", ["unmarked", "call before the fetch", "fetch before the loop"])
-def test_a_loop_whose_calls_a_restart_could_confuse_raises_also_after_the_restart(launch, loop):
+def test_loop_with_ambiguous_collectives_raises_on_every_start(launch, loop):
+    """The loop does not show which step an all_reduce belongs to. Both the first run and the restart raise."""
+
     def script(rank):
         with launch.training(rank) as (optimizer, step):
             loader = StatefulDataLoader(range(9))
@@ -336,7 +346,9 @@ def test_a_loop_whose_calls_a_restart_could_confuse_raises_also_after_the_restar
     assert values == ([] if loop == "fetch before the loop" else [0, 0])
 
 
-def test_a_new_launch_and_a_new_group_get_new_values_and_old_models_are_deleted(launch):
+def test_new_launch_or_group_does_not_reuse_stored_results(launch):
+    """Two launches each create two groups. Every sum is new, and only the last launch's internal model remains."""
+
     def script(rank):
         first = total(value)
         dist.destroy_process_group()
@@ -351,7 +363,9 @@ def test_a_new_launch_and_a_new_group_get_new_values_and_old_models_are_deleted(
     assert names == [f"torch.distributed.{os.environ['PARAMSERVER_LAUNCH']}"]
 
 
-def test_a_call_that_was_added_between_two_launches_does_not_get_the_stored_value_of_another(launch):
+def test_call_added_between_launches_gets_its_own_result(launch):
+    """An edit inserts an all_reduce before an existing one. The repeated step returns the right sum for each."""
+
     def script(rank):
         with launch.training(rank) as (optimizer, step):
             optimizer.track()
@@ -370,7 +384,10 @@ def test_a_call_that_was_added_between_two_launches_does_not_get_the_stored_valu
 
 
 @pytest.mark.parametrize("same", [True, False])
-def test_the_pieces_of_a_value_from_before_and_after_a_restart_are_not_mixed(launch, monkeypatch, same):
+def test_chunks_from_before_and_after_a_restart_are_not_mixed(launch, monkeypatch, same):
+    """The source restarts during a large broadcast. The call succeeds if the value is unchanged, and raises
+    otherwise.
+    """
     gather, crashed = CollectiveExchange._gather, []
 
     def interrupted(exchange, place, start, *arguments):
@@ -435,7 +452,7 @@ def test_sync_batchnorm_raises_with_the_backend(launch):
         launch.process(as_on_a_gpu, 0)
 
 
-def test_sync_batchnorm_is_allowed_where_it_has_nothing_to_synchronize(servers):
+def test_sync_batchnorm_is_allowed_with_one_rank_or_in_eval_mode(servers):
     assert train_with_sync_batchnorm(Job(servers), 0) == 1
     job = Job(servers, 2)
     assert job.run(lambda rank: train_with_sync_batchnorm(job, rank, training=False)) == [1, 1]
@@ -443,6 +460,7 @@ def test_sync_batchnorm_is_allowed_where_it_has_nothing_to_synchronize(servers):
 
 @pytest.mark.parametrize("second", ["other", "a longer value"])
 def test_a_restarted_source_gets_the_objects_that_it_broadcast(launch, second):
+    """The source restarts and broadcasts a different object. Both ranks keep the original object."""
     values = [second, "first"]
 
     def script(rank):

@@ -1,4 +1,4 @@
-"""Under DiLoCo everything that a model needs is synchronized, or the worker is told; and no worker stalls."""
+"""Tests that DiLoCo synchronizes all model state or reports why it cannot, and that no worker stalls."""
 
 from __future__ import annotations
 
@@ -45,12 +45,16 @@ def both(work):
 
 
 def joined(net, **options):
+    """Join the run and leave it. Return `net`, which then has the run's weights."""
     DiLoCo(net, sgd(net), **options).close()
     return net
 
 
 @pytest.mark.parametrize(("codec", "outer"), [("fp32", None), ("topk", paramserver.adam(0.1))])
 def test_buffers_are_averaged_exactly_whatever_the_codec_and_outer_optimizer(run, client, codec, outer):
+    """Two workers take one and three steps. Float buffers get the weighted mean, and counters the lowest rank's
+    value.
+    """
     options = run | {"codec": codec, "outer": outer, "min_workers": 2, "grace": 60}
 
     def work(rank):
@@ -77,6 +81,7 @@ def test_buffers_are_averaged_exactly_whatever_the_codec_and_outer_optimizer(run
 
 
 def test_the_outer_learning_rate_of_a_run_with_buffers_can_change(run):
+    """After the outer rate is set to zero, the weights stop changing, but the BatchNorm statistics still update."""
     net = Net(norm=True)
     inner = sgd(net)
     with DiLoCo(net, inner, sync_every=1, **run) as diloco:
@@ -88,7 +93,7 @@ def test_the_outer_learning_rate_of_a_run_with_buffers_can_change(run):
     assert not torch.equal(net.norm.running_mean, mean)
 
 
-def test_a_run_without_buffers_resumes_and_names_them(run, client, caplog):
+def test_run_created_without_buffers_resumes_with_a_warning(run, client, caplog):
     old = {name: one.detach().numpy() for name, one in Net(norm=True).named_parameters()}
     client.model(run["name"], old, optimizer=AVERAGE, mode=paramserver.rounds(), initial=old)
     net = joined(Net(seed=1, norm=True), outer=AVERAGE, **run)
@@ -98,7 +103,8 @@ def test_a_run_without_buffers_resumes_and_names_them(run, client, caplog):
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("options", [{}, {"alpha": 0.5}, {"delay": 1, "fragments": 2}])
-def test_rounding_is_not_contributed(run, client, dtype, options):
+def test_half_precision_rounding_does_not_change_the_global_weights(run, client, dtype, options):
+    """A half-precision worker takes steps without gradients. The stored float32 weights stay bit-identical."""
     options = run | options | {"outer": AVERAGE, "sync_every": 2}
     expected = joined(Net(), **options)
     net = Net().to(dtype)
@@ -134,7 +140,8 @@ def test_a_layer_that_is_unfrozen_later_is_rejected(run, by):
             step(net, inner)
 
 
-def test_a_layer_that_the_run_has_may_be_frozen_and_unfrozen(run):
+def test_stored_layer_can_be_frozen_and_unfrozen(run):
+    """A layer that was trainable when the run was created is frozen for one step. The result matches plain SGD."""
     options = run | {"outer": AVERAGE, "sync_every": 1}
     joined(Net(), **options)
     net, plain = frozen(seed=1), frozen()
@@ -156,6 +163,7 @@ def test_frozen_layers_must_be_equal_and_are_not_stored(run, client):
 
 
 def test_a_parameter_outside_the_module_is_rejected(run):
+    """An optimizer parameter that is not in the module raises, whether it is present at the start or added later."""
     net, extra = Net(), torch.nn.Parameter(torch.ones(1))
     with pytest.raises(InvalidArgument, match="not in net"):
         DiLoCo(net, torch.optim.SGD([*net.parameters(), extra], lr=0.1), **run)
@@ -169,7 +177,10 @@ def test_a_parameter_outside_the_module_is_rejected(run):
 
 @pytest.mark.parametrize("steps", [0, 3])
 @pytest.mark.parametrize("part", ["", "branch"])
-def test_weights_that_are_loaded_inside_the_block_are_rejected(run, steps, part):
+def test_weights_loaded_after_diloco_starts_are_rejected(run, steps, part):
+    """A step after load_state_dict() raises. Restoring the previous weights or calling reset() allows training
+    again.
+    """
     net = Net()
     inner = sgd(net)
     with DiLoCo(net, inner, sync_every=2, **run) as diloco:
@@ -187,6 +198,7 @@ def test_weights_that_are_loaded_inside_the_block_are_rejected(run, steps, part)
 
 
 def test_a_replaced_parameter_is_rejected_and_an_early_change_is_reported(run, caplog):
+    """Modifying a parameter before the first step logs a warning. Replacing a layer raises."""
     net = Net()
     inner = sgd(net)
     with DiLoCo(net, inner, sync_every=2, **run):
@@ -204,6 +216,9 @@ def test_a_replaced_parameter_is_rejected_and_an_early_change_is_reported(run, c
 @pytest.mark.parametrize("policy", [paramserver.NonFinite.SKIP, paramserver.NonFinite.REJECT])
 @pytest.mark.parametrize("where", ["gradient", "buffer"])
 def test_a_nan_excludes_only_its_worker(run, client, caplog, policy, where):
+    """A worker with a non-finite value gets weight 0 in that round, adopts the healthy result and joins the next
+    round.
+    """
     options = run | {"outer": AVERAGE, "sync_every": 1, "min_workers": 2, "grace": 60, "non_finite": policy}
     healthy = Net(norm=True)
     step(healthy, torch.optim.AdamW(healthy.parameters()))
@@ -233,6 +248,8 @@ def test_a_nan_excludes_only_its_worker(run, client, caplog, policy, where):
 
 
 def test_a_new_worker_continues_the_learning_rate_schedule_through_accelerate(run):
+    """A new worker resumes after round 1 with an Accelerate optimizer. Its rates continue from `global_step`."""
+
     def train(rounds):
         net, rates = Net(), []
         net, inner = accelerate.Accelerator(cpu=True).prepare(net, sgd(net))
@@ -248,6 +265,7 @@ def test_a_new_worker_continues_the_learning_rate_schedule_through_accelerate(ru
 
 
 def test_a_restarted_worker_exchanges_the_fragment_that_the_other_waits_for(run, caplog):
+    """A worker leaves after nine steps and rejoins at step 8. Both workers finish without a warning."""
     options = run | {"sync_every": 6, "fragments": 3, "min_workers": 2, "grace": 60}
 
     def work(rank):
@@ -266,6 +284,7 @@ def test_a_restarted_worker_exchanges_the_fragment_that_the_other_waits_for(run,
 
 
 def test_a_late_worker_catches_up_with_all_fragments_at_once(run):
+    """A worker is 16 steps behind. Its first exchange brings all three fragments up to date."""
     options = run | {"sync_every": 6, "fragments": 3, "grace": 0}
     slow, quick = Net(), Net()
     one, other = sgd(slow), sgd(quick)
@@ -281,6 +300,7 @@ def test_a_late_worker_catches_up_with_all_fragments_at_once(run):
 
 @pytest.mark.parametrize("loop", ["steps", "while"])
 def test_every_worker_leaves_when_one_was_late_for_the_last_round(run, monkeypatch, loop):
+    """One worker starts only when the other is about to block on the final round. Both loops still terminate."""
     monkeypatch.setattr("paramserver.worker.local_steps.run.PATIENCE_S", 0.01)
     blocked = threading.Event()
 

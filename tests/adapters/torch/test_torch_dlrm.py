@@ -56,7 +56,8 @@ def test_hexadecimal_and_empty_fields_are_read(example):
 
 
 @pytest.mark.cuda
-def test_it_learns_from_a_file_like_torchrec(example, servers, tmp_path, monkeypatch, capsys):
+def test_example_matches_torchrec_on_a_data_file(example, servers, tmp_path, monkeypatch, capsys):
+    """After 60 steps, the loss and AUC are within 0.002 of TorchRec, and the AUC exceeds 0.55."""
     (file := tmp_path / "day_0").write_text("\n".join(example["generated_lines"](3000)))
     monkeypatch.setenv("PARAMSERVER_SERVERS", servers)
     monkeypatch.setattr(sys, "argv", [EXAMPLE, str(file), *SMALL, "--steps=60", "--compare", "--device", DEVICE])
@@ -67,7 +68,8 @@ def test_it_learns_from_a_file_like_torchrec(example, servers, tmp_path, monkeyp
 
 
 @pytest.mark.timeout(400)
-def test_it_serves_during_training_and_is_bit_identical_after_kills(tmp_path):
+def test_example_serves_during_training_and_survives_kills(tmp_path):
+    """Predictions are served at step 10. A server and a worker are then killed, and the result is unchanged."""
     marker = tmp_path / "pid"
     with Cluster() as cluster:
         environment = {"PARAMSERVER_SERVERS": cluster.endpoints}

@@ -58,7 +58,7 @@ def adagrad(net):
     return torch.optim.Adagrad(net.parameters(), lr=0.1, initial_accumulator_value=0.1)
 
 
-def usual(net, optimizer, step):
+def standard_step(net, optimizer, step):
     optimizer.zero_grad()
     net(keys_of(step)).backward()
     optimizer.step()
@@ -73,7 +73,8 @@ def assert_same(optimizer, ours, theirs):
     torch.testing.assert_close(ours.head.state_dict(), theirs.head.state_dict())
 
 
-def compare(client, loop=usual, make=adagrad, **options):
+def compare(client, loop=standard_step, make=adagrad, **options):
+    """Run `loop` for four steps with our module and with PyTorch's, and assert that the weights match."""
     ours, theirs = Net(True, **options), Net(False, **options)
     before, stock = theirs.ids.weight.detach().clone(), make(theirs)
     with distributed(client, make(ours), ours) as optimizer:
@@ -86,13 +87,15 @@ def compare(client, loop=usual, make=adagrad, **options):
 
 @pytest.mark.parametrize("options", [{"dense": False}, {"padding_idx": -35}, {"scale_grad_by_freq": True}], ids=str)
 @pytest.mark.cuda
-def test_an_embedding_trains_like_that_of_pytorch(client, options):
+def test_embedding_matches_pytorch(client, options):
     compare(client, **options)
 
 
 @pytest.mark.parametrize(("mode", "last"), [("sum", True), ("mean", False), ("max", False)])
 @pytest.mark.cuda
-def test_a_bag_trains_like_that_of_pytorch(client, mode, last):
+def test_embedding_bag_matches_pytorch(client, mode, last):
+    """Training with offsets, empty bags, padding and per-sample weights gives the same rows as PyTorch."""
+
     def loop(net, optimizer, step):
         keys, offsets = keys_of(step, (30,)), torch.tensor([0, 4, 4, 11, 30], device=DEVICE)
         keys[2] = 5
@@ -134,7 +137,7 @@ def perturbing(net, optimizer, step):
 def freezing(net, optimizer, step):
     net.ids.requires_grad_(step != 1)
     net.head.requires_grad_(step != 2)
-    usual(net, optimizer, step)
+    standard_step(net, optimizer, step)
 
 
 @pytest.mark.parametrize("loop", [accumulating, evaluating, perturbing, freezing])
@@ -145,6 +148,7 @@ def test_training_loops_behave_as_with_pytorch(client, loop):
 
 @pytest.mark.parametrize("own", [False, True])
 def test_a_table_follows_the_schedule_of_its_group_like_sparse_adam(client, own):
+    """With a schedule per group, the rows match SparseAdam. Changing betas that the table inherited raises."""
     ours, theirs = Net(True, **{"optimizer": paramserver.adam(0.05)} if own else {}), Net(False, sparse=True)
     groups = [{"params": ours.head.parameters()}, {"params": ours.ids.parameters(), "lr": 0.5 if own else 0.05}]
     stocks = [torch.optim.Adam(theirs.head.parameters(), 0.01), torch.optim.SparseAdam(theirs.ids.parameters(), 0.05)]
@@ -161,11 +165,13 @@ def test_a_table_follows_the_schedule_of_its_group_like_sparse_adam(client, own)
         optimizer.param_groups[1]["betas"] = (0.5, 0.9)
         if not own:
             with pytest.raises(FailedPrecondition, match="only its rate can change"):
-                usual(ours, optimizer, 4)
+                standard_step(ours, optimizer, 4)
 
 
 @pytest.mark.parametrize("scheduler_first", [False, True])
-def test_the_own_rate_of_a_table_is_the_peak_of_one_cycle(client, scheduler_first):
+def test_one_cycle_uses_the_tables_own_rate_as_its_peak(client, scheduler_first):
+    """A table has its own rate of 2.0 under OneCycleLR. It matches a PyTorch schedule that peaks at 2.0."""
+
     def one_cycle(optimizer, peak):
         return torch.optim.lr_scheduler.OneCycleLR(optimizer, peak, total_steps=10, cycle_momentum=False)
 
@@ -175,8 +181,8 @@ def test_the_own_rate_of_a_table_is_the_peak_of_one_cycle(client, scheduler_firs
     with distributed(client, wrapped, ours) as optimizer:
         scheduler = scheduler or one_cycle(optimizer, 0.1)
         for step in range(4):
-            usual(ours, optimizer, step)
-            usual(theirs, stock, step)
+            standard_step(ours, optimizer, step)
+            standard_step(theirs, stock, step)
             scheduler.step()
             reference.step()
         assert_same(optimizer, ours, theirs)
@@ -185,6 +191,9 @@ def test_the_own_rate_of_a_table_is_the_peak_of_one_cycle(client, scheduler_firs
 @pytest.mark.parametrize("dense", [True, False])
 @pytest.mark.cuda
 def test_two_ranks_clip_the_mean_and_skip_an_overflow_in_a_table(client, dense):
+    """One rank's table gradient overflows in step 1. The rows and norm match a clipped reference that omits that
+    step.
+    """
     name, theirs = next(NAMES), Net(False, dense=dense)
     stock = sgd(theirs)
     for step in (0, 2, 3):
@@ -215,6 +224,8 @@ def test_two_ranks_clip_the_mean_and_skip_an_overflow_in_a_table(client, dense):
 
 @pytest.mark.parametrize("dense", [True, False])
 def test_a_tracked_run_resumes_with_identical_results(client, dense):
+    """A run with random keys and a scheduler stops in step 1. It resumes with identical losses and rows."""
+
     def train(name, stop=None):
         net, losses = Net(True, dense=dense), {}
         with distributed(client, adagrad(net), net, name=name) as optimizer:
@@ -236,7 +247,11 @@ def test_a_tracked_run_resumes_with_identical_results(client, dense):
     assert train(name) == ({step: losses[step] for step in (1, 2, 3)}, rows)
 
 
-def test_any_key_works_with_named_parameters_and_an_optimizer_of_paramserver(client):
+def test_table_with_arbitrary_keys_trains_and_can_be_attached_to_a_copy(client):
+    """Extreme 64-bit keys are trained once they are admitted, and the padding row stays zero.
+
+    Copying or saving the module warns that it has no rows. The copy works after `attach_tables`.
+    """
     net = nn.ModuleDict({"ids": Embedding(None, DIM, padding_idx=-1, max_rows=100, admit_after=2, init_scale=0.0)})
     keys = torch.tensor([-(2**63), 2**63 - 1, -1, -1, 7])
     with distributed(client, paramserver.sgd(1.0), net.named_parameters()) as optimizer:
@@ -262,6 +277,7 @@ def test_any_key_works_with_named_parameters_and_an_optimizer_of_paramserver(cli
 
 
 def test_mistakes_in_a_step_are_rejected_and_training_continues(client):
+    """Each of eight mistakes raises and is followed by a valid step. The final weights match PyTorch."""
     ours, theirs = Net(True), Net(False)
     stock = sgd(theirs)
 
@@ -297,12 +313,13 @@ def test_mistakes_in_a_step_are_rejected_and_training_continues(client):
             optimizer.zero_grad()
             with pytest.raises(kind, match=message):
                 mistake()
-            usual(ours, optimizer, step)
-            usual(theirs, stock, step)
+            standard_step(ours, optimizer, step)
+            standard_step(theirs, stock, step)
         assert_same(optimizer, ours, theirs)
 
 
-def test_what_cannot_work_is_rejected_by_name(client):
+def test_unsupported_embedding_usage_is_rejected(client):
+    """Each unsupported option, optimizer, attachment or direct weight access raises an error that names the cause."""
     net = Net(True)
     for message, attempt in {
         "max_norm": lambda: Embedding(10, 2, max_norm=1.0),
@@ -330,6 +347,7 @@ def test_what_cannot_work_is_rejected_by_name(client):
 
 
 def test_a_schedule_does_not_shrink_an_ftrl_table(client):
+    """An FTRL row converges to 3. It stays there when the scheduler cuts the rate by a factor of 1,000."""
     net = nn.ModuleDict({"ids": Embedding(1, 1, optimizer=paramserver.ftrl(1.0))})
     with distributed(client, sgd(net), net) as optimizer:
         scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1.0, 0.1 ** (step - 30)))
@@ -346,12 +364,14 @@ def test_a_frozen_table_does_not_expire(client):
     net.ids.requires_grad_(False)
     with distributed(client, sgd(net), net) as optimizer:
         for step in range(4):
-            usual(net, optimizer, step)
+            standard_step(net, optimizer, step)
         assert torch.equal(net.ids(ALL), Net(False).ids.weight)
 
 
 @pytest.mark.parametrize("start", ["random", "expiring", "initial_rows", "pretrained"])
 def test_the_padding_row_is_the_same_in_training_and_serving(client, start):
+    """The padding row keeps its initial value, and the trainer, a serving copy and a direct lookup all agree."""
+
     def plain(**options):
         return nn.ModuleDict({"ids": Embedding(ROWS, DIM, padding_idx=3, **options)})
 
@@ -379,7 +399,9 @@ def test_a_padding_key_without_a_row_is_served_as_zeros(client):
 
 
 @pytest.mark.parametrize("bag", [False, True])
-def test_an_initialization_of_a_table_is_reported(client, bag):
+def test_initializing_a_table_like_a_dense_layer_raises_or_warns(client, bag):
+    """Initializing through apply() raises, but freezing works. Initializing the placeholder parameter warns."""
+
     def by_class(module):
         if isinstance(module, nn.Embedding | nn.EmbeddingBag):
             module.weight.data.normal_()
@@ -405,5 +427,5 @@ def test_an_initialization_of_a_table_is_reported(client, bag):
         distributed(client, sgd(net), net).close()
 
 
-def test_a_pickle_of_an_earlier_release_finds_the_class():
+def test_class_pickled_by_an_earlier_release_still_loads():
     assert pickle.loads(b"cparamserver.worker.pytorch.embeddings\nEmbeddingBag\n.") is EmbeddingBag

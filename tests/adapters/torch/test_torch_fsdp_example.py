@@ -22,6 +22,10 @@ SYNC_EVERY = 10
 
 @pytest.mark.timeout(2 * WAIT_S)
 def test_a_killed_group_returns_with_another_size_and_the_saved_model_loads(tmp_path):
+    """A group of two is killed while another group continues. A new group of one then resumes the schedule.
+
+    The saved weights reproduce the final training loss.
+    """
     with Cluster(1) as cluster:
         environment = {"PARAMSERVER_SERVERS": cluster.endpoints, "GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
         groups = []

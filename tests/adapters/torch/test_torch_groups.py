@@ -23,7 +23,7 @@ from tests.adapters import devices
 from tests.adapters.torch.processes import Processes, own_group
 
 PAIRS, SINGLES, UNEVEN, ONE_PAIR = [[0, 1], [2, 3]], [[0], [2]], [[0, 1, 2], [3]], [[0, 1]]
-H = 3
+SYNC_EVERY = 3
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +69,7 @@ def loss_of(net, worker, step, group=None):
     return (net(x) - x[:, :1]).square().mean()
 
 
-def whole(net):
+def full_state_dict(net):
     return {k: (v.full_tensor() if isinstance(v, DTensor) else v).clone() for k, v in net.state_dict().items()}
 
 
@@ -80,14 +80,21 @@ def train_diloco(layout, kind, rounds=10, pass_inner_module=False, **options):
     net = Net()
     outer = wrapped(net, kind, group)
     inner = torch.optim.SGD(net.parameters(), lr=0.05)
-    options = {"sync_every": H, "codec": "fp32", "min_workers": len(layout), "grace": 60, "timeout": 60, **options}
+    options = {
+        "sync_every": SYNC_EVERY,
+        "codec": "fp32",
+        "min_workers": len(layout),
+        "grace": 60,
+        "timeout": 60,
+        **options,
+    }
     with DiLoCo(net if pass_inner_module else outer, inner, **options) as diloco:
         first = diloco.global_step
         for _ in diloco.steps(rounds=rounds):
             loss_of(outer, worker, diloco.global_step, group).backward()
             inner.step()
             inner.zero_grad()
-        return {"weights": whole(net), "first": first, "models": len(diloco.models)}
+        return {"weights": full_state_dict(net), "first": first, "models": len(diloco.models)}
 
 
 @pytest.fixture(scope="module")
@@ -95,41 +102,43 @@ def of_single_workers(processes, servers):
     return processes.run(train_diloco, layout=SINGLES, kind="plain", servers=servers, name="singles")[0]["weights"]
 
 
-def close(found, expected, atol=1e-5):
+def assert_close(found, expected, atol=1e-5):
     torch.testing.assert_close(found, expected, rtol=0, atol=atol, check_device=False)
 
 
 @pytest.mark.parametrize(("kind", "layout"), [("ddp", PAIRS), ("fsdp", PAIRS), ("fsdp", UNEVEN)])
 @pytest.mark.cuda
 def test_groups_train_like_single_workers_and_send_the_model_once(processes, run, of_single_workers, kind, layout):
+    """Two process groups reach the same weights as two single workers, and contribute the same number of bytes."""
     found = processes.run(train_diloco, layout=layout, kind=kind, **run)
     for one in found:
-        close(one["weights"], of_single_workers)
-        close(one["weights"], found[0]["weights"], atol=0)
+        assert_close(one["weights"], of_single_workers)
+        assert_close(one["weights"], found[0]["weights"], atol=0)
     assert [one["models"] for one in found] == [rank in (layout[0][0], layout[1][0]) for rank in range(4)]
     with paramserver.connect(run["servers"]) as client:
         sizes = [
-            [[one.size_bytes for one in made.members] for made in client.rounds(name)]
+            [[one.size_bytes for one in round_record.members] for round_record in client.rounds(name)]
             for name in (run["name"], "singles")
         ]
     assert sizes[0] == sizes[1]
 
 
 def test_a_group_returns_with_another_size_and_kind(processes, run, of_single_workers, tmp_path):
+    """Two DDP pairs train four rounds. An FSDP2 group of three and a single worker finish with the expected weights."""
     processes.run(train_diloco, layout=PAIRS, kind="ddp", rounds=4, pass_inner_module=True, **run)
     found = processes.run(train_diloco, layout=UNEVEN, kind="fsdp", **run)
-    assert [one["first"] for one in found] == [4 * H] * 4
+    assert [one["first"] for one in found] == [4 * SYNC_EVERY] * 4
     with paramserver.connect(run["servers"]) as client:
         client.save(run["name"], tmp_path / "net.safetensors", weights_only=True)
     net = Net()
     net.load_state_dict(load_file(tmp_path / "net.safetensors"), strict=True)
-    close(net.state_dict(), of_single_workers)
+    assert_close(net.state_dict(), of_single_workers)
 
 
 def test_fragments_and_delay_keep_the_processes_of_a_group_equal(processes, run):
     found = processes.run(train_diloco, layout=PAIRS, kind="ddp", rounds=3, fragments=3, delay=2, alpha=0.5, **run)
-    close(found[0]["weights"], found[1]["weights"], atol=0)
-    close(found[2]["weights"], found[3]["weights"], atol=0)
+    assert_close(found[0]["weights"], found[1]["weights"], atol=0)
+    assert_close(found[2]["weights"], found[3]["weights"], atol=0)
 
 
 def stall(**options):
@@ -146,15 +155,16 @@ def stall(**options):
             if (rank, step) == (1, 0):
                 dist.recv(torch.zeros(1), 2)
             inner.step()
-            seen.append([diloco.round, whole(net)])
+            seen.append([diloco.round, full_state_dict(net)])
         if rank == 2:
             dist.send(torch.zeros(1), 1)
     return seen
 
 
-def test_a_group_with_a_stalled_process_stays_together_and_holds_nobody_up(processes, run):
+def test_stalled_process_keeps_its_group_consistent_and_blocks_no_other_worker(processes, run):
+    """One process of a pair stalls while a single worker completes two rounds. The pair's weights stay identical."""
     first, second, alone, _ = processes.run(stall, **run)
-    close(first, second, atol=0)
+    assert_close(first, second, atol=0)
     assert alone[-1][0] >= 2
 
 
@@ -163,7 +173,7 @@ def nan_in_one_shard(skip, **options):
     if group is None:
         return None
     net = wrapped(Net(), "fsdp", group)
-    inner, start = torch.optim.AdamW(net.parameters()), whole(net)
+    inner, start = torch.optim.AdamW(net.parameters()), full_state_dict(net)
     policy = paramserver.NonFinite.SKIP if skip else paramserver.NonFinite.REJECT
     with DiLoCo(net, inner, sync_every=1, non_finite=policy, timeout=60, **options) as diloco:
         loss_of(net, 0, 0, group).backward()
@@ -173,14 +183,14 @@ def nan_in_one_shard(skip, **options):
             inner.step()
         if not skip:
             diloco.reset()
-        close(whole(net), start, atol=0)
+        assert_close(full_state_dict(net), start, atol=0)
         loss_of(net, 0, 1, group).backward()
         inner.step()
-        return whole(net)["first.bias"] - start["first.bias"]
+        return full_state_dict(net)["first.bias"] - start["first.bias"]
 
 
 @pytest.mark.parametrize("skip", [False, True])
-def test_a_nan_in_one_shard_resets_the_whole_group(processes, run, skip):
+def test_nan_in_one_shard_resets_every_process_of_the_group(processes, run, skip):
     for change in processes.run(nan_in_one_shard, skip=skip, **run)[:2]:
         assert 0 < change.abs().max() < 1
 
@@ -246,7 +256,9 @@ def test_wrapping_after_diloco_is_rejected(processes, run):
 
 @pytest.mark.parametrize("min_workers", [1, 2])
 def test_a_run_with_the_old_names_of_a_ddp_module_resumes(processes, run, min_workers):
-    """With two as its minimum, it was made of one worker per process."""
+    """A run with `module.` prefixes keeps its tensor names. With `min_workers=2`, each process stays a separate
+    worker.
+    """
     old = {f"module.{name}": one.detach().numpy() / 2 for name, one in Net().named_parameters()}
     outer, mode = paramserver.momentum(0.7, 0.9, nesterov=True), paramserver.rounds(min_workers=min_workers, grace=60)
     with paramserver.connect(run["servers"]) as client:
@@ -256,18 +268,19 @@ def test_a_run_with_the_old_names_of_a_ddp_module_resumes(processes, run, min_wo
         assert [len(one.members) for one in client.rounds(run["name"])] == [min_workers] * 2
     assert stored.keys() == old.keys()
     for one in found[:2]:
-        close(one["weights"]["head.bias"], torch.from_numpy(stored["module.head.bias"]), atol=0)
+        assert_close(one["weights"]["head.bias"], torch.from_numpy(stored["module.head.bias"]), atol=0)
 
 
-def impatiently(**options):
+def train_with_short_patience(**options):
     with mock.patch("paramserver.worker.local_steps.run.PATIENCE_S", 0.01):
         return train_diloco(**options)
 
 
 def test_a_script_whose_minimum_counts_ddp_processes_still_finishes(processes, run):
+    """One DDP pair sets `min_workers=2`. It completes three rounds, each with two members."""
     options = {"layout": ONE_PAIR, "kind": "ddp", "rounds": 3, "servers": run["servers"]}
-    found = processes.run(impatiently, min_workers=2, grace=0, name=run["name"], **options)
-    close(found[0]["weights"], found[1]["weights"], atol=0)
+    found = processes.run(train_with_short_patience, min_workers=2, grace=0, name=run["name"], **options)
+    assert_close(found[0]["weights"], found[1]["weights"], atol=0)
     with paramserver.connect(run["servers"]) as client:
         assert {one.round: len(one.members) for one in client.rounds(run["name"])} == {0: 2, 1: 2, 2: 2}
 
@@ -285,6 +298,7 @@ def die_in_a_round(**options):
 
 
 def test_a_group_fails_together_and_leaves_the_run(run, tmp_path):
+    """One process of a pair is killed. The other raises and releases the group's rank."""
     with contextlib.closing(Processes(2, tmp_path)) as pair:
         pair.start(die_in_a_round, **run)
         assert "RuntimeError" in pair.outcome(0)["error"]
@@ -330,7 +344,7 @@ def train_steps(layout, kind, until=6, stop=None, dropout=0.0, scaled=False, cli
             scheduler.step()
         workers = optimizer.model.gather(worker, step=until)
         return {
-            "weights": whole(net),
+            "weights": full_state_dict(net),
             "norm": optimizer.grad_norm,
             "workers": list(workers),
             "scale": scaler.get_scale(),
@@ -356,7 +370,7 @@ def in_one_process(workers=2, skipped=None):
 def test_groups_as_ranks_match_one_process(processes, run, kind, layout):
     expected, norm = in_one_process()
     for one in processes.run(train_steps, layout=layout, kind=kind, **run):
-        close(one["weights"], expected)
+        assert_close(one["weights"], expected)
         assert (one["norm"], one["workers"]) == (pytest.approx(norm, rel=1e-4), [0, 1])
 
 
@@ -364,7 +378,7 @@ def test_groups_as_ranks_match_one_process(processes, run, kind, layout):
 @pytest.mark.cuda
 def test_an_overflow_in_one_process_skips_the_step_everywhere(processes, run, kind):
     for one in processes.run(train_steps, layout=PAIRS, kind=kind, scaled=True, **run):
-        close(one["weights"], in_one_process(skipped=2)[0])
+        assert_close(one["weights"], in_one_process(skipped=2)[0])
         assert one["scale"] == 2**15
 
 
@@ -374,23 +388,26 @@ def test_a_restarted_group_resumes_bit_identically(processes, run, kind):
     options = {"layout": PAIRS, "kind": kind, "dropout": 0.5, "servers": run["servers"]}
     expected = processes.run(train_steps, name=f"{run['name']} whole", **options)
     processes.run(train_steps, stop=2, name=run["name"], **options)
-    close(processes.run(train_steps, name=run["name"], **options), expected, atol=0)
+    assert_close(processes.run(train_steps, name=run["name"], **options), expected, atol=0)
 
 
 def test_a_group_of_another_size_continues_the_schedule(processes, run):
     processes.run(train_steps, layout=PAIRS, kind="ddp", stop=2, **run)
     for one in processes.run(train_steps, layout=UNEVEN, kind="fsdp", **run):
-        close(one["weights"], in_one_process()[0])
+        assert_close(one["weights"], in_one_process()[0])
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 @pytest.mark.cuda
 def test_clipping_by_hand_works_for_one_group_and_is_rejected_for_several(processes, run, kind):
+    """`clip_grad_norm_` raises with two groups, whose gradients are not averaged yet. With one group, it matches
+    PyTorch.
+    """
     for error in processes.errors(train_steps, layout=PAIRS, kind=kind, clip=True, **run):
         assert "changed between backward() and step()" in error
     run["name"] += " alone"
     for one in processes.run(train_steps, layout=ONE_PAIR, kind=kind, clip=True, **run)[:2]:
-        close(one["weights"], in_one_process(workers=1)[0])
+        assert_close(one["weights"], in_one_process(workers=1)[0])
 
 
 def frozen_net():
@@ -415,12 +432,13 @@ def train_with_frozen_layer(kind, **options):
             loss_of(outer, worker, step, group).backward()
             with mock.patch.object(ShareExchange, "write", autospec=True, side_effect=ShareExchange.write) as write:
                 optimizer.step()
-        return whole(net), len(write.call_args.args[1])
+        return full_state_dict(net), len(write.call_args.args[1])
 
 
 @pytest.mark.parametrize(("kind", "store"), [("ddp", True), ("fsdp", True), ("fsdp", False)])
 @pytest.mark.cuda
 def test_frozen_parameters_are_not_broadcast_in_every_step(processes, run, kind, store):
+    """The last step broadcasts only the three trained tensors. A manual change to a frozen layer still takes effect."""
     net, adamw = frozen_net()
     for step in range(14):
         adamw.zero_grad()
@@ -429,7 +447,7 @@ def test_frozen_parameters_are_not_broadcast_in_every_step(processes, run, kind,
         (sum(loss_of(net, worker, step) for worker in range(2)) / 2).backward()
         adamw.step()
     for weights, broadcasts in processes.run(train_with_frozen_layer, kind=kind, store_frozen=store, **run):
-        close(weights, net.state_dict())
+        assert_close(weights, net.state_dict())
         assert broadcasts == 3  # the trained parameters
 
 
@@ -444,10 +462,11 @@ def one_rank_per_process(**options):
             optimizer.zero_grad()
             loss_of(net, 0, step, group).backward()
             optimizer.step()
-        return optimizer.model.rank, whole(net.module)
+        return optimizer.model.rank, full_state_dict(net.module)
 
 
 def test_a_script_with_one_rank_per_ddp_process_still_works(processes, run):
+    """Each DDP process passes its own rank and named parameters. The result matches plain SGD."""
     net = Net()
     for step in range(3):
         net.zero_grad()
@@ -455,7 +474,7 @@ def test_a_script_with_one_rank_per_ddp_process_still_works(processes, run):
         torch.optim.SGD(net.parameters(), lr=0.1).step()
     for rank, (held, weights) in enumerate(processes.run(one_rank_per_process, **run)[:2]):
         assert held == rank
-        close(weights, net.state_dict())
+        assert_close(weights, net.state_dict())
 
 
 # --- Publisher
@@ -474,10 +493,11 @@ def publish(servers, name, with_group):
 
 @pytest.mark.cuda
 def test_a_group_publishes_its_sharded_state_dict(processes, run):
+    """Three FSDP2 processes publish one complete version. Without `process_group=`, each process raises."""
     digests = processes.run(publish, with_group=True, **run)[:3]
     with paramserver.connect(run["servers"]) as client:
         found = paramserver.Subscriber(client, run["name"]).pull()
     assert digests == [found.digest] * 3
-    close(found.torch(), Net().state_dict(), atol=0)
+    assert_close(found.torch(), Net().state_dict(), atol=0)
     for error in processes.errors(publish, with_group=False, **run)[:3]:
         assert "create the Publisher in all of them with process_group=" in error

@@ -44,7 +44,7 @@ def add_group(optimizer):
 SERVERS, ORIGINAL = {"servers wrapper", "servers original"}, {"servers original", "workers original"}
 ALWAYS = SERVERS | ORIGINAL | {"workers wrapper"}
 HOOKS = [f"register_{kind}state_dict_{when}_hook" for kind in ("", "load_") for when in ("pre", "post")]
-TABLE = {  # the member and its use: (a function of the optimizer, where it raises)
+TABLE = {  # Maps each use of a member to (action, cases that raise).
     "defaults": (lambda one: one.defaults["lr"], ()),
     "param_groups changed": (slower, ()),
     "param_groups replaced": (
@@ -87,6 +87,7 @@ def around(use, net, optimizer, target):
 @pytest.mark.parametrize("where", sorted(ALWAYS))
 @pytest.mark.parametrize("row", TABLE)
 def test_a_member_works_or_raises(one_server, row, where):
+    """Each use of the wrapper or the original optimizer matches PyTorch, or raises before another step is applied."""
     (use, raises), net, expected = TABLE[row], Net(), Net()
     original, plain = (torch.optim.AdamW(groups_of(one), 0.01) for one in (net, expected))
     optimizer = Job(one_server).wrap(original, net, update_on=where.split()[0])
@@ -113,7 +114,8 @@ def test_a_list_of_optimizers_acts_as_one(one_server, row):
 
 @pytest.mark.parametrize("where", sorted(ALWAYS))
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam])
-def test_get_state_dict_makes_no_step(one_server, kind, where):
+def test_get_state_dict_does_not_take_a_step(one_server, kind, where):
+    """PyTorch's `get_state_dict` returns the same state as for a plain optimizer, and adds no step to the run."""
     net, expected = Net(), Net()
     original, plain = kind(net.parameters()), kind(expected.parameters())
 
@@ -151,6 +153,7 @@ def with_closure(net, optimizer, step):
 
 
 def test_the_optimizer_receives_the_closure_and_keeps_its_modes(one_server):
+    """An optimizer that calls its closure twice is bit-identical to the unwrapped one, and eval() is forwarded."""
     net, expected = Net(), Net()
     plain = SharpnessAware(expected.parameters(), 0.1)
     with Job(one_server).wrap(SharpnessAware(net.parameters(), 0.1), net) as optimizer:
@@ -162,7 +165,7 @@ def test_the_optimizer_receives_the_closure_and_keeps_its_modes(one_server):
     assert_equal(net, expected)
 
 
-def test_a_list_cannot_repeat_the_closure(one_server):
+def test_optimizer_list_rejects_repeated_closure_calls(one_server):
     net = Net()
     with pytest.raises(FailedPrecondition, match="closure several times"):
         with Job(one_server).wrap([SharpnessAware([group]) for group in groups_of(net)], net) as optimizer:
@@ -170,7 +173,7 @@ def test_a_list_cannot_repeat_the_closure(one_server):
 
 
 @pytest.mark.parametrize("place", ["servers", "workers"])
-def test_the_compiler_leaves_the_client_alone(one_server, place):
+def test_torch_compile_does_not_trace_the_client(one_server, place):
     net = Net()
     torch.compiler.reset()
     counters.clear()

@@ -25,6 +25,7 @@ def train_once(net, optimizer, inputs=None):
 
 
 def test_deleting_a_model_deletes_its_internal_models(servers):
+    """Deleting a model also deletes its buffer, epoch and Lightning models, so a recreated model has new buffers."""
     job = Job(servers)
     with paramserver.connect(servers) as client:
         for mean in (1.0, 2.0):
@@ -66,7 +67,8 @@ def train_kind(client, kind, number, steps):
     return net[-1].state_dict(), average and average.values
 
 
-def test_a_backup_restores_more_models_of_every_kind_than_can_be_saved_at_once(tmp_path):
+def test_backup_restores_more_models_than_the_pin_limit(tmp_path):
+    """A backup has `PINS_MAX + 1` models of each kind. They all continue bit-identically on a new cluster."""
     numbers = range(PINS_MAX + 1)
     models = [(kind, number) for kind in ("workers", "average", "servers", "table", "asp") for number in numbers]
 

@@ -1,4 +1,4 @@
-"""What `internals.py` relies on in PyTorch. Run these tests first after an upgrade."""
+"""Tests for the private PyTorch behavior that `internals.py` relies on. Run them first after an upgrade."""
 
 import multiprocessing
 import warnings
@@ -13,7 +13,10 @@ from paramserver.worker.adapters.pytorch import internals
 
 
 @pytest.mark.parametrize(("nested", "expected"), [(False, [True]), (True, [False])])
-def test_the_end_of_a_nested_backward_pass(nested, expected):
+def test_backward_end_waits_for_the_outer_pass_unless_nested(nested, expected):
+    """With reentrant checkpointing, the callback runs after the outer pass, or after the inner pass if `nested` is
+    set.
+    """
     inputs, layer, found = torch.ones(2, requires_grad=True), torch.nn.Linear(2, 2), []
     end = internals.BackwardEnd(lambda: found.append(inputs.grad is not None), nested=nested)
     for one in layer.parameters():
@@ -36,7 +39,7 @@ def test_a_copy_increases_the_version():
     assert internals.version(tensor) > 0
 
 
-def test_a_modules_tensors_and_children():
+def test_module_helpers_list_persistent_tensors_and_shared_children():
     net = torch.nn.Linear(1, 1, bias=False)
     net.register_buffer("cache", torch.ones(1), persistent=False)
     internals.put_tensor(net, "mean", torch.ones(1))
@@ -44,7 +47,10 @@ def test_a_modules_tensors_and_children():
     assert internals.children(torch.nn.Sequential(net, net)) == {"0": net, "1": net}
 
 
-def test_an_optimizers_scheduler_hooks_and_scaler():
+def test_optimizer_helpers_work_with_schedulers_hooks_and_scalers():
+    """The helpers detect a scheduler, suppress its order warning, count step hooks and make a scaler halve its
+    scale.
+    """
     weight = torch.ones(1, requires_grad=True)
     sgd, scaler = torch.optim.SGD([weight]), torch.amp.GradScaler("cpu", 8.0)
     assert not internals.has_scheduler(sgd)
@@ -62,7 +68,8 @@ def test_an_optimizers_scheduler_hooks_and_scaler():
     assert scaler.get_scale() == 4
 
 
-def test_a_process_group(monkeypatch):
+def test_distributed_helpers_expose_the_store_shards_and_ddp_buckets(monkeypatch):
+    """On a one-process Gloo group, the helpers reach the store and a DTensor's memory, and set DDP's bucket order."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:

@@ -64,6 +64,7 @@ def launch(directory, cluster, name, *flags):
 
 
 def test_a_warm_restart_gives_the_weights_of_a_run_without_faults(tmp_path, cluster):
+    """A worker is killed at step 3. Its standby process takes over and reaches bit-identical weights."""
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "site-packages/seeds.py").write_text(SEEDS_AT_IMPORT)
     with launch(tmp_path, cluster, "calm", "--cold-restarts") as launcher:
@@ -82,6 +83,7 @@ def test_a_warm_restart_gives_the_weights_of_a_run_without_faults(tmp_path, clus
 
 
 def test_only_the_process_group_of_the_failed_worker_restarts(tmp_path, cluster):
+    """One of four workers is killed. Only its two-process group restarts, and all workers get the same weights."""
     (tmp_path / "seeds.py").write_text(SEEDS_IN_THE_SCRIPT)
     (tmp_path / "hold-3").touch()
     flags = ("groups", "--process-group", "--nnodes", 2, "--node-rank")
@@ -138,6 +140,9 @@ with DistributedOptimizer(sgd, net, name="hangs") as optimizer:
 
 
 def test_the_watchdog_finds_hangs_before_between_and_after_the_steps(tmp_path, cluster):
+    """Rank 0 hangs during setup, before each epoch and after the loop. The watchdog restarts it, and the job
+    finishes.
+    """
     (tmp_path / "train.py").write_text(HANGS)
     flags = ("--servers", cluster.endpoints, "-n", 2, "--watchdog", 3, "--max-restarts", 50)
     with Launcher(tmp_path, *flags, "--", sys.executable, "train.py") as launcher:

@@ -34,6 +34,7 @@ os._exit(0)  # gloo's threads can abort the process while the interpreter shuts 
 
 
 def test_ddp_on_two_machines_restarts_once_with_its_lazy_imports_preloaded(tmp_path):
+    """One of two workers is killed. Each launcher restarts once, from a standby that has imported `torch._dynamo`."""
     (tmp_path / "train.py").write_text(SCRIPT)
     with Cluster(1) as cluster, contextlib.ExitStack() as stack:
         flags = ("--restart-together", "--servers", cluster.endpoints, "--nnodes", 2, "--node-rank")

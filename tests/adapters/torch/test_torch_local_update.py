@@ -1,4 +1,4 @@
-"""`local_update=True` on real servers: the same bits as the servers' update, and the mean in `.grad`."""
+"""Tests that `local_update=True` is bit-identical to the servers' update and leaves the mean gradient in `.grad`."""
 
 import logging
 
@@ -91,6 +91,8 @@ def checkpointed(net, step, rank):
 )
 @pytest.mark.cuda
 def test_grad_holds_the_mean_after_every_backward_pass(servers, backward):
+    """After backward(), `.grad` equals the exact mean of both ranks, even with unused layers or checkpointing."""
+
     def checked(net, optimizer, step, rank):
         expected = mean_of_both_ranks(net, lambda copy, other: backward(copy, step, other))
         backward(net, step, rank)
@@ -105,7 +107,7 @@ def test_grad_holds_the_mean_after_every_backward_pass(servers, backward):
 
 
 @pytest.mark.cuda
-def test_passes_under_no_sync_and_a_gather_before_the_step(servers, caplog):
+def test_no_sync_and_a_gather_before_the_step_do_not_change_the_result(servers, caplog):
     def accumulated(net, optimizer, step, rank):
         with optimizer.no_sync():
             loss_of(net, step + 50, rank).backward()
@@ -174,7 +176,8 @@ def non_finite_then_repeated(net, optimizer, step, rank):
     ],
 )
 @pytest.mark.cuda
-def test_an_irregular_step_has_the_bits_of_a_run_without_overlap(servers, caplog, one_step):
+def test_irregular_step_is_bit_identical_to_a_run_without_overlap(servers, caplog, one_step):
+    """Extra, discarded or failed passes and late changes give the same weights, with a warning about `.grad`."""
     with caplog.at_level(logging.WARNING):
         assert_as_without_overlap(servers, one_step)
     assert NOT_THE_MEAN in caplog.text
@@ -190,7 +193,7 @@ def test_a_timeout_in_backward_names_a_gather_before_the_step_as_a_cause(servers
 
 
 @pytest.mark.cuda
-def test_layers_that_run_in_another_order_on_each_rank(servers):
+def test_ranks_may_run_their_layers_in_different_orders(servers):
     def reordered(net, optimizer, step, rank):
         x = torch.randn(8, 40, generator=torch.Generator().manual_seed(100 * step + rank))
         layers = [net.first, net.norm, net.branch][:: 1 if (step + rank) % 2 else -1]
@@ -204,6 +207,7 @@ def test_layers_that_run_in_another_order_on_each_rank(servers):
 @pytest.mark.parametrize("overflow_at", [0, 2])
 @pytest.mark.cuda
 def test_an_overflow_on_one_rank_skips_the_step(servers, tracked, overflow_at):
+    """Rank 1 overflows once. Both ranks skip that step, and the weights equal a run without overlap."""
     scalers = {}
 
     def scaled(net, optimizer, step, rank):
@@ -222,6 +226,7 @@ def test_an_overflow_on_one_rank_skips_the_step(servers, tracked, overflow_at):
 
 @pytest.mark.cuda
 def test_changes_to_the_mean_are_rejected(servers):
+    """Unscaling with an untracked scaler or clipping manually makes the step raise with the remedy."""
     net, scaler = Net(), torch.amp.GradScaler(DEVICE)
     with Job(servers).wrap(torch.optim.AdamW(net.parameters()), net, local_update=True) as optimizer:
         scaler.scale(loss_of(net, 0)).backward()
@@ -247,6 +252,7 @@ def test_weights_loaded_after_the_constructor_are_the_initial_ones(servers):
 
 @pytest.mark.cuda
 def test_a_restarted_rank_pulls_the_state_once(servers, pulled):
+    """Rank 1 restarts at step 3. Optimizer state is pulled only at steps 0 and 3, and the weights are bit-identical."""
     job = Job(servers, 2)
 
     def run(rank):

@@ -22,6 +22,7 @@ def test_activation_checkpointing_does_not_change_the_names(servers):
 
 @pytest.mark.parametrize("frozen", [False, True])
 def test_an_existing_model_keeps_its_names(servers, monkeypatch, frozen):
+    """A model from a release that stored the checkpoint wrapper's prefix resumes with the same tensor names."""
     job = Job(servers)
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(module_weights, "WRAPPERS", frozenset())

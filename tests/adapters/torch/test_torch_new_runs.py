@@ -88,6 +88,7 @@ def test_a_second_fold_in_one_process_is_rejected(run, loop):
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_a_trial_in_a_later_process_is_rejected_and_a_restart_is_not(run, loop, monkeypatch):
+    """A new process with a different learning rate raises on every attempt. The original rate resumes the run."""
     new_process(monkeypatch)
     loop(run)
     for _ in range(2):  # a launcher restarts the rejected trial
@@ -99,7 +100,7 @@ def test_a_trial_in_a_later_process_is_rejected_and_a_restart_is_not(run, loop, 
 
 
 @pytest.mark.parametrize("loop", [counted, plain, tracked, rounds])
-def test_a_fold_that_only_the_command_line_names_is_rejected_unless_forced(run, loop, monkeypatch):
+def test_different_command_line_is_rejected_unless_resume_is_forced(run, loop, monkeypatch):
     new_process(monkeypatch, "--fold", "0")
     loop(run)
     new_process(monkeypatch, "--fold", "1")
@@ -117,6 +118,7 @@ def test_a_run_is_extended_with_other_arguments_and_then_restarted(run, loop, op
 
 
 def test_other_data_for_an_unfinished_run_is_accepted_only_from_a_restart(run, monkeypatch, caplog):
+    """Changed data raises in the same process or with new arguments. A plain restart resumes with a warning."""
     new_process(monkeypatch)
     tracked(run)
     with pytest.raises(FailedPrecondition, match="the training data differs"):
@@ -133,7 +135,7 @@ def test_a_module_that_has_the_weights_of_the_run_may_open_it_again(run):
     counted(run, net=counted(run))
 
 
-def test_a_deleted_or_loaded_model_is_a_new_start(run, client, tmp_path):
+def test_deleted_or_loaded_model_accepts_new_hyperparameters(run, client, tmp_path):
     counted(run)
     client.save(run["name"], tmp_path / "run.npz")
     client.delete(run["name"])
@@ -164,7 +166,7 @@ class Files(torch.utils.data.Dataset):
         lambda k: [{"x": 1.0, "labels": k}] * 4,
     ],
 )
-def test_the_digest_of_the_data_tells_folds_apart(fold):
+def test_data_digest_distinguishes_folds(fold):
     assert data_digest(fold(0)) == data_digest(fold(0)) != data_digest(fold(1))
 
 
@@ -180,7 +182,8 @@ print(net.weight.tolist())
 """
 
 
-def test_real_processes(servers, tmp_path):
+def test_real_process_resumes_its_own_fold_and_rejects_another(servers, tmp_path):
+    """A script runs with folds 0, 0 and 1. The second run prints the same weights, and the third exits with 1."""
     (tmp_path / "train.py").write_text(SCRIPT)
     first, restart, other = (
         subprocess.run([sys.executable, tmp_path / "train.py", servers, fold], capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""`DistributedOptimizer` on a cluster in memory: what hooks send and when, and what a loop does before `step()`."""
+"""Tests for `DistributedOptimizer`'s gradient hooks and common training loops, mostly on a mock cluster."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from tests.unit.worker.helpers import client_of
 
 
 @pytest.mark.parametrize("overlap", [True, False])
-def test_a_loop_as_everybody_writes_it(overlap: bool) -> None:
+def test_standard_loop_matches_pytorch(overlap: bool) -> None:
     assert trained(4, usual, overlap=overlap)
 
 
-def test_nothing_is_sent_before_step_to_servers_that_cannot_hold_it() -> None:
+def test_gradients_wait_for_step_if_the_servers_cannot_hold_sums() -> None:
+    """The mock servers cannot hold a sum, so backward() sends nothing. The weights change only in step()."""
     cluster = FakeCluster()
     net = net_of()
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
@@ -31,7 +32,7 @@ def test_nothing_is_sent_before_step_to_servers_that_cannot_hold_it() -> None:
         before = values(net)
         assert all(torch.equal(parameter, before[name]) for name, parameter in net.named_parameters())
         optimizer.step()
-        assert not torch.equal(net[0].weight, before["0.weight"]), "weights change in step() alone"
+        assert not torch.equal(net[0].weight, before["0.weight"]), "step() must update the weights"
         # The last layer's blocks come first.
         assert [tensor.name for tensor in optimizer.model.spec.tensors] == ["2.bias", "2.weight", "0.bias", "0.weight"]
 
@@ -46,6 +47,7 @@ def test_the_first_step_sends_nothing_before_step() -> None:
 
 
 def test_ranks_begin_with_the_values_of_rank_0_and_stay_equal() -> None:
+    """Two ranks are seeded differently. Both start with rank 0's weights and are identical after three steps."""
     cluster = FakeCluster()
     nets = [net_of(seed) for seed in (5, 6)]
     first = values(nets[0])
@@ -67,9 +69,10 @@ def test_ranks_begin_with_the_values_of_rank_0_and_stay_equal() -> None:
     assert all(torch.equal(mine[name], theirs[name]) for name in mine)
 
 
-def test_an_optimizer_that_is_opened_again_goes_on_where_the_model_is() -> None:
+def test_reopened_optimizer_resumes_at_the_stored_step() -> None:
+    """A new network and optimizer resume at step 2, and match four uninterrupted steps of plain SGD."""
     cluster = FakeCluster()
-    net, whole = net_of(), net_of()
+    net, uninterrupted = net_of(), net_of()
     with client_of(cluster) as client:
         with optimizer_of(client, net) as optimizer:
             for step in range(2):
@@ -79,16 +82,18 @@ def test_an_optimizer_that_is_opened_again_goes_on_where_the_model_is() -> None:
             assert optimizer.model.step == 2
             for step in range(2, 4):
                 usual(net, optimizer, step)
-    other = plain(whole)
+    other = plain(uninterrupted)
     for step in range(4):
-        usual(whole, other, step)
-    assert same(net, whole)
+        usual(uninterrupted, other, step)
+    assert same(net, uninterrupted)
 
 
 # --- what training loops do between backward() and step()
 
 
-def test_clipping_in_the_loop() -> None:
+def test_manual_clipping_requires_overlap_to_be_disabled() -> None:
+    """`clip_grad_norm_` matches PyTorch with `overlap=False`, and raises with the default settings."""
+
     def clipped(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         optimizer.zero_grad()
         loss_of(net, step).backward()
@@ -102,7 +107,7 @@ def test_clipping_in_the_loop() -> None:
         trained(3, clipped)
 
 
-def test_clipping_by_the_client_is_that_of_torch() -> None:
+def test_clip_norm_option_matches_pytorch() -> None:
     def clipped(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         optimizer.zero_grad()
         loss_of(net, step).backward()
@@ -113,7 +118,8 @@ def test_clipping_by_the_client_is_that_of_torch() -> None:
     assert trained(3, clipped, clip_norm=0.01)
 
 
-def test_a_changed_gradient_is_refused_before_anything_is_sent_and_later_too() -> None:
+def test_modified_gradient_is_rejected_in_the_first_and_later_steps() -> None:
+    """Scaling or replacing a gradient makes step() raise with the tensor's name. The first step sends nothing."""
     cluster = FakeCluster()
     net = net_of()
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
@@ -133,7 +139,7 @@ def test_a_changed_gradient_is_refused_before_anything_is_sent_and_later_too() -
             optimizer.step()
 
 
-def test_mixed_precision_with_bfloat16() -> None:
+def test_bfloat16_autocast_matches_pytorch() -> None:
     def mixed(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         optimizer.zero_grad()
         with torch.autocast("cpu", torch.bfloat16):
@@ -144,7 +150,8 @@ def test_mixed_precision_with_bfloat16() -> None:
     assert trained(3, mixed)
 
 
-def test_mixed_precision_with_a_scaler() -> None:
+def test_unscaling_and_clipping_require_overlap_to_be_disabled() -> None:
+    """A GradScaler loop with manual clipping matches PyTorch with `overlap=False`, and raises otherwise."""
     scalers = {kind: torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=2) for kind in (True, False)}
 
     def scaled(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
@@ -161,7 +168,8 @@ def test_mixed_precision_with_a_scaler() -> None:
         trained(1, scaled)
 
 
-def test_a_step_that_the_scaler_leaves_out_is_computed_again() -> None:
+def test_step_skipped_by_the_scaler_does_not_advance_the_model() -> None:
+    """One of three iterations overflows. The model reaches step 2, and the loss scale is halved."""
     net = net_of()
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     with client_of(FakeCluster()) as client, optimizer_of(client, net, overlap=False) as optimizer:
@@ -176,8 +184,8 @@ def test_a_step_that_the_scaler_leaves_out_is_computed_again() -> None:
         assert scaler.get_scale() == 512.0
 
 
-def test_gradients_in_pieces() -> None:
-    def pieces(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
+def test_gradient_accumulation_with_no_sync_matches_pytorch() -> None:
+    def accumulating(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         optimizer.zero_grad()
         if isinstance(optimizer, DistributedOptimizer):
             with optimizer.no_sync():
@@ -187,8 +195,8 @@ def test_gradients_in_pieces() -> None:
         (loss_of(net, 2 * step + 1) / 2).backward()
         optimizer.step()
 
-    assert trained(3, pieces)
-    assert trained(3, pieces, overlap=False)
+    assert trained(3, accumulating)
+    assert trained(3, accumulating, overlap=False)
 
 
 def test_a_second_backward_pass_accumulates() -> None:
@@ -202,7 +210,7 @@ def test_a_second_backward_pass_accumulates() -> None:
 
 
 class Failing(torch.autograd.Function):
-    """Between the layers: the backward pass fails there when it is told to."""
+    """An identity function whose backward pass raises while `fails` is set."""
 
     fails = False
 
@@ -227,7 +235,7 @@ def fails_half_way(net: torch.nn.Sequential) -> None:
 
 
 @pytest.mark.parametrize(("steps", "options"), [(0, {}), (0, {"clip_norm": 1.0}), (2, {"clip_norm": 1.0})])
-def test_a_backward_pass_that_failed_before_anything_was_sent_is_forgotten(steps: int, options: dict[str, Any]) -> None:
+def test_training_continues_after_backward_fails_before_sending(steps: int, options: dict[str, Any]) -> None:
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net, **options) as optimizer:
         for step in range(steps):
@@ -238,7 +246,8 @@ def test_a_backward_pass_that_failed_before_anything_was_sent_is_forgotten(steps
         assert optimizer.model.step == steps + 1
 
 
-def test_a_backward_pass_that_failed_with_a_part_on_its_way_is_withdrawn(servers: str) -> None:
+def test_partly_sent_gradient_is_withdrawn_when_backward_fails(servers: str) -> None:
+    """backward() fails after the last layer's gradient was sent. The retried step matches plain SGD."""
     net, reference = net_of(), net_of()
     with paramserver.connect(servers) as client, optimizer_of(client, net, name="withdrawn") as optimizer:
         other = plain(reference)
@@ -252,8 +261,8 @@ def test_a_backward_pass_that_failed_with_a_part_on_its_way_is_withdrawn(servers
     assert same(net, reference)
 
 
-def test_a_closure() -> None:
-    def closing(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
+def test_step_with_a_closure_matches_pytorch() -> None:
+    def with_closure(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         def closure() -> torch.Tensor:
             optimizer.zero_grad()
             loss = loss_of(net, step)
@@ -262,10 +271,10 @@ def test_a_closure() -> None:
 
         assert optimizer.step(closure).item() > 0
 
-    assert trained(3, closing)
+    assert trained(3, with_closure)
 
 
-def test_zeroed_gradients_that_stay_there() -> None:
+def test_zero_grad_without_set_to_none_matches_pytorch() -> None:
     def zeroed(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         optimizer.zero_grad(set_to_none=False)
         loss_of(net, step).backward()

@@ -45,7 +45,7 @@ def test_every_optimizer_matches_ddp_through_a_restart(servers, name):
 
 
 @pytest.mark.parametrize("name", REJECTED)
-def test_the_other_optimizers_of_pytorch_are_rejected_by_name(servers, name):
+def test_lbfgs_and_sparse_adam_are_rejected(servers, name):
     net = Net()
     with pytest.raises(errors.InvalidArgument, match=f"{name} is not supported.*{REJECTED[name]}"):
         Job(servers).wrap(STOCK[name](net.parameters()), net)
@@ -56,6 +56,7 @@ def test_the_other_optimizers_of_pytorch_are_rejected_by_name(servers, name):
     [(Lion, "Lion"), (partial(torch.optim.Adam, amsgrad=True), "Adam(amsgrad=True)"), (torch.optim.Adam, None)],
 )
 def test_only_an_optimizer_that_the_servers_lack_runs_on_the_workers(servers, caplog, make, logged):
+    """Lion and AMSGrad fall back to the workers with one warning. Plain Adam runs on the servers."""
     net = Net()
     with caplog.at_level(logging.WARNING), Job(servers).wrap(make(net.parameters(), lr=0.1), net) as optimizer:
         for step in range(2):
@@ -65,7 +66,7 @@ def test_only_an_optimizer_that_the_servers_lack_runs_on_the_workers(servers, ca
 
 
 def compare(servers, loop, *, net=Net, make=Lamb, steps=3, **options):
-    """One rank gives the bits of the plain optimizer, although it restarts before every step."""
+    """Restart one rank before every step, and assert that it stays bit-identical to the plain optimizer."""
     job, theirs = Job(servers), net()
     plain = make(theirs.parameters(), lr=0.01)
     for step in range(steps):
@@ -78,7 +79,9 @@ def compare(servers, loop, *, net=Net, make=Lamb, steps=3, **options):
 
 
 @pytest.mark.cuda
-def test_gradient_edits_clamping_buffers_and_unused_parameters(servers):
+def test_gradient_and_weight_edits_match_pytorch(servers):
+    """The loop clamps gradients and weights in a network with buffers and a rarely used layer. It resumes exactly."""
+
     def loop(net, optimizer, step):
         optimizer.zero_grad()
         loss_of(net, step, branch=step == 2).backward()  # the branch gets its state late
@@ -97,7 +100,7 @@ def test_a_backward_pass_after_the_last_step_is_not_used_by_the_next_run(servers
     compare(servers, loop)
 
 
-def test_reentrant_checkpointing_with_tied_weights(servers):
+def test_reentrant_checkpointing_with_tied_weights_matches_pytorch(servers):
     def loop(net, optimizer, step):
         optimizer.zero_grad()
         x = torch.full((2, 40), 1.0 + step, device=net.first.weight.device)
@@ -107,7 +110,7 @@ def test_reentrant_checkpointing_with_tied_weights(servers):
     compare(servers, loop)
 
 
-def test_gradients_that_are_set_by_hand(servers):
+def test_manually_assigned_gradients_match_pytorch(servers):
     def loop(net, optimizer, step):
         gradients = torch.autograd.grad(loss_of(net, step), list(net.parameters()))
         for parameter, gradient in zip(net.parameters(), gradients, strict=True):
@@ -118,7 +121,7 @@ def test_gradients_that_are_set_by_hand(servers):
 
 
 class Odd(torch.optim.Optimizer):
-    """Its state grows, changes shape, has other types and layouts than the parameters, and is partly in attributes."""
+    """An optimizer whose state grows, uses other dtypes and layouts, and is partly stored in attributes."""
 
     def __init__(self, parameters, lr):
         super().__init__(parameters, {"lr": lr, "dtype": torch.float64})
@@ -137,7 +140,9 @@ class Odd(torch.optim.Optimizer):
 
 
 @pytest.mark.cuda
-def test_state_that_grows_and_has_other_types(servers):
+def test_growing_state_with_mixed_dtypes_survives_restarts(servers):
+    """The optimizer's state grows in every step. Each restart is exact, and only the newest state model remains."""
+
     def loop(net, optimizer, step):
         optimizer.zero_grad()
         net(torch.ones(2, 40).to(net.first.weight) * (1 + step)).square().mean().backward()
@@ -151,6 +156,8 @@ def test_state_that_grows_and_has_other_types(servers):
 
 
 def test_accumulation_without_no_sync_survives_a_restart_in_any_pass(servers):
+    """Each step has four backward passes. A restart after each of them leaves the weights bit-identical."""
+
     def trained(kills):
         job = Job(servers, 2)
 
@@ -180,6 +187,7 @@ def test_accumulation_without_no_sync_survives_a_restart_in_any_pass(servers):
 
 @pytest.mark.parametrize("how", ["scaler", "skip"])
 def test_an_overflow_on_one_rank_skips_the_step_on_all(servers, how):
+    """Rank 1 overflows in step 1. Both ranks leave their weights unchanged and agree on the loss scale."""
     job, options = Job(servers, 2), {"non_finite": paramserver.NonFinite.SKIP} if how == "skip" else {}
 
     def train(rank):
@@ -212,6 +220,7 @@ def test_a_non_finite_gradient_is_rejected_and_leaves_no_trace(servers):
 
 
 def test_weights_that_are_loaded_after_the_constructor_are_only_the_initial_ones(servers):
+    """The script loads the same weights at every start. A restart continues from the trained weights instead."""
     job, theirs = Job(servers), Net(seed=5)
     plain = Lion(theirs.parameters(), 0.01)
     for until in (1, 2):
@@ -247,6 +256,9 @@ class Unstorable(Lion):
     ids=["random", "class", "rate"],
 )
 def test_ranks_that_diverge_get_an_error_and_store_nothing(servers, makers, message):
+    """The ranks use random updates, different optimizers or different rates. Both raise, and a corrected script then
+    matches a new run.
+    """
     job = Job(servers, 2)
 
     def train(rank, make, steps):
@@ -266,7 +278,7 @@ def test_ranks_that_diverge_get_an_error_and_store_nothing(servers, makers, mess
     assert_equal(corrected[0], job.run(lambda rank: train(rank, Lion, 2))[1])
 
 
-def test_state_that_cannot_be_stored_is_named(servers):
+def test_unstorable_optimizer_state_raises_with_its_path(servers):
     net = Net()
     with (
         pytest.raises(errors.InvalidArgument, match=r"\['first.bias'\]\['solver'\] is a object"),
@@ -305,7 +317,7 @@ def test_a_run_resumes_only_with_its_own_optimizer(servers):
         ({"table": True}, "the embedding table 'table"),
     ],
 )
-def test_combinations_that_cannot_work_are_rejected_by_name(servers, options, message):
+def test_unsupported_option_is_rejected_with_its_name(servers, options, message):
     net, options = Net(), dict(options)
     if options.pop("table", False):
         net.table = Embedding(10, 4)

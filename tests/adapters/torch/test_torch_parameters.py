@@ -1,4 +1,4 @@
-"""`DistributedOptimizer` on a cluster in memory: which parameters it takes, and what it says of those it does not."""
+"""Tests for the parameters that `DistributedOptimizer` accepts and rejects, on a mock cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ class Branches(torch.nn.Module):
 
 
 @pytest.mark.parametrize("overlap", [True, False])
-def test_a_parameter_without_a_gradient(overlap: bool) -> None:
+def test_missing_gradient_raises_unless_unused_is_zeros(overlap: bool) -> None:
+    """An unused layer makes step() raise. With `unused="zeros"`, it stays unchanged while the other layer trains."""
     net = Branches()
     with client_of(FakeCluster()) as client, optimizer_of(client, net, overlap=overlap) as optimizer:
         loss_of(net, 0).backward()
@@ -42,8 +43,8 @@ def test_a_parameter_without_a_gradient(overlap: bool) -> None:
     assert not torch.equal(net.used.weight, before["used.weight"])
 
 
-def trains_as_with_torch(mine: torch.nn.Module, theirs: torch.nn.Module) -> None:
-    """For three steps."""
+def assert_matches_plain_sgd(mine: torch.nn.Module, theirs: torch.nn.Module) -> None:
+    """Train one network on the mock cluster and the other with plain SGD for three steps, and compare them."""
     with client_of(FakeCluster()) as client, optimizer_of(client, mine) as optimizer:
         other = plain(theirs)
         for step in range(3):
@@ -52,7 +53,7 @@ def trains_as_with_torch(mine: torch.nn.Module, theirs: torch.nn.Module) -> None
     assert same(mine, theirs)
 
 
-def test_a_parameter_that_is_used_twice_has_one_gradient() -> None:
+def test_tied_parameter_matches_pytorch() -> None:
     class Tied(torch.nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -63,10 +64,10 @@ def test_a_parameter_that_is_used_twice_has_one_gradient() -> None:
         def forward(self, x: torch.Tensor) -> torch.Tensor:
             return self.two(self.one(x).tanh())
 
-    trains_as_with_torch(Tied(), Tied())
+    assert_matches_plain_sgd(Tied(), Tied())
 
 
-def test_a_parameter_of_no_dimension() -> None:
+def test_scalar_parameter_matches_pytorch() -> None:
     class Scaled(torch.nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -76,11 +77,12 @@ def test_a_parameter_of_no_dimension() -> None:
             return self.scale * x
 
     mine = Scaled()
-    trains_as_with_torch(mine, Scaled())
+    assert_matches_plain_sgd(mine, Scaled())
     assert mine.scale.item() != 2.0
 
 
-def test_parameters_that_require_no_gradient_rest() -> None:
+def test_frozen_parameters_are_stored_but_not_updated() -> None:
+    """A frozen layer is unchanged by training, and `broadcast_parameters()` restores it after it is overwritten."""
     net, cluster = net_of(), FakeCluster()
     net[0].requires_grad_(False)
     before = values(net)
@@ -92,11 +94,12 @@ def test_parameters_that_require_no_gradient_rest() -> None:
         with torch.no_grad():
             net[0].weight.zero_()
         optimizer.broadcast_parameters()
-        assert torch.equal(net[0].weight, before["0.weight"]), "the servers have it, too"
+        assert torch.equal(net[0].weight, before["0.weight"]), "the servers must store the frozen layer"
 
 
 @pytest.mark.parametrize("overlap", [True, False])
-def test_a_parameter_that_is_frozen_no_more_is_named(overlap: bool) -> None:
+def test_unfreezing_a_parameter_requires_a_new_optimizer(overlap: bool) -> None:
+    """A step after unfreezing a layer raises with the tensor's name. A new optimizer trains the layer."""
     net = net_of()
     net[0].requires_grad_(False)
     with client_of(FakeCluster()) as client:
@@ -112,6 +115,7 @@ def test_a_parameter_that_is_frozen_no_more_is_named(overlap: bool) -> None:
 
 
 def test_half_precision_parameters_are_copies_of_the_servers_float32() -> None:
+    """The servers keep float32 master weights, and the bfloat16 module has their rounded values."""
     net = net_of().bfloat16()
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
         for step in range(2):
@@ -121,7 +125,7 @@ def test_half_precision_parameters_are_copies_of_the_servers_float32() -> None:
             optimizer.step()
         kept = torch.from_numpy(optimizer.model.pull()["0.weight"])
         assert torch.equal(net[0].weight, kept.bfloat16())
-        assert not torch.equal(kept, kept.bfloat16().float()), "where less than a bfloat16 is not lost"
+        assert not torch.equal(kept, kept.bfloat16().float()), "the servers must keep float32 precision"
 
 
 @pytest.mark.parametrize(
@@ -143,13 +147,14 @@ def test_half_precision_parameters_are_copies_of_the_servers_float32() -> None:
         (dict, "named_parameters is empty"),
     ],
 )
-def test_what_cannot_be_a_parameter_is_named(wrong: Callable[[], dict[str, torch.Tensor]], words: str) -> None:
-    """bad input: bad names, and what only torch has."""
+def test_invalid_parameter_is_rejected_with_the_cause(wrong: Callable[[], dict[str, torch.Tensor]], words: str) -> None:
+    """The constructor rejects unsupported dtypes and layouts, empty or non-leaf tensors, and invalid names."""
     with client_of(FakeCluster()) as client, pytest.raises(errors.InvalidArgument, match=words):
         DistributedOptimizer(paramserver.sgd(0.5), wrong().items(), name="net", servers=client)  # type: ignore[arg-type]
 
 
-def test_what_else_the_constructor_refuses() -> None:
+def test_constructor_rejects_invalid_arguments() -> None:
+    """Unnamed parameters, a string as the optimizer, an unknown `unused` value and an out-of-range rank each raise."""
     net = net_of()
     with client_of(FakeCluster()) as client:
         with pytest.raises(errors.InvalidArgument, match=r"named_parameters\(\)"):
@@ -163,14 +168,14 @@ def test_what_else_the_constructor_refuses() -> None:
 
 
 def test_a_rank_that_is_taken_names_its_holder() -> None:
-    """bad input: a rank claimed twice."""
+    """A second client claims rank 0. It gets `RankTaken` with the first client's session."""
     cluster = FakeCluster()
     with client_of(cluster) as client, client_of(cluster) as second, optimizer_of(client, net_of()):
         with pytest.raises(errors.RankTaken, match="session 1"):
             optimizer_of(second, net_of())
 
 
-def test_a_sparse_gradient_is_named() -> None:
+def test_sparse_gradient_is_rejected() -> None:
     net = torch.nn.Embedding(10, 4, sparse=True)
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
         with pytest.raises(

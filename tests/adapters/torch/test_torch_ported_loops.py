@@ -161,6 +161,7 @@ def work(directory):
 
 @pytest.mark.timeout(600)
 def test_ported_loops_match_ddp_through_kills(tmp_path):
+    """Workers are killed at five points. Every logged loss, metric and weight still matches the DDP run."""
     script = [sys.executable, __file__, str(tmp_path)]
     environment = {"PYTHONPATH": str(Path(__file__).parents[3]), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     launch = [sys.executable, "-m", "paramserver", "launch", "-n", "2", "--max-restarts", str(len(KILLS))]

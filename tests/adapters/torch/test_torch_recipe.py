@@ -1,4 +1,4 @@
-"""Optimizers of torch.optim on real servers give what they give under DistributedDataParallel."""
+"""Tests that torch.optim optimizers on real servers match DistributedDataParallel."""
 
 from __future__ import annotations
 
@@ -34,7 +34,9 @@ SCHEDULERS = MADE | {
 
 
 def train(net, optimizer, ranks, share, schedule=None, max_norm=None):
-    """`ranks`: whose batches this process computes. The branch is used by one rank, by both, and by none."""
+    """Train on the batches of `ranks`, and return the gradient norms. Zero, one or two ranks use the branch per
+    step.
+    """
     scheduler, norms = schedule and schedule(optimizer), []
     for step in range(STEPS):
         optimizer.zero_grad()
@@ -51,6 +53,7 @@ def train(net, optimizer, ranks, share, schedule=None, max_norm=None):
 
 
 def compare(servers, make, schedule=None, max_norm=None, **options):
+    """Assert that two ranks get the same weights and gradient norms as one PyTorch process. Return the norms."""
     job = Job(servers, 2)
 
     def run(rank):
@@ -69,28 +72,29 @@ def compare(servers, make, schedule=None, max_norm=None, **options):
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.cuda
-def test_groups_clipping_and_unused_parameters_are_those_of_pytorch(servers, name):
+def test_groups_clipping_and_unused_parameters_match_pytorch(servers, name):
     norms = compare(servers, OPTIMIZERS[name], max_norm=0.5)
-    assert max(norms) > 0.5, "or nothing was clipped"
+    assert max(norms) > 0.5, "the test must trigger clipping"
 
 
 @pytest.mark.parametrize("overlap", [True, False])
 @pytest.mark.parametrize("max_norm", [None, math.inf])
 @pytest.mark.cuda
-def test_without_clipping(servers, overlap, max_norm):
+def test_adamw_without_clipping_matches_pytorch(servers, overlap, max_norm):
     compare(servers, OPTIMIZERS["adamw"], max_norm=max_norm, overlap=overlap)
 
 
 @pytest.mark.parametrize("name", SCHEDULERS)
-def test_every_scheduler(servers, name):
+def test_every_scheduler_matches_pytorch(servers, name):
     compare(servers, OPTIMIZERS["sgd"], SCHEDULERS[name], max_norm=1.0)
 
 
-def test_betas_that_change_with_every_step(servers):
+def test_scheduled_betas_match_pytorch(servers):
     compare(servers, OPTIMIZERS["adamw"], SCHEDULERS["one cycle with momentum"])
 
 
-def test_a_scheduler_that_was_attached_before_wrapping(servers, recwarn):
+def test_scheduler_attached_before_wrapping_still_works(servers, recwarn):
+    """A scheduler on the original optimizer controls the wrapper's rate, and PyTorch issues no scheduler warning."""
     nets = Net(), Net()
     stock, reference = (torch.optim.SGD(net.parameters(), 0.1) for net in nets)
     schedulers = [lr_scheduler.ExponentialLR(one, 0.5) for one in (stock, reference)]
@@ -116,6 +120,7 @@ def test_paramservers_own_optimizer_takes_groups_and_max_grad_norm(servers):
 
 @pytest.mark.cuda
 def test_a_parameter_may_be_unfrozen_later(servers):
+    """A layer is unfrozen at step 3. After six steps, the weights match plain AdamW."""
     nets = Net(), Net()
     for net in nets:
         net.branch.requires_grad_(False)
@@ -131,6 +136,7 @@ def test_a_parameter_may_be_unfrozen_later(servers):
 @pytest.mark.parametrize("unscale", [False, True])
 @pytest.mark.cuda
 def test_an_overflow_on_one_rank_skips_the_step_and_lowers_the_scale_on_all(servers, unscale):
+    """Rank 1 overflows in step 3. Both ranks skip it, and their weights and loss scale match PyTorch."""
     job = Job(servers, 2)
 
     def loop(net, optimizer, ranks, share):
@@ -168,7 +174,8 @@ def test_an_overflow_on_one_rank_skips_the_step_and_lowers_the_scale_on_all(serv
     "codecs", [{}, {"codec": "bf16", "weights_codec": "bf16", "log_codec": "bf16"}, {"codec": "topk"}]
 )
 @pytest.mark.cuda
-def test_buffers_are_those_of_rank_0_and_are_never_rounded(servers, codecs):
+def test_all_ranks_get_exact_copies_of_rank_0s_buffers(servers, codecs):
+    """BatchNorm statistics, large integers and -inf reach the other rank unchanged, even with lossy codecs."""
     job = Job(servers, 2)
 
     def run(rank):
@@ -192,12 +199,14 @@ def test_buffers_are_those_of_rank_0_and_are_never_rounded(servers, codecs):
 
 
 def test_saved_weights_load_strictly_and_a_checkpoint_continues_the_run(servers, tmp_path):
-    def made():
+    """A weights-only file loads with `strict=True` but cannot resume a run. A full checkpoint resumes exactly."""
+
+    def build():
         net = Net(norm=True)
         net.branch.requires_grad_(False)
         return net, torch.optim.AdamW([one for one in net.parameters() if one.requires_grad], 0.01)
 
-    job, (net, stock) = Job(servers), made()
+    job, (net, stock) = Job(servers), build()
     with job.wrap(stock, torch.compile(net, backend="eager")) as optimizer:
         for step in range(3):
             step_once(net, optimizer, step)
@@ -208,7 +217,7 @@ def test_saved_weights_load_strictly_and_a_checkpoint_continues_the_run(servers,
         assert_equal(fresh, net)
         optimizer.model.save(tmp_path / "all.npz")
         step_once(net, optimizer, 3)
-    copy, (other, stock) = Job(servers), made()
+    copy, (other, stock) = Job(servers), build()
     with paramserver.connect(servers) as client:
         client.load(tmp_path / "all.npz", name=copy.name)
         with pytest.raises(errors.CheckpointError, match="without --weights-only"):
@@ -230,7 +239,7 @@ def test_saved_weights_load_strictly_and_a_checkpoint_continues_the_run(servers,
         (lambda _: torch.optim.SGD(Net().parameters()), "not in the module"),
     ],
 )
-def test_what_the_servers_cannot_run_is_named(servers, make, words):
+def test_update_on_servers_rejects_unsupported_optimizers(servers, make, words):
     net = Net()
     with pytest.raises(errors.InvalidArgument, match=words):
         Job(servers).wrap(make(net.parameters()), net, update_on="servers")
@@ -264,6 +273,7 @@ def test_a_rate_that_is_not_valid_is_rejected_and_nothing_is_applied(servers, ra
     ],
 )
 def test_ranks_that_disagree_all_get_an_error_and_nothing_is_applied(servers, differ, words):
+    """Rank 1 has a different rate, momentum or tracked object. Both ranks raise, and the servers stay at step 0."""
     job = Job(servers, 2)
 
     def run(rank):
@@ -278,7 +288,7 @@ def test_ranks_that_disagree_all_get_an_error_and_nothing_is_applied(servers, di
     assert job.run(run) == [0, 0]
 
 
-def test_ranks_with_other_groups_are_told_which_tensor(servers):
+def test_rank_with_different_parameter_groups_is_rejected(servers):
     job, net = Job(servers, 2), Net()
     with job.wrap(torch.optim.SGD(groups_of(net), 0.1), net):
         other = Net()

@@ -41,12 +41,12 @@ def read(tmp_path_factory):
         ("userId,movieId,rating,genres\n", "{u},{i},{r},Action|Comedy|Drama\n"),
     ],
 )
-def test_ratings_are_read_as_people_save_them(read, form):
+def test_common_rating_file_formats_are_read(read, form):
     assert read(*form) == RATINGS
 
 
 @pytest.mark.parametrize("form", [("user,item,rating\n", "{u},{i},{comma}\n"), ("1,2,3\n", "{u},{i},nan\n")])
-def test_a_line_that_would_be_misread_is_named(read, form):
+def test_malformed_rating_raises_with_its_line_number(read, form):
     with pytest.raises(ValueError, match="line 2"):
         read(*form)
 
@@ -60,14 +60,17 @@ def test_a_line_that_would_be_misread_is_named(read, form):
         ("", {"positions": [2, 3, 4]}),
     ],
 )
-def test_columns_are_never_guessed(read, header, options):
+def test_ambiguous_columns_must_be_selected_explicitly(read, header, options):
     with pytest.raises(ValueError, match="by its name"):
         read(header, "5,{u},{i},{r}\n")
     assert read(header, "5,{u},{i},{r}\n", **options) == RATINGS
 
 
 @pytest.mark.timeout(300)
-def test_it_learns_like_pytorch_and_serves(servers):
+def test_example_matches_pytorch_and_serves_recommendations(servers):
+    """After two epochs, the RMSE matches PyTorch, and the HTTP server returns the five items that the script
+    printed.
+    """
     command = [sys.executable, EXAMPLE, "--epochs", "2", "--compare", "--keep-serving"]
     environment = os.environ | {"PARAMSERVER_SERVERS": servers, "OMP_NUM_THREADS": "1"}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:

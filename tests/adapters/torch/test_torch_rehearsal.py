@@ -40,7 +40,7 @@ WITH_RUN = {
 }
 
 
-def test_a_script_cannot_rehearse_on_its_own_servers(one_server, servers, monkeypatch):
+def test_rehearsal_rejects_a_script_that_connects_to_other_servers(one_server, servers, monkeypatch):
     monkeypatch.setenv(VARIABLE, "[]")
     monkeypatch.setenv("PARAMSERVER_SERVERS", servers)
     with paramserver.connect(one_server) as client:
@@ -58,8 +58,11 @@ def test_the_command_passes_an_example(capfd):
 
 @pytest.mark.parametrize("port", [{}, WITH_RUN], ids=["DistributedOptimizer", "Run"])
 @pytest.mark.parametrize("expected", OMISSIONS)
-def test_an_omission_is_found(one_server, monkeypatch, capsys, tmp_path, expected, port):
-    """The script runs in this process, so that PyTorch loads only once."""
+def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, tmp_path, expected, port):
+    """Each omission that is planted in the example fails with its own diagnosis. The unmodified example passes.
+
+    The script runs in this process, so that PyTorch loads only once.
+    """
     source = (EXAMPLES / "nanogpt_muon.py").read_text()
     for old, new in {"128, 4, 2, 64, 8": "8, 2, 1, 8, 2", **OMISSIONS[expected], **port}.items():
         assert old in source

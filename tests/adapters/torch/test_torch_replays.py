@@ -53,7 +53,8 @@ def train(job, before_epoch, place, shuffles, stops):
     ("code", "place", "shuffles"),
     [(peek, "servers", False), (peek, "workers", True), (scan, "servers", True), (shrink, "workers", False)],
 )
-def test_code_at_the_beginning_of_an_epoch(one_server, capsys, code, place, shuffles):
+def test_restart_is_exact_when_epoch_setup_code_runs_again(one_server, capsys, code, place, shuffles):
+    """Each epoch first reads the loader or shrinks the weights. Three restarts leave the result bit-identical."""
     job = Job(one_server)
     for step in (2, 4, 6):
         with pytest.raises(Killed):
@@ -62,7 +63,8 @@ def test_code_at_the_beginning_of_an_epoch(one_server, capsys, code, place, shuf
     assert f"rank 0 resumes {job.name!r} at step 5" in capsys.readouterr().err
 
 
-def test_an_untracked_best_score_is_named_in_the_first_run(one_server, caplog):
+def test_untracked_best_score_causes_a_warning_in_the_first_run(one_server, caplog):
+    """track() rejects a bare float. If the loop updates that float, one warning explains that a restart resets it."""
     net, lowest = Net(), math.inf
     with Job(one_server).wrap(torch.optim.SGD(net.parameters()), net) as optimizer:
         with pytest.raises(InvalidArgument, match="keep it in a dict"):
@@ -76,6 +78,8 @@ def test_an_untracked_best_score_is_named_in_the_first_run(one_server, caplog):
 
 @pytest.mark.parametrize("place", ["servers", "workers"])
 def test_an_unmarked_loop_tracks_a_data_position_and_the_optimizer_itself(one_server, place):
+    """A plain range() loop tracks a batch counter and its own optimizer. It resumes bit-identically at step 2."""
+
     def run(job, until):
         net, position = Net(), {"batch": 0}
         with job.wrap(original := torch.optim.Adam(net.parameters()), net, update_on=place) as optimizer:

@@ -15,8 +15,11 @@ ROWS, DIM, STEPS = 40, 11, 30
 ALL = hashed(np.arange(ROWS))
 
 
-def trained(optimizer, reference, *, every_row=False):
-    """Give both the same gradients. `reference(weights)` returns a function of keys and gradients."""
+def assert_matches_reference(optimizer, reference, *, every_row=False):
+    """Apply the same gradients to a table and a reference, compare them, and return the rows.
+
+    `reference(weights)` returns a step function that accepts keys and gradients.
+    """
     spec = paramserver.table(DIM, optimizer, max_rows=ROWS, init_scale=1.0).named("ids")
     store, draw = RowStore(spec, range(1)), np.random.default_rng(0)
     weights = torch.from_numpy(store.lookup(ALL)[1]).double()
@@ -62,14 +65,14 @@ def in_torch(kind, *, sparse=True, **options):
         ),
     ],
 )
-def test_rows_follow_pytorchs_sparse_optimizers(optimizer, reference):
-    trained(optimizer, reference)
+def test_rows_match_pytorchs_sparse_optimizers(optimizer, reference):
+    assert_matches_reference(optimizer, reference)
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [("sgd", "SGD"), ("adagrad", "Adagrad"), ("adam", "Adam")])
-def test_weight_decay_is_that_of_the_dense_optimizer_when_every_row_is_touched(ours, theirs):
+def test_weight_decay_matches_the_dense_optimizer_when_every_row_is_updated(ours, theirs):
     reference = in_torch(getattr(torch.optim, theirs), sparse=False, lr=0.01, weight_decay=0.3)
-    trained(getattr(paramserver, ours)(0.01, weight_decay=0.3), reference, every_row=True)
+    assert_matches_reference(getattr(paramserver, ours)(0.01, weight_decay=0.3), reference, every_row=True)
 
 
 def per_row(update):
@@ -84,18 +87,24 @@ def per_row(update):
 
 
 def test_rowwise_adagrad_follows_its_paper():
-    """Mudigere et al., 2022, "Software-hardware co-design for fast and scalable training of DLRMs"."""
+    """After 30 steps, the rows match a direct implementation of the published formula.
+
+    Mudigere et al., 2022, "Software-hardware co-design for fast and scalable training of DLRMs".
+    """
     moments = [0.0] * ROWS
 
     def update(key, row, gradient):
         moments[key] += float(gradient.square().mean())
         row -= 0.1 * gradient / (math.sqrt(moments[key]) + 0.01)
 
-    trained(paramserver.rowwise_adagrad(0.1, epsilon=0.01), per_row(update))
+    assert_matches_reference(paramserver.rowwise_adagrad(0.1, epsilon=0.01), per_row(update))
 
 
 def test_ftrl_follows_its_paper():
-    """McMahan et al., 2013, "Ad click prediction: a view from the trenches", algorithm 1."""
+    """After 30 steps, the rows match the published algorithm, and L1 regularization has zeroed some values.
+
+    McMahan et al., 2013, "Ad click prediction: a view from the trenches", algorithm 1.
+    """
     alpha, beta, l1, l2, z, n = 0.5, 1.0, 0.8, 0.2, np.zeros((ROWS, DIM)), np.zeros((ROWS, DIM))
 
     def update(key, row, gradient):
@@ -107,4 +116,8 @@ def test_ftrl_follows_its_paper():
             shrunk = z[i] - math.copysign(l1, z[i])
             row[column] = 0.0 if abs(z[i]) <= l1 else -shrunk / ((beta + math.sqrt(n[i])) / alpha + l2)
 
-    assert 0.1 < (trained(paramserver.ftrl(alpha, l1=l1, l2=l2, beta=beta), per_row(update)) == 0).mean() < 0.9
+    assert (
+        0.1
+        < (assert_matches_reference(paramserver.ftrl(alpha, l1=l1, l2=l2, beta=beta), per_row(update)) == 0).mean()
+        < 0.9
+    )

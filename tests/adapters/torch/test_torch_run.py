@@ -76,12 +76,14 @@ def stored_step(name, servers):
     ids=lambda settings: "-".join(settings) or "plain",
 )
 def test_a_job_that_fails_within_and_between_epochs_equals_plain_pytorch(servers, name, loop, settings):
+    """A job crashes four times. It resumes from each stored step and finishes with bit-identical state."""
     outcomes = [train(name, servers, crash, loop, **settings) for crash in (2, 6, 10, 12, None, None)]
     assert [first for first, _ in outcomes] == [0, 1, 5, 9, 11, 15]
     assert outcomes[-2][1] == outcomes[-1][1] == train(loop=loop, **settings)[1]
 
 
 def test_no_version_is_stored_while_gradients_accumulate(servers, name):
+    """The optimizer steps in every third iteration, so `durable_step` advances only in multiples of three."""
     job = linear()
     with Run(name, servers=servers, every=1, **job) as run:
         for step in run.steps(9):
@@ -92,7 +94,9 @@ def test_no_version_is_stored_while_gradients_accumulate(servers, name):
             assert run.durable_step == step // 3 * 3
 
 
-def test_a_layer_that_was_unfrozen_and_added_to_the_optimizer_stays_so(servers, name):
+def test_unfrozen_layer_and_added_parameter_group_survive_a_restart(servers, name):
+    """A layer joins the optimizer in step 1. After a restart at step 3, the weights are bit-identical."""
+
     def weights_after(name, steps):
         net = linear()["net"]
         net[0].requires_grad_(False)
@@ -109,6 +113,7 @@ def test_a_layer_that_was_unfrozen_and_added_to_the_optimizer_stays_so(servers, 
 
 
 def test_plain_values_and_unusual_tensors_are_restored_without_sharing_memory(servers, name):
+    """Restored tensors keep their values, dtypes and strides. Two equal tensors do not become aliases."""
     values = {
         "bfloat16": torch.randn(3).bfloat16(),
         "transposed": torch.randn(3, 5).T,
@@ -129,6 +134,7 @@ def test_plain_values_and_unusual_tensors_are_restored_without_sharing_memory(se
 
 
 def test_frozen_weights_are_not_stored_and_must_be_unchanged(servers, name):
+    """A 4 MiB frozen parameter is left out of the version. Changing one of its values makes a restart raise."""
     job = linear(width=1)
     job["net"].base = nn.Parameter(torch.randn(1 << 20), requires_grad=False)
     complete_run(name, servers, job)
@@ -149,6 +155,9 @@ def test_frozen_weights_are_not_stored_and_must_be_unchanged(servers, name):
     ],
 )
 def test_another_job_under_the_same_name_is_rejected_before_anything_changes(servers, name, other, message):
+    """A different shape, optimizer, rate or set of objects raises. The local weights and the stored step are
+    unchanged.
+    """
     complete_run(name, servers, linear())
     job = other()
     with pytest.raises(errors.SpecMismatch, match=message):
@@ -178,7 +187,8 @@ def test_an_iterator_that_was_created_before_the_run_is_rejected(servers, name):
         [job.step(next(batches)) for _ in run.steps(3)]
 
 
-def test_variables_that_a_restart_would_reset_are_named_in_the_first_run(servers, name, caplog):
+def test_untracked_loop_variables_cause_a_warning_in_the_first_run(servers, name, caplog):
+    """The warnings list the variables that a restart would reset, but not timestamps or copies of tracked values."""
     job, state = Training(), {"kept": 0.5}
     with job.run(name, servers, state=state) as run:
         best, kept, began = float("inf"), state["kept"], time.time()
@@ -203,6 +213,7 @@ def test_non_finite_weights_never_replace_a_good_version(servers, name):
 
 @pytest.mark.parametrize(("how", "stored"), [("exit", 2), ("break", 2), ("sigterm", 3)])
 def test_ending_while_an_average_is_swapped_in_stores_only_trained_weights(servers, name, how, stored):
+    """The loop ends while the weights are temporarily replaced. A restart gets the weights of a completed step."""
     job, history = linear(), [None]
     with Run(name, servers=servers, every=2, **job) as run, contextlib.suppress(SystemExit):
         for step in run.steps(9):
@@ -224,6 +235,7 @@ def test_ending_while_an_average_is_swapped_in_stores_only_trained_weights(serve
 
 
 def test_the_scripts_signal_handler_runs_after_the_step_is_stored(servers, name):
+    """SIGUSR1 arrives during the third step. The handler sees `durable_step == 3` and is reinstalled on close."""
     job, seen = linear(), []
     previous = signal.signal(signal.SIGUSR1, handler := lambda *_: seen.append(run.durable_step))
     with Run(name, servers=servers, every=100, **job) as run:
@@ -236,6 +248,7 @@ def test_the_scripts_signal_handler_runs_after_the_step_is_stored(servers, name)
 
 
 def test_training_continues_during_an_upload_and_does_not_change_it(servers, name, monkeypatch):
+    """An upload is blocked until step 10. The stored version still has the weights of the step that it captured."""
     release, stage, job = threading.Event(), RunWriter.stage, linear()
 
     async def delayed(self, *arguments):
@@ -269,7 +282,8 @@ def test_a_superseded_job_cannot_write_even_after_its_successor_has_ended(server
     assert stored_step(name, servers) == 2
 
 
-def test_one_extension_of_a_dead_jobs_lease_is_not_taken_for_a_live_job(servers, name, monkeypatch):
+def test_single_lease_extension_is_not_mistaken_for_a_live_job(servers, name, monkeypatch):
+    """An election extends a dead job's lease once. The new job keeps waiting and then runs."""
     start, leases = RunWriter.start, [5000, 9000, 8000]
 
     async def start_after_an_election(writer):
@@ -283,6 +297,7 @@ def test_one_extension_of_a_dead_jobs_lease_is_not_taken_for_a_live_job(servers,
 
 
 def test_training_continues_without_servers_but_a_start_fails(name, caplog, monkeypatch):
+    """While the server is down, a running job warns and a new job raises. The last step is stored after recovery."""
     job = linear()
     with Cluster(1) as cluster, Run(name, servers=cluster.endpoints, every=2, **job) as run:
         for step in run.steps(12):
@@ -304,6 +319,7 @@ def test_training_continues_without_servers_but_a_start_fails(name, caplog, monk
     "size", [1 << 39, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")], ids=["limit", "RAM"]
 )
 def test_state_that_the_servers_cannot_hold_is_an_error(servers, name, monkeypatch, size):
+    """A version that exceeds the size limit or the server's RAM raises, and the previous version remains."""
     complete_run(name, servers, linear())
     stage = RunWriter.stage
     monkeypatch.setattr(RunWriter, "stage", lambda self, step, *_: stage(self, step, size, 2 << 20))
@@ -324,6 +340,7 @@ def test_runs_and_published_weights_do_not_replace_each_other(servers, name):
 
 
 def test_plain_pytorch_resumes_exactly_from_a_saved_run(servers, name, tmp_path):
+    """Plain PyTorch loads the file from `model save`, including the random state. Its next step is bit-identical."""
     complete_run(name, servers, original := linear())
     take_step(**original)
     assert main(["model", "save", name, str(tmp_path / "run.pt"), "--servers", servers]) == 0
@@ -338,6 +355,10 @@ def test_plain_pytorch_resumes_exactly_from_a_saved_run(servers, name, tmp_path)
 
 
 def test_a_run_is_shown_exported_backed_up_and_deleted(name, tmp_path, capsys):
+    """The CLI shows, backs up and deletes a run at step 7. The restored run finishes exactly and exports its
+    weights.
+    """
+
     def command(*words):
         assert main([*map(str, words), "--servers", cluster.endpoints]) == 0
         return capsys.readouterr().out
@@ -361,7 +382,10 @@ def test_a_run_is_shown_exported_backed_up_and_deleted(name, tmp_path, capsys):
 
 @pytest.mark.parametrize(("delay_s", "size"), [(0.5, 1000), (0.001, 10**9)])
 def test_versions_are_as_frequent_as_the_time_share_and_the_write_limit_allow(delay_s, size):
-    """A simulated day of one-second steps, in which each upload lasts for three steps and delays them."""
+    """Over a simulated day, uploads use 90% to 101% of the tighter budget: training time or bytes written.
+
+    A step takes one second, and each upload slows three steps.
+    """
     pacer, now, versions = pacing.Pacer(servers=3), 0.0, 0
     while now < 86_400:
         pacer.step_ended(now := now + 1)
@@ -401,6 +425,9 @@ def test_closing_a_run_stops_the_workers_of_its_stateful_loader(servers, name):
 
 
 def test_a_signal_for_all_processes_lets_the_loaders_workers_finish_the_step(servers, name):
+    """SIGTERM reaches the trainer and its loader worker. The loader keeps working, and the job stores the step and
+    exits.
+    """
     job, before = Training(num_workers=1, prefetch_factor=1), set(multiprocessing.active_children())
 
     def signal_all_and_read_on(run):

@@ -32,7 +32,10 @@ def kill(pids):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("wrap", KILLS)
 def test_kills_at_every_stage_of_an_upload_change_nothing(tmp_path, wrap):
-    """After the launcher and all servers have been killed as well, torchrun finishes the job."""
+    """Ranks and the leader are killed at each upload stage, and then every process is killed.
+
+    torchrun finishes the job, and the result is bit-identical to plain PyTorch.
+    """
     script = ["-m", "tests.adapters.torch.run_job", str(tmp_path), wrap]
     launch = [*PARAMSERVER, "launch", "--restart-together", "-n", "3", "--max-restarts", "20", "--", sys.executable]
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "3", "--local-addr", "127.0.0.1"]

@@ -38,9 +38,11 @@ def restore_and_step(servers, wrap):
     return before, job.result()["shared"], digest(one for one in job.net.parameters() if one.requires_grad)
 
 
-def test_a_job_returns_with_other_ranks_and_another_sharding(three, servers, tmp_path):
-    """Each job must begin with the weights, average and moments that the last one stored. With four ranks on three
-    servers, the ranks pass the blocks to each other."""
+def test_job_resumes_with_a_different_world_size_and_sharding(three, servers, tmp_path):
+    """A job moves between one process, DDP, FSDP2 and HSDP. Each start restores the weights, average and moments.
+
+    With four ranks on three servers, the ranks pass the blocks to each other.
+    """
     names = [name for name, one in Training().net.named_parameters() if one.requires_grad]
     _, expected, _ = restore_and_step(servers, None)
     with contextlib.closing(Processes(4, tmp_path)) as four, paramserver.connect(servers) as client:

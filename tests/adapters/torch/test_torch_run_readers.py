@@ -28,6 +28,7 @@ def address():
 
 
 def test_readers_follow_a_run_with_tokens_that_are_limited_to_its_name(cluster, folder, tmp_path, monkeypatch, address):
+    """A reader's token can serve and mirror new versions. Writing with it, or under another name, is rejected."""
     tokens = {role: made(cluster, folder, role, models="job").access_token for role in ("worker", "reader")}
     net = torch.nn.Linear(2, 1)
 

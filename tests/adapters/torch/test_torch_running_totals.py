@@ -25,7 +25,8 @@ def progress_bar(batches):
     yield from batches
 
 
-def test_a_resumed_epoch_names_the_totals_that_lack_batches(servers, caplog):
+def test_resumed_epoch_warns_about_untracked_running_totals(servers, caplog):
+    """After a restart within an epoch, the tracked total is complete. One warning lists the four untracked totals."""
     job, reports = Job(servers, 1), []
 
     def script(crash_at):
@@ -62,7 +63,7 @@ def test_a_resumed_epoch_names_the_totals_that_lack_batches(servers, caplog):
 
 
 @pytest.mark.parametrize("iterable", [Totals(batches=0), torch.nn.Sequential(torch.nn.Linear(1, 1))])
-def test_epochs_does_not_take_counters_or_a_module_for_the_loader(servers, iterable):
+def test_epochs_does_not_mistake_a_dict_or_module_for_a_loader(servers, iterable):
     net = torch.nn.Linear(1, 1)
     with Job(servers).wrap(torch.optim.SGD(net.parameters(), lr=0.1), net) as optimizer:
         optimizer.track(state=iterable)

@@ -1,4 +1,4 @@
-"""Schedulers of torch.optim on `DistributedOptimizer`: each step has the rate that torch's own optimizer would take."""
+"""Tests that torch.optim schedulers give `DistributedOptimizer` the same learning rates as a plain optimizer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def ours(net: torch.nn.Module, client: Client, spec: OptimizerSpec) -> Distribut
 
 
 def run(optimizer: torch.optim.Optimizer, net: torch.nn.Module, make: Make) -> list[float]:
-    """The rate of each step."""
+    """Train with the scheduler, and return the learning rate of each step."""
     scheduler, rates = make(optimizer), []
     for step in range(STEPS):
         rates.append(optimizer.param_groups[0]["lr"])
@@ -35,22 +35,25 @@ def run(optimizer: torch.optim.Optimizer, net: torch.nn.Module, make: Make) -> l
 
 
 @pytest.mark.parametrize("name", MADE)
-def test_each_step_has_the_rate_of_torchs_own(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scheduled_rates_match_pytorch(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The local rates and the rates sent to the servers match plain PyTorch at every step."""
     theirs = net_of()
     expected = run(plain(theirs), theirs, MADE[name])
     assert len(set(expected)) > 2 or name == "milestones"
-    net, told = net_of(), {}
+    net, sent_rates = net_of(), {}
     with client_of(FakeCluster()) as client:
         with ours(net, client, paramserver.sgd(0.5)) as optimizer:
             monkeypatch.setattr(
-                optimizer.model, "set_learning_rate", lambda value, from_step, timeout: told.update({from_step: value})
+                optimizer.model,
+                "set_learning_rate",
+                lambda value, from_step, timeout: sent_rates.update({from_step: value}),
             )
             assert run(optimizer, net, MADE[name]) == pytest.approx(expected)
-    rate, in_force = 0.5, []
+    rate, effective_rates = 0.5, []
     for step in range(STEPS):
-        rate = told.get(step, rate)
-        in_force.append(rate)
-    assert in_force == pytest.approx(expected)
+        rate = sent_rates.get(step, rate)
+        effective_rates.append(rate)
+    assert effective_rates == pytest.approx(expected)
 
 
 @pytest.mark.parametrize("make", [paramserver.sgd(0.1), paramserver.momentum(0.1), paramserver.adam(0.1)], ids=str)
@@ -62,7 +65,8 @@ def test_each_step_has_the_rate_of_torchs_own(name: str, monkeypatch: pytest.Mon
     ],
     ids=["one cycle", "cyclic"],
 )
-def test_a_scheduler_that_changes_momentum_is_told_so_before_anything_is_sent(make: Any, scheduler: Make) -> None:
+def test_momentum_schedule_is_rejected_before_anything_is_sent(make: Any, scheduler: Make) -> None:
+    """The mock servers have fixed momentum, so the step raises and recommends `cycle_momentum=False`."""
     cluster, net = FakeCluster(), net_of()
     with client_of(cluster) as client:
         with ours(net, client, make) as optimizer:
@@ -73,7 +77,8 @@ def test_a_scheduler_that_changes_momentum_is_told_so_before_anything_is_sent(ma
             assert len(cluster.frames) == sent
 
 
-def test_what_the_servers_hold_fixed_is_in_the_group_and_may_be_loaded_again() -> None:
+def test_fixed_hyperparameters_are_visible_but_cannot_change() -> None:
+    """The state dict includes the betas, and an older one without them loads. Changing the weight decay raises."""
     net = net_of()
     with client_of(FakeCluster()) as client:
         with ours(net, client, paramserver.adam(0.1)) as optimizer:

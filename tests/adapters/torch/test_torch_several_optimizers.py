@@ -29,7 +29,9 @@ def layers(rank, *sizes):
 
 
 def gan(jobs, tracked, loop, losses, kill=None, critic_steps=1, rank=0):
-    """`tracked`: the optimizers that call track(), in that order. `kill`: (iteration, place)."""
+    """Train a GAN. `tracked` lists the optimizers that call track(), and `kill` is an (iteration, place) to crash
+    at.
+    """
     nets = {"generator": layers(0, 4, 64, 32), "critic": layers(1, 32, 64, 1)}
     generator, critic = nets.values()
     draw = torch.Generator().manual_seed(rank)
@@ -90,7 +92,8 @@ def by_steps(optimizers, loader):
         (["generator", "critic"], by_steps, 2),
     ],
 )
-def test_a_gan_that_is_killed_after_each_step_gives_the_same_bits(servers, caplog, tracked, loop, critic_steps):
+def test_gan_is_bit_identical_after_a_kill_at_each_optimizer_step(servers, caplog, tracked, loop, critic_steps):
+    """A GAN crashes after every critic and generator step of two iterations. Its weights and losses are unchanged."""
     expected, found, jobs = set(), set(), (Job(servers), Job(servers))
     reference = gan((Job(servers), Job(servers)), tracked, loop, expected, None, critic_steps)
     for iteration in range(2):
@@ -104,6 +107,8 @@ def test_a_gan_that_is_killed_after_each_step_gives_the_same_bits(servers, caplo
 
 
 def test_one_rank_restarts_between_the_two_steps_while_the_other_waits(servers):
+    """Rank 1 crashes between the critic's and the generator's step. The final weights are bit-identical."""
+
     def run(kill):
         jobs = Job(servers, 2), Job(servers, 2)
 
@@ -118,17 +123,19 @@ def test_one_rank_restarts_between_the_two_steps_while_the_other_waits(servers):
     assert_equal(run((2, 0)), run(None))
 
 
-def made(job, **options):
+def build(job, **options):
     net = Net()
     return net, job.wrap(torch.optim.SGD(net.parameters(), 0.1), net, **options)
 
 
 def test_an_optimizer_that_is_created_after_track_resumes_too(servers):
+    """A second optimizer, created after track(), resumes exactly. Replacing its model with a new one raises."""
+
     def run(jobs, kill=None):
-        last, tracked = made(jobs[0])
+        last, tracked = build(jobs[0])
         with tracked:
             tracked.track()
-            first, other = made(jobs[1])
+            first, other = build(jobs[1])
             with other:
                 for step in tracked.model.steps(3):
                     step_once(first, other, step)
@@ -159,8 +166,8 @@ def a_batch_for_each(first, second, batches):
 
 
 @pytest.mark.parametrize("loop", [without_a_beginning, tracked_steps_twice, a_batch_for_each])
-def test_a_loop_whose_iterations_cannot_be_found_is_rejected(servers, loop):
-    (net, optimizer), (second, other) = made(Job(servers)), made(Job(servers))
+def test_loop_without_clear_iteration_boundaries_is_rejected(servers, loop):
+    (net, optimizer), (second, other) = build(Job(servers)), build(Job(servers))
     loader = StatefulDataLoader(range(9))
     with optimizer, other:
         optimizer.track(loader=loader)
@@ -169,7 +176,8 @@ def test_a_loop_whose_iterations_cannot_be_found_is_rejected(servers, loop):
 
 
 def test_gradients_that_a_restart_would_lose_are_reported(servers, caplog):
-    (net, optimizer), (second, other) = made(Job(servers)), made(Job(servers))
+    """The second optimizer accumulates gradients across two tracked steps, which logs a warning."""
+    (net, optimizer), (second, other) = build(Job(servers)), build(Job(servers))
     with optimizer, other:
         optimizer.track()
         for step in optimizer.model.steps(2):
@@ -179,12 +187,12 @@ def test_gradients_that_a_restart_would_lose_are_reported(servers, caplog):
     assert "accumulates gradients over several steps" in caplog.text
 
 
-def test_optimizers_with_separate_records_cannot_step_in_turn(servers):
-    net, optimizer = made(Job(servers))
+def test_separately_tracked_optimizers_cannot_alternate(servers):
+    net, optimizer = build(Job(servers))
     with optimizer:
         optimizer.track()
         step_once(net, optimizer, 0)
-        second, other = made(Job(servers))
+        second, other = build(Job(servers))
         with other:
             other.track()
             step_once(second, other, 0)
@@ -193,7 +201,7 @@ def test_optimizers_with_separate_records_cannot_step_in_turn(servers):
 
 
 def test_elastic_training_is_rejected(servers):
-    (_, optimizer), (_, other) = made(Job(servers)), made(Job(servers), mode=paramserver.bsp(elastic=True))
+    (_, optimizer), (_, other) = build(Job(servers)), build(Job(servers), mode=paramserver.bsp(elastic=True))
     with optimizer, other, pytest.raises(errors.FailedPrecondition, match="several optimizers in elastic training"):
         optimizer.track()
 

@@ -101,6 +101,7 @@ CASES: dict[str, tuple[Callable[[], Any], str]] = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_every_entry_point_rejects_the_tensor_by_name(case: str) -> None:
+    """Publishing, initializing, pushing, pulling and replaying all raise with the tensor's name and the cause."""
     make, words = CASES[case]
     tensors, shapes = {"w": make()}, {"w": (SIZE,)}
     ones, optimizer = {"w": torch.ones(SIZE)}, paramserver.sgd(0.5)
@@ -129,6 +130,7 @@ def test_detached_fsdp_shards_are_recognized_by_their_names(use_orig_params: boo
 
 
 def test_complete_tensors_are_accepted() -> None:
+    """Gathered shards, full state dicts, plain subclasses, and expanded or empty tensors keep their values."""
     tensors = {
         "gathered": dtensor().full_tensor(),
         "full_state_dict": fsdp1().state_dict()["weight"],

@@ -51,7 +51,8 @@ def kills_during_uploads(monkeypatch):
     ("place", "marks", "ranks"),
     [("workers", True, (1,)), ("workers", False, (0, 1)), ("servers", True, (0, 1)), ("servers", False, (1,))],
 )
-def test_no_kill_changes_a_bit(servers, expected, place, marks, ranks):
+def test_result_is_bit_identical_after_a_kill_at_every_stage(servers, expected, place, marks, ranks):
+    """One or both ranks crash at each stage of a step and its uploads. The weights and the average are unchanged."""
     points = [(0, "stepped"), (1, "state"), (2, "begun"), (3, "averaged"), (4, "state"), (5, "stepped")]
     points += [(5, "weights")] if place == "workers" else []
     run = Run(servers, kills=[(rank, *point) for rank in ranks for point in points], **PLACES[place])
@@ -64,6 +65,9 @@ def test_no_kill_changes_a_bit(servers, expected, place, marks, ranks):
 @pytest.mark.parametrize("marks", [True, False], ids=["steps()", "range()"])
 @everywhere
 def test_a_finished_run_is_extended_from_the_servers_or_a_checkpoint(servers, expected, tmp_path, place, marks):
+    """A three-step run is extended to six steps, directly and from a checkpoint. Both results are bit-identical to
+    one run, and deletion removes all its models.
+    """
     run = Run(servers, **PLACES[place])
     run.marks = marks
     run.train(3)
@@ -78,7 +82,10 @@ def test_a_finished_run_is_extended_from_the_servers_or_a_checkpoint(servers, ex
         assert not [one for one in client.models() if one.name.partition(".")[0] == run.name]
 
 
-def test_a_checkpoint_of_a_job_that_died_between_two_uploads(servers, expected, tmp_path):
+def test_checkpoint_between_two_uploads_uses_the_last_complete_step(servers, expected, tmp_path):
+    """The job dies with the weights at step 3 and the state at step 2. The checkpoint has step 2 and resumes
+    exactly.
+    """
     run = Run(servers, kills=[(0, 3, "state"), (1, 3, "state")])
     run.restarts = False
 
@@ -96,7 +103,8 @@ def test_a_checkpoint_of_a_job_that_died_between_two_uploads(servers, expected, 
 
 
 @everywhere
-def test_a_checkpoint_during_training(servers, tmp_path, place):
+def test_checkpoint_saved_during_training_resumes_exactly(servers, tmp_path, place):
+    """A checkpoint is saved while steps continue. A copy that starts from it reaches the same weights and average."""
     run, saving, last = Run(servers, ranks=1, **PLACES[place]), [], {}
 
     def until_saved(state):
@@ -114,6 +122,7 @@ def test_a_checkpoint_during_training(servers, tmp_path, place):
 
 
 def test_all_servers_and_workers_die_and_a_backup_resumes_elsewhere(servers, expected, tmp_path):
+    """A run survives the loss of all processes, moves to another cluster by backup, and finishes bit-identically."""
     with Cluster(1) as cluster, Cluster(1) as other:
         runs = {
             place: Run(cluster.endpoints, kills=[(0, 2, "stepped"), (1, 2, "stepped")], **PLACES[place])
@@ -135,6 +144,7 @@ def test_all_servers_and_workers_die_and_a_backup_resumes_elsewhere(servers, exp
 
 
 def test_readers_get_only_the_weights_of_each_step(servers, tmp_path, caplog):
+    """Subscribers and weights-only files get the stored weights. A step outside the loop appears only after flush()."""
     net = Net()
     with (
         paramserver.connect(servers, timeout=60) as client,
@@ -161,7 +171,7 @@ def test_readers_get_only_the_weights_of_each_step(servers, tmp_path, caplog):
 @pytest.mark.parametrize(
     ("size", "message"), [(0, "has different values"), (10**6, r"is float32 \(\d+,\) and float32")]
 )
-def test_large_state_that_differs_between_ranks_is_named(servers, size, message):
+def test_large_state_that_differs_between_ranks_is_rejected(servers, size, message):
     job = Job(servers, 2)
 
     def train(rank):
@@ -180,14 +190,15 @@ def test_large_state_that_differs_between_ranks_is_named(servers, size, message)
     job.run(fail)
 
 
-def test_large_state_needs_fixed_ranks(servers):
+def test_large_state_is_rejected_in_asynchronous_training(servers):
     net = Net()
     with Job(servers).wrap(torch.optim.SGD(net.parameters()), net, mode=paramserver.asp()) as optimizer:
         with pytest.raises(errors.InvalidArgument, match=r"the state of average takes 1080000 bytes.*asynchronous"):
             optimizer.track(average=Average(net))
 
 
-def test_servers_of_652e0370_are_named(tmp_path):
+def test_shared_state_on_older_servers_raises_an_upgrade_error(tmp_path):
+    """Servers of release 652e0370 cannot store shared state. The job raises and leaves no state model behind."""
     with tarfile.open(ROOT / "tests/compat/release-652e0370.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")
     older = ServerOptions(environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
@@ -227,6 +238,7 @@ for name in ("calm", "killed"):
 
 @pytest.mark.timeout(400)
 def test_the_example_ends_with_the_same_weights_after_kills(servers, tmp_path):
+    """The nanoGPT example is killed three times. Every printed digest equals the fault-free digest."""
     (tmp_path / "killing.py").write_text(KILLING)
     words = ("--servers", servers, "-n", 2, "--", sys.executable, "killing.py")
     with Launcher(tmp_path, *words, EXAMPLE=str(Path(ROOT, "examples/nanogpt_muon.py"))) as launcher:

@@ -77,12 +77,12 @@ def set_gradients(net, step, nan_at=None):
         buffer.add_(step % 2)
 
 
-def whole(net):
+def full_state_dict(net):
     state = getattr(net, "module", net).state_dict()
     return {name: (one.full_tensor() if isinstance(one, DTensor) else one).cpu().clone() for name, one in state.items()}
 
 
-def same(found, expected):
+def assert_identical(found, expected):
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
 
@@ -100,10 +100,10 @@ def train(kind="single", dtype="float32", before_step=lambda *_: None, **options
             optimizer.step()
             norms.append(optimizer.grad_norm)
         held = 0 if kind == "single" else optimizer._participant._steps.weights.size
-        return {"weights": whole(net), "norms": norms, "held": held}
+        return {"weights": full_state_dict(net), "norms": norms, "held": held}
 
 
-def alone(function, run, **options):
+def single_process_result(function, run, **options):
     return function(**{**run, "name": f"{run['name']} alone"}, **options)
 
 
@@ -117,10 +117,11 @@ def alone(function, run, **options):
     ],
 )
 def test_steps_match_a_single_process(processes, run, kind, options):
-    expected = alone(train, run, **options)
+    """Four processes get bit-identical weights and norms. Three of them each exchange less than half of the model."""
+    expected = single_process_result(train, run, **options)
     found = processes.run(train, kind=kind, **run, **options)
     for one in found:
-        same(one["weights"], expected["weights"])
+        assert_identical(one["weights"], expected["weights"])
         assert one["norms"] == expected["norms"]
     held = [one["held"] for one in found]
     with paramserver.connect(run["servers"]) as client:
@@ -138,7 +139,7 @@ def train_rounds(kind="single", dtype="float32", before_step=lambda *_: None, **
             set_gradients(net, step)
             before_step(step, diloco)
             inner.step()
-    return whole(net)
+    return full_state_dict(net)
 
 
 @pytest.mark.parametrize(
@@ -149,13 +150,14 @@ def train_rounds(kind="single", dtype="float32", before_step=lambda *_: None, **
     ],
 )
 def test_rounds_match_a_single_process(processes, run, kind, options):
-    expected = alone(train_rounds, run, **options)
+    expected = single_process_result(train_rounds, run, **options)
     for one in processes.run(train_rounds, kind=kind, **run, **options):
-        same(one, expected)
+        assert_identical(one, expected)
 
 
 def test_the_norm_of_a_rank_covers_all_shares(processes, run):
-    expected = alone(train_rounds, run, clip_norm=0.5, codec="fp32")
+    """`clip_norm` and `reject_norm` use the norm of the complete gradient, not the norm of one share."""
+    expected = single_process_result(train_rounds, run, clip_norm=0.5, codec="fp32")
     for one in processes.run(train_rounds, kind="fsdp", clip_norm=0.5, codec="fp32", **run):
         torch.testing.assert_close(one, expected)
     for error in processes.errors(train, kind="fsdp", reject_norm=1.0, **{**run, "name": "rejected norm"}):
@@ -178,14 +180,15 @@ def with_nan_first(**options):
     return train(before_step=before_step, **options)
 
 
-def test_a_nan_in_any_share_stops_the_whole_step(processes, run):
-    expected = alone(train, run)
+def test_nan_in_any_share_rejects_the_entire_step(processes, run):
+    """A NaN in each share in turn raises in every process. The final weights equal a fault-free run."""
+    expected = single_process_result(train, run)
     for one in processes.run(with_nan_first, kind="fsdp", **run):
-        same(one["weights"], expected["weights"])
+        assert_identical(one["weights"], expected["weights"])
 
 
 def lose_lease(model):
-    """As if the first process had stalled for longer than its lease, but without the renewal that would notice."""
+    """Release the lease without the worker's knowledge, as if it had expired during a stall."""
     handle = components(model).handle
 
     async def lose():
@@ -204,17 +207,18 @@ def with_lost_lease(rounds, **options):
     return function(kind="fsdp", before_step=before_step, **options)
 
 
-def test_the_first_process_claims_the_rank_again_for_all(processes, run):
-    expected = alone(train, run, max_grad_norm=1.0)
+def test_group_reclaims_its_rank_after_losing_the_lease(processes, run):
+    """The lease is lost in step 1. Both synchronous training and DiLoCo finish with bit-identical weights."""
+    expected = single_process_result(train, run, max_grad_norm=1.0)
     for one in processes.run(with_lost_lease, rounds=False, max_grad_norm=1.0, **run):
-        same(one["weights"], expected["weights"])
+        assert_identical(one["weights"], expected["weights"])
     run["name"] += " in rounds"
-    expected = alone(train_rounds, run)
+    expected = single_process_result(train_rounds, run)
     for one in processes.run(with_lost_lease, rounds=True, **run):
-        same(one, expected)
+        assert_identical(one, expected)
 
 
-def beside_a_single_process(case, **options):
+def train_with_single_process_peer(case, **options):
     """Processes 0 to 2 are rank 0, and process 3 is rank 1."""
     single = dist.get_rank() == 3
     net = make("single" if single else "fsdp", groups()[0, 1, 2])
@@ -232,7 +236,7 @@ def beside_a_single_process(case, **options):
                     step(optimizer, timeout=0.3)
                 dist.barrier()
             step(optimizer)
-            return [optimizer.model.step, whole(net)]
+            return [optimizer.model.step, full_state_dict(net)]
     with optimizer_for(net, "elastic", rank=int(single), ranks=2, **options) as optimizer:
         dist.barrier()
         if not dist.get_rank():
@@ -243,14 +247,15 @@ def beside_a_single_process(case, **options):
         if not single:
             step(optimizer)
         dist.barrier()
-        return [optimizer.model.step, whole(net)]
+        return [optimizer.model.step, full_state_dict(net)]
 
 
 @pytest.mark.parametrize(("case", "step"), [("late", 1), ("left behind", 3)])
 def test_all_shares_continue_after_a_timeout_or_after_steps_without_them(processes, run, case, step):
-    found = processes.run(beside_a_single_process, case=case, **run)
+    """A group retries a timed-out step, or misses three elastic steps. Every process then matches the other rank."""
+    found = processes.run(train_with_single_process_peer, case=case, **run)
     for one in found:
-        same(one, [step, found[3][1]])
+        assert_identical(one, [step, found[3][1]])
 
 
 def load_after_the_constructor(kind, until, **options):
@@ -260,14 +265,15 @@ def load_after_the_constructor(kind, until, **options):
         for step in optimizer.model.steps(until):
             set_gradients(net, step)
             optimizer.step()
-    return whole(net)
+    return full_state_dict(net)
 
 
 def test_weights_that_are_loaded_later_become_the_initial_ones_once(processes, run):
-    expected = alone(load_after_the_constructor, run, kind="single", until=STEPS)
+    """The script loads weights after wrapping, at every start. Only the first load takes effect."""
+    expected = single_process_result(load_after_the_constructor, run, kind="single", until=STEPS)
     processes.run(load_after_the_constructor, kind="fsdp", until=1, **run)
     for one in processes.run(load_after_the_constructor, kind="ddp", until=STEPS, **run):
-        same(one, expected)
+        assert_identical(one, expected)
 
 
 def without_a_route(**options):
@@ -279,11 +285,11 @@ def without_a_route(**options):
 
 
 def test_the_others_take_the_share_of_a_process_that_cannot_reach_the_servers(processes, run):
-    expected = alone(train, run)
+    expected = single_process_result(train, run)
     found = processes.run(without_a_route, kind="fsdp", **run)
     assert [bool(one["held"]) for one in found] == [True, False, True, False]
     for one in found:
-        same(one["weights"], expected["weights"])
+        assert_identical(one["weights"], expected["weights"])
 
 
 def die_in_step_1(server, **options):
@@ -300,10 +306,13 @@ def die_in_step_1(server, **options):
 
 
 def test_a_group_resumes_bit_identically_after_a_server_and_one_process_were_killed(processes, tmp_path):
+    """A pair loses a server and a process in the middle of steps. Four processes finish the run with the same
+    weights.
+    """
     with Cluster() as cluster, contextlib.closing(Processes(2, tmp_path)) as pair:
         run = {"servers": cluster.endpoints, "name": "killed", "max_grad_norm": 1.0}
-        expected = alone(train, run)
+        expected = single_process_result(train, run)
         pair.start(die_in_step_1, server=cluster.servers[2].pid, kind="fsdp", **run)
         assert "another process of this group has exited; restart all" in pair.outcome(0)["error"]
         for one in processes.run(train, kind="fsdp", **run):
-            same(one["weights"], expected["weights"])
+            assert_identical(one["weights"], expected["weights"])

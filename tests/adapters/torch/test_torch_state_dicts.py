@@ -71,6 +71,7 @@ def ported(job, until, saved=None, when="after", make=ADAMW, **options):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_job_moves_to_the_servers_and_back(one_server, kind):
+    """Two steps each in PyTorch, on the servers and in PyTorch again match six plain steps."""
     make = KINDS[kind]
     weights, state = plain(range(2), make)[1]
     _, saved = ported(Job(one_server, 2), 4, (weights, state | {"step": 2}), make=make)
@@ -87,6 +88,7 @@ def test_a_job_moves_to_the_servers_and_back(one_server, kind):
     ],
 )
 def test_a_script_may_load_a_checkpoint_at_every_start(one_server, when, options):
+    """A script loads an old checkpoint on each of three starts. The result matches six uninterrupted steps."""
     job, first = Job(one_server, 2), plain(range(2))[1]
     if options.get("update_on") == "workers":
         first[1]["step"] = 2
@@ -98,6 +100,9 @@ def test_a_script_may_load_a_checkpoint_at_every_start(one_server, when, options
 
 
 def test_a_moved_job_skips_its_finished_epochs(one_server, caplog):
+    """A job loads a checkpoint from after epoch 0 and skips that epoch. It matches PyTorch and warns once about
+    numbering.
+    """
     job, saved = Job(one_server), plain(range(2))[1]
     for epochs in (2, 3):
         with job.wrap(ADAMW(groups_of(net := Net())), net) as optimizer:
@@ -111,6 +116,7 @@ def test_a_moved_job_skips_its_finished_epochs(one_server, caplog):
 
 
 def test_checkpoints_that_cannot_be_used_are_rejected(one_server):
+    """A checkpoint raises if it is from another run, lacks moments, is used with ASP, or would repeat steps."""
     job = Job(one_server)
     _, own = ported(job, 1)
     ported(job, 3)
@@ -130,6 +136,10 @@ def test_checkpoints_that_cannot_be_used_are_rejected(one_server):
 
 
 def test_the_state_is_available_after_close_but_not_in_a_repeated_step(one_server, caplog):
+    """After close(), the original optimizer continues with the servers' moments.
+
+    While a restarted run is repeating a step, state_dict() has no moments and logs a warning.
+    """
     job, net = Job(one_server), Net()
     with job.wrap(original := ADAMW(groups_of(net)), net) as optimizer:
         optimizer.track()
@@ -180,6 +190,7 @@ def processes(tmp_path_factory):
 
 
 def test_fsdp2_moves_through_distributed_checkpoints(processes, one_server, tmp_path):
+    """An FSDP2 job moves to the servers and back through distributed checkpoints, and matches six plain steps."""
     legs = [("", (0, 2)), (one_server, (2, 3)), (one_server, (2, 4)), ("", (4, 6)), ("", (0, 6))]
     *_, found, expected = (
         processes.run(sharded_leg, servers=servers, directory=str(tmp_path), steps=steps) for servers, steps in legs

@@ -11,6 +11,7 @@ from tests.adapters.devices import DEVICE
 
 @pytest.mark.cuda
 def test_lookups_and_pushes_take_tensors_and_train_like_a_sparse_embedding(servers: str) -> None:
+    """Three Adagrad steps with tensor keys match `nn.Embedding`. Empty keys work, and float keys raise."""
     tables = {"ids": paramserver.table(3, paramserver.adagrad(0.1), max_rows=100, buckets=4)}
     with paramserver.connect(servers) as client, client.model("tensors as keys", tables=tables, rank=0) as model:
         table, everything = model.tables["ids"], torch.arange(10, device=DEVICE)

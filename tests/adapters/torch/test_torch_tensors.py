@@ -1,4 +1,4 @@
-"""Tensors of PyTorch given to the plain API: which are taken, and what the others are told."""
+"""Tests for the PyTorch tensors that the core client API accepts and rejects."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ RATE = float(LEARNING_RATE)
 
 
 @pytest.mark.parametrize("kind", [torch.bfloat16, torch.float16, torch.float32, torch.float64], ids=str)
-def test_any_kind_of_float_is_taken_as_initial_value_and_gradient_and_filled(kind: torch.dtype) -> None:
+def test_any_float_dtype_works_as_initial_value_gradient_and_output(kind: torch.dtype) -> None:
     tensor = VALUES.to(kind)
     with client_of(FakeCluster()) as client:
         model = client.model("m", {"w": (64,)}, optimizer=paramserver.sgd(RATE), rank=0, initial={"w": tensor})
@@ -40,11 +40,12 @@ def test_any_kind_of_float_is_taken_as_initial_value_and_gradient_and_filled(kin
     ],
     ids=["gradient", "sparse", "negated", "meta", "float8", "integers"],
 )
-def test_what_is_not_taken_is_named_with_its_cause(tensor: torch.Tensor, words: str) -> None:
+def test_unsupported_tensor_is_rejected_with_its_name_and_cause(tensor: torch.Tensor, words: str) -> None:
+    """Each unsupported tensor raises as an initial value, as a gradient and as an output."""
     with client_of(FakeCluster()) as client:
-        with pytest.raises(InvalidArgument) as refused:
+        with pytest.raises(InvalidArgument) as caught:
             client.model("m", {"w": (64,)}, optimizer=paramserver.sgd(RATE), rank=0, initial={"w": tensor})
-        assert re.search(f"initial: tensor 'w': .*{words}", str(refused.value)), refused.value
+        assert re.search(f"initial: tensor 'w': .*{words}", str(caught.value)), caught.value
         model = client.model("n", {"w": (64,)}, optimizer=paramserver.sgd(RATE), rank=0, initial={"w": VALUES})
         with pytest.raises(InvalidArgument, match=f"tensor 'w': .*{words}"):
             model.push_pull({"w": tensor})

@@ -1,4 +1,4 @@
-"""`DistributedOptimizer` on a cluster in memory: torch's own tools beside it, schedules, buffers, copies, its end."""
+"""Tests for `DistributedOptimizer` on a mock cluster: learning rates, state dicts, buffers and closing."""
 
 from __future__ import annotations
 
@@ -15,21 +15,27 @@ from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 
 
-def test_the_learning_rate_is_told_by_rank_0_before_the_step_it_holds_from(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[tuple[int, float]] = []
+def test_rank_0_sends_each_new_learning_rate_with_its_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    """StepLR's rates are sent for steps 2 and 4, and the state dict restores the rate.
+
+    Adding a parameter group or copying the optimizer raises.
+    """
+    rate_calls: list[tuple[int, float]] = []
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
         monkeypatch.setattr(
-            optimizer.model, "set_learning_rate", lambda value, from_step, timeout: told.append((from_step, value))
+            optimizer.model,
+            "set_learning_rate",
+            lambda value, from_step, timeout: rate_calls.append((from_step, value)),
         )
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=2, gamma=0.1)
         for step in range(5):
             usual(net, optimizer, step)
             scheduler.step()
-        assert told == [(2, pytest.approx(0.05)), (4, pytest.approx(0.005))]
+        assert rate_calls == [(2, pytest.approx(0.05)), (4, pytest.approx(0.005))]
         assert optimizer.param_groups[0]["lr"] == pytest.approx(0.005)
         state = optimizer.state_dict()
-        assert state["state"] == {}, "what the optimizer remembers is on the servers"
+        assert state["state"] == {}, "the optimizer state is stored on the servers"
         optimizer.param_groups[0]["lr"] = 1.0
         optimizer.load_state_dict(state)
         assert optimizer.param_groups[0]["lr"] == pytest.approx(0.005)
@@ -40,21 +46,23 @@ def test_the_learning_rate_is_told_by_rank_0_before_the_step_it_holds_from(monke
                 duplicate(optimizer)
 
 
-def test_other_ranks_do_not_tell_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_rank_0_sends_the_learning_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = FakeCluster()
-    told: list[int] = []
+    rate_calls: list[int] = []
     with client_of(cluster) as client, client_of(cluster) as second:
         first = optimizer_of(client, net_of(), rank=0, ranks=2)
         other = optimizer_of(second, net_of(), rank=1, ranks=2)
         for one in (first, other):
             rank = one.model.rank
-            monkeypatch.setattr(one.model, "set_learning_rate", lambda *_, rank=rank, **__: told.append(rank))
+            monkeypatch.setattr(one.model, "set_learning_rate", lambda *_, rank=rank, **__: rate_calls.append(rank))
             one.param_groups[0]["lr"] = 0.25
             one._participant.settings.for_step(replaying=False)
-        assert told == [0]
+        assert rate_calls == [0]
 
 
-def test_buffers_are_those_of_rank_0_at_first_and_then_each_ranks_own() -> None:
+def test_broadcast_buffers_copies_rank_0s_buffers_once() -> None:
+    """Rank 1 receives rank 0's BatchNorm statistics. After a step, the weights agree but the statistics differ."""
+
     def net_with(seed: int) -> torch.nn.Module:
         torch.manual_seed(seed)
         net = torch.nn.Sequential(torch.nn.Linear(64, 48), torch.nn.BatchNorm1d(48))
@@ -83,7 +91,7 @@ def test_buffers_are_those_of_rank_0_at_first_and_then_each_ranks_own() -> None:
     assert not torch.equal(nets[0][1].running_mean, nets[1][1].running_mean)
 
 
-def test_a_buffer_that_float32_cannot_hold_is_named() -> None:
+def test_buffer_that_float32_cannot_represent_is_rejected() -> None:
     net = net_of()
     net.register_buffer("count", torch.tensor(2**24 + 1))
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
@@ -91,7 +99,7 @@ def test_a_buffer_that_float32_cannot_hold_is_named() -> None:
             optimizer.broadcast_buffers(net)
 
 
-def test_closing_takes_the_hooks_off() -> None:
+def test_close_removes_the_hooks_and_keeps_the_callers_client_open() -> None:
     net = net_of()
     with client_of(FakeCluster()) as client:
         with optimizer_of(client, net) as optimizer:
@@ -99,10 +107,10 @@ def test_closing_takes_the_hooks_off() -> None:
         loss_of(net, 1).backward()
         with pytest.raises(errors.Closed):
             optimizer.step()
-        assert client.describe("net").open, "the connection is the caller's"
+        assert client.describe("net").open, "the caller's client must stay open"
 
 
-def test_weights_are_those_of_the_servers_to_the_bit() -> None:
+def test_local_weights_are_bit_identical_to_the_servers() -> None:
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
         usual(net, optimizer, 0)

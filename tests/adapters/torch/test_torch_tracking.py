@@ -82,7 +82,7 @@ def drawing_after_the_step(optimizer, *_):
 
 
 def script(job, loop, sampled, losses, kill=None):
-    """`kill`: (step, place). Losses are added to `losses`, as (step, loss, norm)."""
+    """Train, and crash at `kill`, a (step, place) pair. Add (step, loss, norm) to `losses` after each step."""
     for seed in (torch.manual_seed, random.seed, np.random.seed):
         seed(0)
     net = torch.nn.Sequential(Net(norm=True), torch.nn.Dropout(0.3))
@@ -125,7 +125,8 @@ def script(job, loop, sampled, losses, kill=None):
     ("loop", "sampled"),
     [(by_epochs, True), (by_epochs, False), (by_computed_epochs, True), (by_steps, False), (by_range, False)],
 )
-def test_a_script_that_is_killed_in_every_step_gives_the_same_bits(servers, loop, sampled, place):
+def test_script_killed_in_every_step_is_bit_identical(servers, loop, sampled, place):
+    """After a crash in each of nine steps, the weights, losses, norms and tracked state equal a fault-free run."""
     expected, found = set(), set()
     reference, *rest = script(Job(servers), loop, sampled, expected)
     job = Job(servers)
@@ -142,9 +143,11 @@ def test_a_script_that_is_killed_in_every_step_gives_the_same_bits(servers, loop
 
 @pytest.mark.parametrize("persistent", [False, True])
 def test_a_loader_with_worker_processes_continues_with_the_same_batch(servers, persistent):
+    """A shuffling loader with a worker process is restarted twice. All nine steps get their original batches."""
+
     def run(job, seen, until):
         torch.manual_seed(0)
-        net, optimizer, _ = made(job)
+        net, optimizer, _ = build(job)
         loader = StatefulDataLoader(range(6), batch_size=2, shuffle=True, num_workers=1, persistent_workers=persistent)
         with optimizer:
             optimizer.track(loader=loader)
@@ -164,9 +167,13 @@ def test_a_loader_with_worker_processes_continues_with_the_same_batch(servers, p
     assert len(found) == 9
 
 
-def test_accumulation_with_a_shorter_last_step_resumes_or_names_the_cause(servers):
+def test_uneven_accumulation_resumes_only_with_optimizer_enumerate(servers):
+    """Five batches form three steps. Resuming raises with the built-in enumerate(), and is exact with the
+    optimizer's.
+    """
+
     def run(job, until=None, builtin=False):
-        net, optimizer, _ = made(job)
+        net, optimizer, _ = build(job)
         loader = StatefulDataLoader(range(5))
         with optimizer:
             optimizer.track(loader=loader)
@@ -189,6 +196,7 @@ def test_accumulation_with_a_shorter_last_step_resumes_or_names_the_cause(server
 
 
 def test_a_checkpoint_contains_the_tracked_state(servers, tmp_path):
+    """A job crashes in step 4 and is copied through a checkpoint. The copy finishes with bit-identical weights."""
     reference, *_ = script(Job(servers), by_epochs, True, set())
     for place in ("computed", "applied"):
         job, copy = Job(servers), Job(servers)
@@ -214,7 +222,7 @@ def test_a_loop_that_starts_at_epoch_0_again_is_rejected(servers):
         script(job, unmodified, True, set())
 
 
-def test_a_loop_that_cannot_resume_exactly_says_so(servers, caplog):
+def test_loop_that_cannot_resume_exactly_logs_a_warning(servers, caplog):
     job = Job(servers)
     with pytest.raises(Killed):
         script(job, drawing_after_the_step, False, set(), (4, "applied"))
@@ -222,26 +230,27 @@ def test_a_loop_that_cannot_resume_exactly_says_so(servers, caplog):
     assert "did not draw the same batch" in caplog.text
 
 
-def made(job, rank=0, **options):
+def build(job, rank=0, **options):
     net = Net()
     optimizer = job.wrap(torch.optim.SGD(net.parameters(), 0.1), net, rank, **options)
     return net, optimizer, lr_scheduler.ExponentialLR(optimizer, 0.5)
 
 
-def test_a_schedule_does_not_start_again_silently(servers):
+def test_untracked_scheduler_raises_after_a_restart(servers):
     job = Job(servers)
-    net, optimizer, _ = made(job)
+    net, optimizer, _ = build(job)
     with optimizer:
         step_once(net, optimizer, 0)
-    net, optimizer, _ = made(job)
+    net, optimizer, _ = build(job)
     with optimizer, pytest.raises(errors.FailedPrecondition, match=r"schedule would start again.*track\(scheduler"):
         step_once(net, optimizer, 1)
 
 
 def test_a_worker_that_joins_elastic_training_takes_over_the_schedule(servers):
+    """Rank 0 leaves after three steps, and rank 1 takes three more. The weights match one continuous schedule."""
     job, reference = Job(servers, 2), Net()
     for rank, until in ((0, 3), (1, 6)):
-        net, optimizer, scheduler = made(job, rank, mode=paramserver.bsp(elastic=True))
+        net, optimizer, scheduler = build(job, rank, mode=paramserver.bsp(elastic=True))
         with optimizer:
             optimizer.track(scheduler=scheduler)
             for step in range(optimizer.model.step, until):
@@ -255,13 +264,13 @@ def test_a_worker_that_joins_elastic_training_takes_over_the_schedule(servers):
     assert_close(net, reference)
 
 
-def test_other_objects_than_before_the_restart_are_named(servers):
+def test_tracking_different_objects_after_a_restart_raises(servers):
     job = Job(servers)
-    net, optimizer, scheduler = made(job)
+    net, optimizer, scheduler = build(job)
     with optimizer:
         optimizer.track(scheduler=scheduler)
         step_once(net, optimizer, 0)
-    _, optimizer, _ = made(job)
+    _, optimizer, _ = build(job)
     with optimizer, pytest.raises(errors.FailedPrecondition, match=r"given total, but .* has stored scheduler"):
         optimizer.track(total=Total())
 
@@ -271,8 +280,9 @@ def test_other_objects_than_before_the_restart_are_named(servers):
     [(object(), r"\['value'\] is a object, which cannot be stored"), (bytes(1 << 20), "the limit is 1048576")],
     ids=["not plain data", "too large"],
 )
-def test_state_that_cannot_be_stored_is_named_and_nothing_is_applied(servers, value, words):
-    net, optimizer, _ = made(Job(servers))
+def test_unstorable_state_raises_and_nothing_is_applied(servers, value, words):
+    """An arbitrary object or an oversized value raises in track(), or in the step after it is assigned."""
+    net, optimizer, _ = build(Job(servers))
     bad, later = Total(), Total()
     bad.value = value
     with optimizer:
@@ -287,7 +297,8 @@ def test_state_that_cannot_be_stored_is_named_and_nothing_is_applied(servers, va
 
 
 def test_loaders_that_a_restart_could_not_restore_are_rejected(servers):
-    net, optimizer, _ = made(Job(servers))
+    """A plain DataLoader, an iterator created before track(), and a step that fetches no batch each raise."""
+    net, optimizer, _ = build(Job(servers))
     with optimizer:
         with pytest.raises(errors.InvalidArgument, match="StatefulDataLoader"):
             optimizer.track(loader=DataLoader(Data()))

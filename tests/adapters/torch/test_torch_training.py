@@ -1,5 +1,4 @@
-"""`paramserver.torch` on real servers: the same weights as torch in one process, and examples/embed_torch.py under kill
--9."""
+"""Compares `paramserver.torch` on real servers with single-process PyTorch, and runs the example under SIGKILL."""
 
 from __future__ import annotations
 
@@ -60,7 +59,7 @@ def loss_of(net: torch.nn.Module, step: int, rank: int) -> torch.Tensor:
 
 
 def distances(one: torch.nn.Module, other: torch.nn.Module) -> dict[str, float]:
-    """By tensor: how far apart, as a share of the tensor's norm."""
+    """Return each tensor's distance from the other module's tensor, relative to that tensor's norm."""
     theirs = dict(other.named_parameters())
     return {name: ((mine - theirs[name]).norm() / theirs[name].norm()).item() for name, mine in one.named_parameters()}
 
@@ -70,7 +69,7 @@ Run = tuple[list[torch.nn.Module], list[list[float]]]
 
 
 def our_run(cluster: Cluster, name: str, ours: OptimizerSpec, ranks: int, schedule: bool) -> Run:
-    nets = [net_of(seed=3 + rank) for rank in range(ranks)]  # ranks but 0 get other values at first
+    nets = [net_of(seed=3 + rank) for rank in range(ranks)]  # Each rank starts with different weights.
     losses: list[list[float]] = [[] for _ in range(ranks)]
     failed: list[BaseException] = []
 
@@ -102,7 +101,7 @@ def our_run(cluster: Cluster, name: str, ours: OptimizerSpec, ranks: int, schedu
     return nets, losses
 
 
-def torchs_run(make: Callable[..., torch.optim.Optimizer], ranks: int, schedule: bool) -> Run:
+def reference_run(make: Callable[..., torch.optim.Optimizer], ranks: int, schedule: bool) -> Run:
     net = net_of()
     losses: list[list[float]] = [[] for _ in range(ranks)]
     optimizer = make(net.parameters())
@@ -119,7 +118,7 @@ def torchs_run(make: Callable[..., torch.optim.Optimizer], ranks: int, schedule:
     return [net], losses
 
 
-def torchs_adamw(of: Iterator[torch.nn.Parameter]) -> torch.optim.Optimizer:
+def reference_adamw(of: Iterator[torch.nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.AdamW(of, lr=1e-3, weight_decay=0.1)
 
 
@@ -129,12 +128,12 @@ def torchs_adamw(of: Iterator[torch.nn.Parameter]) -> torch.optim.Optimizer:
     [
         ("sgd", paramserver.sgd(0.05), lambda of: torch.optim.SGD(of, lr=0.05), False),
         ("adam", paramserver.adam(1e-3), lambda of: torch.optim.Adam(of, lr=1e-3), False),
-        ("adamw", paramserver.adamw(1e-3, weight_decay=0.1), torchs_adamw, False),
-        ("adamw-scheduled", paramserver.adamw(1e-3, weight_decay=0.1), torchs_adamw, True),
+        ("adamw", paramserver.adamw(1e-3, weight_decay=0.1), reference_adamw, False),
+        ("adamw-scheduled", paramserver.adamw(1e-3, weight_decay=0.1), reference_adamw, True),
         ("scheduled", paramserver.adam(1e-3), lambda of: torch.optim.Adam(of, lr=1e-3), True),
     ],
 )
-def test_it_is_torch_in_one_process(
+def test_training_matches_single_process_pytorch(
     name: str,
     ours: OptimizerSpec,
     theirs: Callable[..., torch.optim.Optimizer],
@@ -142,20 +141,20 @@ def test_it_is_torch_in_one_process(
     ranks: int,
     cluster: Cluster,
 ) -> None:
-    """In fp32 and with one thread: each loss of 200 steps, and each tensor after them, within rtol 1e-5."""
+    """Over 200 float32 steps, every loss and every final tensor matches within a relative error of 1e-5."""
     nets, losses = our_run(cluster, f"{name}-{ranks}", ours, ranks, schedule)
-    (reference,), expected = torchs_run(theirs, ranks, schedule)
+    (reference,), expected = reference_run(theirs, ranks, schedule)
     assert losses == [pytest.approx(of_rank, rel=1e-5) for of_rank in expected]
     for net in nets:
         found = distances(net, reference)
         assert max(found.values()) <= 1e-5, found
     assert all(distances(net, nets[0])[one] == 0 for net in nets for one in distances(net, nets[0]))
     moved = distances(net_of(), reference)
-    assert min(moved.values()) > 1e-2, "or it shows nothing"
+    assert min(moved.values()) > 1e-2, "training must change every tensor"
 
 
-def test_a_schedule_goes_on_after_a_restart(cluster: Cluster) -> None:
-    """Adam with a rate of its own for each ten steps; the process begins anew after 25, within such ten."""
+def test_schedule_continues_after_a_restart(cluster: Cluster) -> None:
+    """The rate changes every ten steps, and the job restarts at step 25. After 45 steps, the weights match PyTorch."""
 
     def rate(step: int) -> float:
         return 1.0 / (1 + step // 10)
@@ -189,8 +188,8 @@ def test_a_schedule_goes_on_after_a_restart(cluster: Cluster) -> None:
     assert max(found.values()) <= 1e-5, found
 
 
-def test_another_rank_with_other_shapes_is_told_which(cluster: Cluster) -> None:
-    """bad input: unknown models and other specs."""
+def test_rank_with_different_shapes_is_rejected(cluster: Cluster) -> None:
+    """Rank 1 has 11 outputs instead of 10. The error names the tensor and both sizes."""
     net, other = net_of(), net_of()
     other[8] = torch.nn.Linear(64, 11)
     options = {"name": "shapes", "servers": cluster.endpoints, "ranks": 2}
@@ -210,7 +209,7 @@ class Data(torch.utils.data.Dataset):  # type: ignore[type-arg]
         return torch.randn(1, 8, 8, generator=torch.Generator().manual_seed(at)), at % 10
 
 
-def test_a_compiled_network_with_batches_from_forked_processes(cluster: Cluster) -> None:
+def test_compiled_network_trains_with_forked_loader_workers(cluster: Cluster) -> None:
     net = net_of()
     compiled = torch.compile(net, backend="aot_eager")
     with DistributedOptimizer(
@@ -225,10 +224,10 @@ def test_a_compiled_network_with_batches_from_forked_processes(cluster: Cluster)
         assert optimizer.model.step == 8
 
 
-# --- the example, and what is killed under it
+# --- examples/embed_torch.py under SIGKILL
 
 
-def launched(servers: str, name: str) -> subprocess.Popen[str]:
+def launch_example(servers: str, name: str) -> subprocess.Popen[str]:
     words = ["launch", "-n", "2", "--servers", servers, "--", sys.executable, str(ROOT / "examples/embed_torch.py")]
     return subprocess.Popen(
         [sys.executable, "-m", "paramserver", *words, str(LAUNCHED_STEPS), name],
@@ -239,19 +238,20 @@ def launched(servers: str, name: str) -> subprocess.Popen[str]:
     )
 
 
-def told(out: str) -> tuple[dict[tuple[str, str], set[str]], set[str]]:
-    """(rank, step) -> the losses that were said of it; and the digests at the end."""
+def parse_output(out: str) -> tuple[dict[tuple[str, str], set[str]], set[str]]:
+    """Return the printed losses by (rank, step), and the final digests."""
     losses: dict[tuple[str, str], set[str]] = {}
     for rank, step, loss in re.findall(r"^\[(\d)\] step (\d+) loss (\S+)$", out, re.MULTILINE):
         losses.setdefault((rank, step), set()).add(loss)
     return losses, set(re.findall(rf"^\[\d\] step {LAUNCHED_STEPS}, digest ([0-9a-f]+)$", out, re.MULTILINE))
 
 
-@pytest.mark.timeout(400)  # two runs of two processes, which a busy machine takes minutes for
-def test_killing_a_server_and_a_worker_changes_no_loss_and_no_bit(cluster: Cluster) -> None:
+@pytest.mark.timeout(400)  # Two runs can take minutes on a busy machine.
+def test_example_is_bit_identical_after_a_server_and_a_worker_are_killed(cluster: Cluster) -> None:
+    """A leader is killed at step 40 and a worker at step 70. The losses and the digest equal a fault-free run."""
     lines: list[str] = []
     killed = cluster.leader_of(1)
-    with launched(cluster.endpoints, "disturbed") as job:
+    with launch_example(cluster.endpoints, "disturbed") as job:
         try:
             assert job.stdout is not None
             assert job.stderr is not None
@@ -274,17 +274,17 @@ def test_killing_a_server_and_a_worker_changes_no_loss_and_no_bit(cluster: Clust
             job.kill()
     assert job.returncode == 0, error
     assert re.search(r"rank 1 was killed by SIGKILL after [\d.]+ s: restart 1 of 3", error), error
-    with launched(cluster.endpoints, "undisturbed") as job:
+    with launch_example(cluster.endpoints, "undisturbed") as job:
         try:
             reference, error = job.communicate(timeout=3 * TIMEOUT_S)
         finally:
             job.kill()
     assert job.returncode == 0, error
-    losses, digests = told("".join(lines))
-    expected, undisturbed = told(reference)
+    losses, digests = parse_output("".join(lines))
+    expected, undisturbed = parse_output(reference)
     assert len(expected) == 2 * LAUNCHED_STEPS
     assert all(losses[one] == expected[one] for one in losses)
-    # The one that was killed may have died between a step and its line.
+    # The killed worker may have completed a step without printing its loss.
     assert len(expected) - 1 <= len(losses) <= len(expected)
     assert digests == undisturbed
     assert len(undisturbed) == 1

@@ -1,4 +1,4 @@
-"""A step transfers neither frozen parameters nor more bits than the parameters have, and the results are the same."""
+"""Tests that steps skip frozen parameters and send half-precision tensors in 16 bits, without changing the results."""
 
 from __future__ import annotations
 
@@ -124,6 +124,7 @@ def test_frozen_parameters_are_not_transferred_with_an_explicit_codec_or_with_bu
 
 
 def test_frozen_parameters_are_neither_copied_nor_fingerprinted_in_every_step(servers, large, monkeypatch):
+    """In 16 steps, a large frozen tensor is never written and is fully fingerprinted only two to four times."""
     net, sizes, original = Tuned(), [], fingerprint.fingerprint
     with Job(servers).wrap(adamw(net, everything=True), net) as optimizer:
         version = net.above.weight._version
@@ -133,7 +134,8 @@ def test_frozen_parameters_are_neither_copied_nor_fingerprinted_in_every_step(se
     assert 2 <= sizes.count(net.above.weight.nbytes) <= 4
 
 
-def test_ranks_and_restarts_with_other_random_frozen_values_get_those_of_rank_0(servers):
+def test_all_ranks_and_restarts_get_rank_0s_frozen_weights(servers):
+    """Every process seeds its frozen layers differently. All of them finish with rank 0's original values."""
     job, expected = Job(servers, 2), Tuned()
 
     def run(rank, seed, steps):
@@ -150,7 +152,8 @@ def test_ranks_and_restarts_with_other_random_frozen_values_get_those_of_rank_0(
 
 @pytest.mark.parametrize("changing_ranks", [(0,), (0, 1), (1,)])
 @pytest.mark.cuda
-def test_a_teacher_that_is_changed_by_hand_follows_rank_0_and_is_durable(servers, large, changing_ranks):
+def test_manual_changes_to_a_frozen_layer_follow_rank_0_and_are_durable(servers, large, changing_ranks):
+    """Some ranks rescale a frozen layer, as for a teacher network. All ranks and a restart get rank 0's values."""
     job = Job(servers, 2)
 
     def loop(net, optimizer, ranks, changes_it):
@@ -179,6 +182,7 @@ def test_a_teacher_that_is_changed_by_hand_follows_rank_0_and_is_durable(servers
 
 @pytest.mark.cuda
 def test_a_change_that_the_sample_misses_is_found_and_reported(servers, large, caplog):
+    """One frozen value is changed through `.data`. Within ten steps, the change is stored and a warning is logged."""
     net = Tuned()
     with Job(servers).wrap(adamw(net), net) as optimizer, caplog.at_level(logging.WARNING, "paramserver"):
         train(net, optimizer, range(1))
@@ -189,6 +193,7 @@ def test_a_change_that_the_sample_misses_is_found_and_reported(servers, large, c
 
 
 def test_a_parameter_may_be_unfrozen_later_on_one_rank_and_across_a_restart(servers):
+    """Only rank 1 unfreezes a layer at step 2, and the job restarts at step 4. Both ranks match PyTorch."""
     job, expected = Job(servers, 2), Tuned()
 
     def run(rank, steps):
@@ -213,6 +218,7 @@ def test_a_parameter_may_be_unfrozen_later_on_one_rank_and_across_a_restart(serv
 
 
 def test_a_model_in_the_released_order_resumes_and_skips_its_frozen_blocks(servers, traffic, monkeypatch):
+    """A model with an earlier release's tensor order keeps that order, and its steps receive only the trained block."""
     job, net, expected, specs = Job(servers), Tuned(), Tuned(), ModuleWeights.specs
     order = [name for name, _ in net.named_parameters()][::-1]
     with monkeypatch.context() as released:
@@ -241,6 +247,9 @@ def test_servers_that_report_no_checksum_give_the_same_result(servers, monkeypat
 
 @pytest.mark.parametrize("store", [True, False])
 def test_checkpoints_and_subscribers_have_the_stored_tensors(servers, tmp_path, store):
+    """Checkpoints and subscribers include the frozen layers only with `store_frozen=True`. Both forms restore the
+    model.
+    """
     job, net, fresh = Job(servers), Tuned(), Tuned(1 if store else 0)
     with job.wrap(adamw(net), net, store_frozen=store) as optimizer:
         train(net, optimizer, range(2))
@@ -282,13 +291,13 @@ def test_an_unstored_parameter_must_stay_frozen(servers, large, what):
         assert optimizer.model.step == 2
 
 
-def test_something_must_be_stored(servers):
+def test_model_without_any_stored_parameter_is_rejected(servers):
     net = Tuned().requires_grad_(False)
     with pytest.raises(InvalidArgument, match="would store no parameter"):
         Job(servers).wrap(adamw(net), net, store_frozen=False)
 
 
-def test_parameters_that_another_optimizer_trains_while_they_are_frozen_in_turn(servers, large):
+def test_two_optimizers_with_alternately_frozen_layers_match_pytorch(servers, large):
     def loop(net, first, second):
         for step in range(4):
             for optimizer, layer in ((first, net.adapter), (second, net.above)):
@@ -353,7 +362,7 @@ BUFFERS, HALF = 4 * 65, 2 * 9 * 1024
     ],
 )
 @pytest.mark.cuda
-def test_half_precision_takes_half_the_bytes_and_changes_no_bit(servers, traffic, dtype, options):
+def test_half_precision_halves_the_traffic_with_bit_identical_results(servers, traffic, dtype, options):
     nets, stored, counts = run_half(Job(servers, 2), half(dtype), traffic, **options)
     expected, expected_stored, full = run_half(Job(servers, 2), half(dtype), traffic, **options, **FP32)
     assert stored == expected_stored
@@ -364,7 +373,7 @@ def test_half_precision_takes_half_the_bytes_and_changes_no_bit(servers, traffic
 
 
 @pytest.mark.cuda
-def test_mixed_types_are_transferred_each_in_its_own(servers, traffic, monkeypatch):
+def test_mixed_dtypes_are_each_transferred_at_their_own_width(servers, traffic, monkeypatch):
     monkeypatch.setattr(transfer, "MIXED_BYTES_MIN", 4096)
     nets, stored, counts = run_half(Job(servers), half(torch.bfloat16, mixed=True), traffic)
     expected, expected_stored, _ = run_half(Job(servers), half(torch.bfloat16, mixed=True), traffic, **FP32)
@@ -374,7 +383,7 @@ def test_mixed_types_are_transferred_each_in_its_own(servers, traffic, monkeypat
     assert counts == {"sent": 3 * (size + TRAINED), "received": 3 * size, "pulled": 3 * TRAINED}
 
 
-def test_a_run_that_began_with_float32_transfers_resumes_with_the_same_bits(servers, traffic):
+def test_run_started_with_float32_transfers_resumes_bit_identically(servers, traffic):
     job = Job(servers)
     run_half(job, half(torch.bfloat16), traffic, steps=range(2), **FP32)
     _, stored, _ = run_half(job, half(torch.bfloat16), traffic, steps=range(2, 4))
@@ -389,7 +398,9 @@ def test_gradients_that_are_clipped_in_float32_are_sent_in_float32(servers, traf
 
 @pytest.mark.parametrize("change", ["grad_dtype", "converted", "loaded"])
 @pytest.mark.cuda
-def test_changes_after_the_constructor_lose_no_bit(servers, change):
+def test_dtype_or_weight_changes_after_wrapping_lose_no_precision(servers, change):
+    """A bfloat16 module's gradient dtype, dtype or weights change. The result equals a run with float32 transfers."""
+
     def run(**options):
         net = half(torch.bfloat16)
         with Job(servers).wrap(adamw(net, everything=True), net, **options) as optimizer:

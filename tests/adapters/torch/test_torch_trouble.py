@@ -1,4 +1,4 @@
-"""`DistributedOptimizer` on a cluster in memory: what is not finite, too large, or takes too long."""
+"""Tests for `DistributedOptimizer` with non-finite gradients, excessive norms and timeouts."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from tests.unit.worker.helpers import client_of
 
 
 def test_a_gradient_that_is_not_finite_names_its_tensor(servers: str) -> None:
-    """bad input: gradients that are not finite: in the first step nothing is sent and training can go on, later it is
-    said in the backward pass."""
+    """A NaN raises in step() during the first step, and in backward() later. Training continues in both cases."""
     net = net_of()
     with paramserver.connect(servers) as client, optimizer_of(client, net, name="not finite") as optimizer:
         (loss_of(net, 0) * torch.nan).backward()
@@ -26,13 +25,14 @@ def test_a_gradient_that_is_not_finite_names_its_tensor(servers: str) -> None:
         with pytest.raises(errors.NonFinite, match=r"gradient of step 1: nan in tensor '2.*this tensor was not put"):
             (loss_of(net, 1) * torch.nan).backward()
         assert optimizer.model.counts.rejected == 2
-        # It was the first tensor, so nothing is on its way: the step is made of another batch.
+        # The first tensor was rejected, so nothing was sent and the step can be recomputed.
         usual(net, optimizer, 1)
         assert optimizer.model.step == 2
 
 
 @pytest.mark.parametrize("overlap", [True, False])
-def test_a_step_is_skipped_as_a_whole(overlap: bool) -> None:
+def test_skip_policy_skips_the_update_of_every_tensor(overlap: bool) -> None:
+    """One layer's gradient is infinite. The step counter advances, but no parameter changes until the next step."""
     net = net_of()
     options = {"overlap": overlap, "non_finite": paramserver.NonFinite.SKIP}
     with client_of(FakeCluster()) as client, optimizer_of(client, net, **options) as optimizer:
@@ -40,7 +40,7 @@ def test_a_step_is_skipped_as_a_whole(overlap: bool) -> None:
         before = values(net)
         optimizer.zero_grad()
         loss = loss_of(net, 1)
-        (loss + net[0].weight.sum() * torch.inf).backward()  # the first layer's alone, which comes last
+        (loss + net[0].weight.sum() * torch.inf).backward()  # Only the last gradient computed is infinite.
         optimizer.step()
         assert optimizer.model.step == 2
         assert all(torch.equal(parameter, before[name]) for name, parameter in net.named_parameters())
@@ -48,8 +48,8 @@ def test_a_step_is_skipped_as_a_whole(overlap: bool) -> None:
         assert not torch.equal(net[2].weight, before["2.weight"])
 
 
-def test_a_norm_beyond_the_bound_is_refused() -> None:
-    """bad input: gradients with an absurd norm."""
+def test_gradient_above_reject_norm_is_rejected() -> None:
+    """The step raises `NormTooLarge`, and the model stays at step 0."""
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net, reject_norm=1e-6) as optimizer:
         with pytest.raises(errors.NormTooLarge, match="expected a norm of at most 1e-06"):
@@ -58,7 +58,7 @@ def test_a_norm_beyond_the_bound_is_refused() -> None:
 
 
 @pytest.mark.parametrize("overlap", [True, False])
-def test_training_goes_on_after_a_norm_that_was_refused(overlap: bool) -> None:
+def test_training_continues_after_a_rejected_norm(overlap: bool) -> None:
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net, reject_norm=10.0, overlap=overlap) as optimizer:
         usual(net, optimizer, 0)
@@ -70,7 +70,7 @@ def test_training_goes_on_after_a_norm_that_was_refused(overlap: bool) -> None:
         assert optimizer.model.step == 2
 
 
-def test_a_learning_rate_that_is_none_is_refused_before_anything_is_sent() -> None:
+def test_nan_learning_rate_is_rejected_and_the_step_can_be_retried() -> None:
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
         usual(net, optimizer, 0)
@@ -83,8 +83,8 @@ def test_a_learning_rate_that_is_none_is_refused_before_anything_is_sent() -> No
 
 
 @pytest.mark.parametrize("steps", [0, 1])
-def test_gradients_of_the_next_step_while_one_is_in_flight(steps: int) -> None:
-    """They would belong to no step."""
+def test_new_gradients_are_rejected_while_a_step_is_in_flight(steps: int) -> None:
+    """After step() times out, another backward pass raises. Training continues once a second step() completes."""
     cluster, net = FakeCluster(), net_of()
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
         for step in range(steps):
@@ -104,8 +104,8 @@ def test_gradients_of_the_next_step_while_one_is_in_flight(steps: int) -> None:
         assert optimizer.model.step == steps + 2
 
 
-def test_a_step_that_took_too_long_goes_on_with_the_next_call() -> None:
-    """bad input: versions that never come."""
+def test_timed_out_step_completes_on_the_next_call() -> None:
+    """Each of three steps times out and is completed by a second step(). The weights match plain SGD."""
     mine, theirs, cluster = net_of(), net_of(), FakeCluster()
     with client_of(cluster) as client, optimizer_of(client, mine) as optimizer:
         other = plain(theirs)

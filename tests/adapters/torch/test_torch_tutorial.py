@@ -59,6 +59,7 @@ def train(directory: Path, state: str) -> str:
 
 @pytest.mark.timeout(400)
 def test_the_kills_of_the_tutorial_do_not_change_the_result(tmp_path: Path) -> None:
+    """A server is killed at step 10 and a worker at step 20. The printed losses and digests equal a fault-free run."""
     (tmp_path / "train.py").write_text(script())
     disturbed, undisturbed = train(tmp_path, "with-crashes"), train(tmp_path, "no-crashes")
     assert "server 1 was killed by SIGKILL" in disturbed
@@ -70,5 +71,5 @@ def test_the_kills_of_the_tutorial_do_not_change_the_result(tmp_path: Path) -> N
     first, second = re.findall(r"digest (\w+)", undisturbed)
     assert first == second
     losses = [[float(loss) for loss in re.findall(rf"\[{rank}\] step \d+, loss (\S+)", undisturbed)] for rank in (0, 1)]
-    assert losses[0] != losses[1], "the ranks draw the same batches"
+    assert losses[0] != losses[1], "the ranks must draw different batches"
     assert all(len(some) == 30 and some[-1] < some[0] for some in losses)

@@ -1,4 +1,4 @@
-"""A Flower app as its tutorials write one. The ServerApp reports its progress to a file, and can pause in a round."""
+"""A tutorial-style Flower app. The ServerApp reports its progress to a file, and can pause in a round."""
 
 import json
 import os
