@@ -161,7 +161,7 @@ def stall(**options):
     return seen
 
 
-def test_stalled_process_keeps_its_group_consistent_and_blocks_no_other_worker(processes, run):
+def test_stalled_group_stays_consistent_and_blocks_no_other_worker(processes, run):
     """One process of a pair stalls while a single worker completes two rounds. The pair's weights stay identical."""
     first, second, alone, _ = processes.run(stall, **run)
     assert_close(first, second, atol=0)
