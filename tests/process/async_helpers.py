@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_async.py."""
+"""A counting workload for ASP and SSP. Its weights show how many pushes of each rank each block has applied."""
 
 from __future__ import annotations
 
@@ -12,25 +12,27 @@ ZEROS = {"w": np.zeros(BLOCKS * raw_client.BLOCK_ELEMENTS, np.float32)}
 
 
 def counter(client, name, mode, rank=None, ranks=RANKS, **options):
+    """Open a counting model, whose weights start at zero."""
     options = {"optimizer": paramserver.sgd(1.0), "block_bytes": 4096, "initial": ZEROS, **options}
     return client.model(name, ZEROS, mode=mode, ranks=ranks, rank=rank, **options)
 
 
 def one_more(rank):
+    """Return a gradient that adds 1 to this rank's elements."""
     gradient = np.zeros_like(ZEROS["w"])
     gradient[rank::RANKS] = -1
     return {"w": gradient}
 
 
 def counts(weights):
-    """By block and rank."""
+    """Return the number of applied pushes, indexed by block and rank."""
     values = weights["w"].reshape(BLOCKS, -1, RANKS)
     assert (values == values[:, :1]).all()
     return values[:, 0].astype(int)
 
 
 def count_up(model, steps, after_step=lambda: None):
-    """Push until `steps`, and check every weights that are read against the mode's guarantees."""
+    """Push until step `steps`, and check each read against the mode's guarantees."""
     weights = model.pull()
     for step in model.steps(steps):
         seen = counts(weights)

@@ -18,7 +18,7 @@ import sys
 from typing import Any
 
 IMPORTS = (
-    "paramserver.worker.bundled.training.train",  # first, as it configures gRPC
+    "paramserver.worker.bundled.training.train",  # Imported first, because it configures gRPC.
     "paramserver.server.process",
     "paramserver.cli.entry",
     "paramserver.cli.server",
@@ -39,8 +39,8 @@ def fork() -> int:
 
 
 def serve() -> tuple[dict[str, Any], int, int]:
-    """Returns in a new process for each request, with the request and its descriptors."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # so the kernel reaps
+    """Fork for each request. Only the child returns, with the request and its descriptors."""
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel then reaps the children.
     with socket.socket(fileno=os.dup(0)) as requests:
         while True:
             request, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 2)
@@ -77,5 +77,5 @@ if __name__ == "__main__":
     for name in IMPORTS:
         importlib.import_module(name)
     assert len(os.listdir("/proc/self/task")) == 1, "an import started a thread, which no fork would have"
-    gc.freeze()  # or each collection would copy the pages that forks share
+    gc.freeze()  # Otherwise each garbage collection would copy the pages that the forks share.
     run(*serve())

@@ -1,7 +1,7 @@
-"""Starts the harness's servers and workers as forks of a process that has imported them (`fork_server.py`).
+"""Starts test servers and workers as forks of a process that has already imported them (`fork_server.py`).
 
-Tests start hundreds, and imports are most of what a start costs. A fork runs the same command line, and has its own
-signals, log and exit status. Other programs, and those with an environment of their own, are executed as usual.
+The tests start hundreds of processes, and imports dominate the startup time. A fork runs the same command line and has
+its own signals, log and exit status. Other programs, and commands with a custom environment, start normally.
 """
 
 from __future__ import annotations
@@ -26,13 +26,15 @@ from paramserver.processes.child import Process, spawn, tied
 
 ROOT = Path(__file__).resolve().parents[2]
 MODULES = ("paramserver", "benchmarks.", "tests.process.")
-"""How the names of modules begin that are run in forks."""
+"""Prefixes of the modules that run in forks."""
 READ_LATE = ("PARAMSERVER_", "PYTEST_")
-"""How variables begin that no import reads, except `kernels.VARIABLE`. Forks of a fork server differ only in these."""
+"""Prefixes of environment variables that may differ between forks of one fork server. No import reads them, except
+for `kernels.VARIABLE`.
+"""
 USUAL = {**ONE_THREAD, "PYTHONPATH": str(ROOT)}
-"""What a command may ask of its environment, because every fork has one thread of BLAS and imports from the root."""
+"""Settings that a forked command may request. Every fork has one BLAS thread and imports from the repository root."""
 HASH_SEEDS = 2
-"""So many fork servers take turns, so that the replicas of a cluster do not all hash strings alike."""
+"""The number of fork servers that alternate, so that a cluster's replicas do not all share a hash seed."""
 WHOLE_LINES = Path(__file__).with_name("whole_lines")
 
 
@@ -43,21 +45,21 @@ def with_whole_lines(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 class Fork:
-    """A `Process` whose id, and then whose exit status, come on a socket."""
+    """A `Process` that receives its process ID and later its exit status over a socket."""
 
     def __init__(self, reports: socket.socket) -> None:
         self._reports = reports
-        weakref.finalize(self, reports.close).atexit = False  # at exit the harness still waits for its children
+        weakref.finalize(self, reports.close).atexit = False  # The harness still waits for children at exit.
         self._lock = threading.Lock()
         self._code: int | None = None
-        said = reports.recv(32)
-        assert said, "the fork server has ended: see its standard error"
-        self.pid = int(said)
+        report = reports.recv(32)
+        assert report, "the fork server has ended: see its standard error"
+        self.pid = int(report)
 
     def poll(self) -> int | None:
         with self._lock, contextlib.suppress(BlockingIOError):
             if self._code is None:
-                # Without a report the fork server has ended, which kills its forks.
+                # An empty read means that the fork server has exited, which kills its forks.
                 self._code = int(self._reports.recv(32, socket.MSG_DONTWAIT) or -signal.SIGKILL)
         return self._code
 
@@ -104,13 +106,13 @@ class Forks:
         self._started = 0
 
     def spawn(self, command: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Process:
-        """In place of `paramserver.processes.child.spawn`."""
+        """Start a command, as a fork if possible. This replaces `paramserver.processes.child.spawn`."""
         ours = tuple(command[:2]) == (sys.executable, "-m") and command[2].startswith(MODULES)
         usual = environment.items() <= USUAL.items()
-        lasting = threading.current_thread() is threading.main_thread()  # a fork server ends with its parent thread
+        lasting = threading.current_thread() is threading.main_thread()  # A fork server dies with its parent thread.
         if not (ours and usual and lasting) or Path.cwd() != ROOT:
             return spawn(command, log, with_whole_lines(environment))
-        # Threads of BLAS would not survive the fork.
+        # BLAS threads would not survive the fork.
         early = {name: value for name, value in os.environ.items() if not name.startswith(READ_LATE)} | ONE_THREAD
         late = {name: value for name, value in os.environ.items() if name.startswith(READ_LATE)}
         early |= {name: value for name, value in late.items() if name == kernels.VARIABLE}

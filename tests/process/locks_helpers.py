@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_locks.py."""
+"""A helper that waits for a child process to print some text."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_membership.py."""
+"""Helpers that run admin commands and look up replica placement."""
 
 import contextlib
 import io
@@ -10,16 +10,16 @@ from tests.process.training import PATIENT_S
 
 
 def do(cluster: Cluster, *words: str) -> str:
-    """A command that ends well; what it said."""
-    said = io.StringIO()
-    with contextlib.redirect_stdout(said):
+    """Run a command in this process, check that it succeeds, and return its output."""
+    stdout = io.StringIO()
+    with contextlib.redirect_stdout(stdout):
         code = entry.run([*words, f"--timeout={PATIENT_S}", "--servers", cluster.running_endpoints])
-    assert code == 0, (words, said.getvalue())
-    return said.getvalue()
+    assert code == 0, (words, stdout.getvalue())
+    return stdout.getvalue()
 
 
 def homes(cluster: Cluster) -> dict[int, set[int]]:
-    """group -> nodes that hold a member of it, as its leader says: a follower may lag."""
+    """Return the nodes that host each group, as reported by its leader, because followers may lag."""
 
     def listed() -> dict[int, set[int]] | None:
         groups = json.loads(do(cluster, "group", "list", "--json").splitlines()[-1])["groups"]

@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_watching.py."""
+"""Helpers that query a server's HTTP monitoring port."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ def get(cluster: Cluster, node: int, path: str, method: str = "GET", **headers: 
 
 
 def samples(cluster: Cluster, node: int) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
+    """Scrape a node's metrics. Return the values by metric name and labels."""
     status, text = get(cluster, node, "/metrics")
     assert status == 200
     found = [one for family in text_string_to_metric_families(text) for one in family.samples]
     series = {(one.name, tuple(sorted(one.labels.items()))): one.value for one in found}
-    assert len(series) == len(found), "each series once"
+    assert len(series) == len(found), "a series appears more than once"
     return series

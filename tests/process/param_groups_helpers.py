@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_param_groups.py."""
+"""Small test models with and without parameter groups."""
 
 from __future__ import annotations
 

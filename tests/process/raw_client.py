@@ -1,4 +1,4 @@
-"""A client made of nothing but the generated stubs: what any gRPC client could do, without our worker library."""
+"""A client that uses only the generated gRPC stubs, without the worker library."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from paramserver.v1 import paramserver_pb2_grpc as services
 BLOCK_BYTES = 4096
 BLOCK_ELEMENTS = BLOCK_BYTES // 4
 TIMEOUT_S = 60.0
-"""Of calls that are to succeed, and the whole life of a stream: gRPC's deadlines do not stretch on a busy machine."""
+"""The deadline of streams and of calls that should succeed. It is long enough for a busy machine."""
 LEADER_S = 20.0
 SLOW_ELECTIONS = ("--election-timeout-ms", "4000", "--heartbeat-ms", "200")
 STEADY = (*SLOW_ELECTIONS, "--prefer-after-ms", "0")
-"""Flags with which leaders stay, also where a process or a disk stands still for some seconds."""
+"""Flags that keep leaders in place even if a process or disk stalls for a few seconds."""
 LONG_LEASE_MS = 600_000
 LONG_LEASE = ("--lease-ms", str(LONG_LEASE_MS))
-"""This client renews no lease by itself."""
+"""Flags for tests that use this client, which does not renew leases automatically."""
 
 
 def caught_up(cluster: Cluster) -> None:
@@ -52,14 +52,14 @@ def caught_up(cluster: Cluster) -> None:
 
 
 def preferred_leaders(cluster: Cluster) -> dict[int, int]:
-    """Group -> the node that leadership returns to. Who wins the first election is a matter of chance."""
+    """Return each group's preferred leader, which may differ from the winner of the first election."""
     caught_up(cluster)
     node = status.reached(cluster.statuses(timeout_s=TIMEOUT_S))[0]
     return {one.group: one.members[0].node for one in node.groups}
 
 
 def sends_on(error: Any) -> bool:
-    """Whether the protocol has a client ask again, at whoever leads then."""
+    """Return whether the protocol requires the client to retry at the current leader."""
     return error.code() is grpc.StatusCode.UNAVAILABLE or "leadership is being" in (error.details() or "")
 
 
@@ -75,7 +75,7 @@ def spec(name: str = "digits", *, blocks: int = 6, ranks: int = 2, rate: float =
 
 
 def detail(error: grpc.RpcError) -> pb.ErrorDetail:
-    """What the trailing metadata says."""
+    """Parse the error detail from the trailing metadata."""
     assert isinstance(error, grpc.Call)
     metadata = dict(error.trailing_metadata() or ())
     return pb.ErrorDetail.FromString(metadata["paramserver-error-bin"])
@@ -110,7 +110,7 @@ class Stream:
         return next(self._call)
 
     def finish(self) -> list[pb.BlockFrame]:
-        """Half-close, and what still came."""
+        """Half-close the stream and return the remaining responses."""
         self._frames.put(None)
         return list(self._call)
 
@@ -120,7 +120,7 @@ class Stream:
 
 
 class Client:
-    """Asks each node in turn until one answers as group 0's leader."""
+    """A minimal client. It finds the metadata group's leader by trying each node in turn."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self._cluster = cluster
@@ -148,7 +148,7 @@ class Client:
     # --- catalogue
 
     def call(self, method: str, request: Any) -> Any:
-        """Sent again until a leader answers; other refusals are raised."""
+        """Call a catalogue method, retrying until a leader responds. Raise any other error."""
         patience = Patience(LEADER_S)
         addresses = list(self._cluster.addresses.values())
         while True:
@@ -180,7 +180,7 @@ class Client:
         return self.command("ClaimRank", pb.ClaimRankRequest, **identity, rank=rank)
 
     def initialise(self, model: pb.ModelDescription, weights: np.ndarray) -> pb.ModelDescription:
-        """Claim the initialization lease, send all values, open."""
+        """Claim the initialization lease, send the weights and open the model."""
         identity = {"model": model.model, "generation": model.generation}
         claim = self.command("ClaimInitialization", pb.ClaimInitializationRequest, **identity)
         assert claim.granted
@@ -201,7 +201,7 @@ class Client:
     # --- data
 
     def following_leaders(self, send: Callable[[bool], None]) -> None:
-        """A change of leader ends streams, and a client sends the same to the next one. `send` is told if it does."""
+        """Call `send`, and repeat it if a leader change ends its stream. Its argument is true on a retry."""
         patience, again = Patience(LEADER_S), False
         while True:
             try:
@@ -215,7 +215,7 @@ class Client:
     def stream(
         self, opened: pb.ModelDescription, at_group: int, *, method: str = "PushPull", node: int = 0, **fields: Any
     ) -> Stream:
-        """At the group's leader, or at `node`. `fields` are the hello's."""
+        """Open a stream to `node`, or by default to the group's leader. `fields` override the hello."""
         usual = {
             "cluster": self.cluster_id,
             "group": at_group,
@@ -230,6 +230,7 @@ class Client:
         return Stream(getattr(stub, method), hello)
 
     def ranked(self, model: pb.ModelDescription, group: int, rank: int, claim: pb.ClaimRankResponse) -> Stream:
+        """Open a push stream for a claimed rank."""
         stream = self.stream(model, group, rank=rank, lease_epoch=claim.lease_epoch, view=claim.view.number)
         assert stream.receive().header.status == pb.STREAM_OPEN
         return stream
@@ -258,7 +259,7 @@ def block_of(values: np.ndarray, block: int) -> np.ndarray:
 
 
 def blocks_of(model: pb.ModelDescription) -> Iterator[tuple[int, int]]:
-    """(group, block), in block order."""
+    """Yield (group, block) pairs in block order."""
     for shard in model.shards:
         for block in range(shard.first_block, shard.first_block + shard.blocks):
             yield shard.group, block

@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_reads.py."""
+"""Helpers that push and pull single blocks through the raw client, for tests of read consistency."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def numbers(seed: int) -> np.ndarray:
 
 
 def opened(client: Client, name: str = "reads") -> pb.ModelDescription:
-    """One rank, a block a group."""
+    """Create and initialize a model with one rank and one block per group."""
     model = client.create(spec(name, blocks=BLOCKS, ranks=1))
     return client.initialise(model, numbers(0))
 
 
 def step(client: Client, model: pb.ModelDescription, claim: Any, group: int, number: int) -> None:
-    """Returns when the step of this group's block is acknowledged."""
+    """Push one step of this group's block and wait for the acknowledgement."""
     block = next(shard.first_block for shard in model.shards if shard.group == group)
 
     def send(again: bool) -> None:
@@ -70,7 +70,7 @@ class Reader:
         return error.code(), error.details(), detail(error)
 
     def until_linearizable(self, node: int) -> pb.BlockHeader:
-        """Refusals on the way must be those of a group without a quorum."""
+        """Retry a linearizable read until it succeeds. Only UNAVAILABLE errors may occur before that."""
 
         def confirmed() -> pb.BlockHeader | None:
             try:

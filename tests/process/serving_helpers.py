@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_serving.py."""
+"""Helpers that start `paramserver serve` with sample predictors and send it requests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MODULE = """
 import numpy as np
 
 class Values:
-    '''Answers with all values that there are in the weights: of one version they are all the same.'''
+    '''Returns the distinct values in the weights. An unmixed version has exactly one.'''
 
     def __init__(self, weights):
         self.weights = weights
@@ -40,10 +40,11 @@ def await_ready(*children: Child) -> None:
         assert all(one.running for one in children), [one.last_words() for one in children]
         return all("ready name=" in one.output() for one in children)
 
-    wait_for(ready, "every process serves", 60)
+    wait_for(ready, "every process to be ready", 60)
 
 
 def posted(port: int, body: str, connection: http.client.HTTPConnection | None = None) -> tuple[int, Any]:
+    """POST to /predict. Return the status and either the parsed JSON or the error text."""
     to = connection or http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     try:
         to.request("POST", "/predict", body)

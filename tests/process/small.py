@@ -1,5 +1,7 @@
-"""What servers of tests are started with where nothing else is wanted: nine segments of 64 MiB would be zeroed at each
-start, half a gigabyte a server that no test is about."""
+"""Default options for test servers.
+
+Without small log segments, each server would zero nine 64 MiB files at startup.
+"""
 
 from paramserver.lab.cluster import ServerOptions
 

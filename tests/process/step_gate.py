@@ -1,9 +1,9 @@
-"""Keeps a program that trains from running ahead of its test, however fast the one is and however slow the other.
+"""Keeps a training program from running ahead of its test.
 
-    python -m tests.process.step_gate FOLDER (-m MODULE | SCRIPT) ARGUMENT ...
+Usage: `python -m tests.process.step_gate DIRECTORY (-m MODULE | SCRIPT) ARGUMENT ...`
 
-runs the program as it is, but each push waits until the test has allowed its step or round. To the servers that is a
-worker which computes for long: it keeps its lease. Must not know: what is trained.
+The program runs unmodified, but each push waits until the test allows its step or round. The servers see a slow worker
+that keeps its lease. The gate is independent of the model being trained.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ POLL_S = 0.01
 
 
 class StepGate:
-    """Shut at first. `allowed`: how many steps the model may make."""
+    """The test's side of the gate. `allowed` is the number of steps that may run, initially zero."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = Path(tempfile.mkdtemp(prefix="gate-", dir=folder))
@@ -32,7 +32,7 @@ class StepGate:
         self.allow(0)
 
     def command(self, command: Sequence[str]) -> list[str]:
-        """That command line of Python, behind this gate."""
+        """Wrap a Python command line so that it runs behind this gate."""
         return [command[0], "-m", __name__, str(self._folder), *command[1:]]
 
     def allow(self, steps: int) -> None:
@@ -41,11 +41,12 @@ class StepGate:
         (self._folder / "next").replace(self._folder / "allowed")
 
     def arrived(self) -> int:
-        """How many processes have come as far as their first push, and so have a rank."""
+        """Return how many processes have reached their first push, and therefore hold a rank."""
         return len(list(self._folder.glob("arrived-*")))
 
 
 def hold(folder: Path, kind: type, method: str, step_of: Callable[..., int]) -> None:
+    """Patch a method so that it waits until the gate allows its step."""
     real = getattr(kind, method)
 
     def held(*arguments: Any, **named: Any) -> Any:

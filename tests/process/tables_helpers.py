@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_tables.py."""
+"""A small test model with an embedding table, and row gradients for it."""
 
 from __future__ import annotations
 

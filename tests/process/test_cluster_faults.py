@@ -1,4 +1,4 @@
-"""Real processes, real kills: whatever happens to servers, training ends with the bits of the faultless run."""
+"""Training stays bit-identical to the fault-free run when real server and worker processes are killed."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -16,7 +16,7 @@ STEPS = 24
 
 
 def data_leader(cluster: Cluster, name: str) -> tuple[int, int]:
-    """A group that holds a part of the model, and the node that leads it."""
+    """Return a group that stores part of the model, and its leader's node."""
     model = find_model(cluster.statuses(timeout_s=PATIENT_S), name)
     group = min(shard.group for shard in model.shards if shard.blocks)
     return group, cluster.leader_of(group)
@@ -38,7 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def training(cluster: Cluster, tmp_path: Path) -> Iterator[Training]:
-    """Of a new model, by new workers, with all servers running."""
+    """Restart any stopped servers, and start new workers on a new model."""
     cluster.start()
     yield Training(cluster, STEPS, model=tmp_path.name, gated=True)
     for worker in cluster.workers.values():
@@ -50,7 +50,7 @@ def training(cluster: Cluster, tmp_path: Path) -> Iterator[Training]:
 def follower(cluster: Cluster, name: str) -> int:
     leaders = set(status.leaders(cluster.statuses()).values())
     _, leader = data_leader(cluster, name)
-    # In a cluster of three every node may lead something: then one that follows at least in the model's group.
+    # All three nodes may lead a group. In that case, choose a follower of the model's group.
     return min(set(cluster.addresses) - leaders, default=next(node for node in cluster.addresses if node != leader))
 
 
@@ -62,7 +62,8 @@ VICTIMS: dict[str, Callable[[Cluster, str], int]] = {
 
 
 @pytest.mark.parametrize("victim", VICTIMS)
-def test_kill_and_restart(cluster: Cluster, training: Training, victim: str) -> None:
+def test_training_survives_server_kill_and_restart(cluster: Cluster, training: Training, victim: str) -> None:
+    """A follower, a data group's leader or the metadata leader is killed and restarted. The result is unchanged."""
     training.until(STEPS // 4)
     node = VICTIMS[victim](cluster, training.model)
     training.lose(node)
@@ -71,21 +72,22 @@ def test_kill_and_restart(cluster: Cluster, training: Training, victim: str) -> 
     training.finish()
 
 
-def test_without_a_majority_workers_wait_and_say_why(cluster: Cluster, training: Training) -> None:
+def test_workers_wait_and_report_why_without_majority(cluster: Cluster, training: Training) -> None:
+    """Two of three servers are killed. The workers stall and record a reason, then finish when one server returns."""
     training.until(STEPS // 4)
     cluster.kill(1)
     killed_s = cluster.kill(2)
     training.release()
 
-    def says_why(rank: int) -> bool:
-        """Since the kill: it may have waited for the other's start, too."""
+    def reported_wait(rank: int) -> bool:
+        """Count only waits after the kill. The worker may also have waited for the other rank to start."""
         return any(wait.time_s > killed_s for wait in records.read(cluster.workers[rank].record, rank).waits)
 
-    cluster.wait_for(lambda: all(map(says_why, cluster.workers)), "workers that say what they wait for")
+    cluster.wait_for(lambda: all(map(reported_wait, cluster.workers)), "the workers to report why they wait")
     for rank, worker in cluster.workers.items():
         assert records.read(worker.record, rank).waits[-1].why
         assert worker.running
-    assert training.completed() <= STEPS // 4 + AHEAD, "no step that began after the kill"
+    assert training.completed() <= STEPS // 4 + AHEAD, "a step completed without a majority"
     cluster.start_server(2)
     training.finish()
 
@@ -97,7 +99,8 @@ def test_a_killed_worker_takes_its_rank_back(cluster: Cluster, training: Trainin
     training.finish()
 
 
-def test_everything_stops_and_starts_again(cluster: Cluster, training: Training) -> None:
+def test_clean_cluster_restart_preserves_every_replica(cluster: Cluster, training: Training) -> None:
+    """All servers stop after training and start again. Each replica has the same versions, digests and weights."""
     training.finish()
     before = state_of(cluster, training.model)
     assert all(len(copies) == 3 for copies in before.values())

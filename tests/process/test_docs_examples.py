@@ -1,4 +1,4 @@
-"""What the documentation shows is run: the Python blocks of the guide, and the files of examples/."""
+"""Runs the Python code blocks of the guide and the scripts in examples/."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ DOCUMENTED = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """One server: none fails here, and a program cannot tell it from three."""
+    """A single server, which is enough because these tests inject no server faults."""
     with Cluster(1, options=SMALL) as running:
         yield running
 
 
 def blocks(name: str) -> list[str]:
-    """The Python blocks of a page, but for those of PyTorch, which run where it is installed (make test-torch)."""
+    """Return a page's Python code blocks, except the PyTorch blocks, which `make test-torch` runs."""
     found = re.findall(r"```python\n(.*?)```", (ROOT / name).read_text(), re.DOTALL)
     return [block for block in found if "torch." not in block]
 
@@ -46,7 +46,8 @@ def environment() -> dict[str, str]:
 
 
 @pytest.mark.parametrize("page", ["quickstart.md", "client.md", "diloco.md", "locks.md"])
-def test_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> None:
+def test_guide_code_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> None:
+    """Each Python block runs as a script, with only the server addresses replaced, and exits with 0."""
     found = blocks(f"docs/guide/{page}")
     assert found, f"{page} shows no Python any more"
     for block in found:
@@ -63,8 +64,8 @@ def test_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("page", "steps"), [("gpus.md", 5), ("learning-rate.md", 1), ("partial-gradients.md", 2)])
 @pytest.mark.filterwarnings("ignore:computing with NumPy")
-def test_fragments_run(page: str, steps: int, cluster: Cluster) -> None:
-    """These blocks use names that the reader provides."""
+def test_guide_code_fragments_run(page: str, steps: int, cluster: Cluster) -> None:
+    """The test defines the names that a page leaves to the reader. The fragments then train the expected steps."""
     ones = {"w": np.ones((4, 2), np.float32), "b": np.ones(2, np.float32)}
     with paramserver.connect(cluster.endpoints) as client:
         names: dict[str, Any] = {
@@ -84,15 +85,15 @@ def test_fragments_run(page: str, steps: int, cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("name", ["accumulate", "asyncio", "cupy", "numpy"])
-def test_an_example_without_servers_shows_how_it_is_run(name: str) -> None:
+def test_example_without_arguments_prints_usage(name: str) -> None:
     example = [sys.executable, str(ROOT / f"examples/embed_{name}.py")]
     ran = subprocess.run(example, env=environment(), capture_output=True, text=True)
     assert f"python examples/embed_{name}.py {DOCUMENTED}" in ran.stderr
     assert "Traceback" not in ran.stderr
 
 
-def test_example_with_two_ranks(cluster: Cluster, tmp_path: Path) -> None:
-    """Both ranks end with the same bits, near the line that the data lie on."""
+def test_numpy_example_converges_identically_on_two_ranks(cluster: Cluster, tmp_path: Path) -> None:
+    """Two processes run embed_numpy.py. Both print the same digest and a bias close to 1."""
     ranks = [
         subprocess.Popen(
             [sys.executable, str(ROOT / "examples/embed_numpy.py"), cluster.endpoints, str(rank), "90"],
@@ -130,16 +131,16 @@ def launched(servers: str, model: str, gate: StepGate | None = None) -> subproce
 
 
 def digests(out: str) -> dict[str, str]:
-    """By rank."""
+    """Return the final digest of each rank from the launcher's output."""
     words = rf"^\[(\d)\] step {LAUNCHED_STEPS}, digest ([0-9a-f]+), w\[1\] = (?:1\.0|0\.99)"
     return dict(re.findall(words, out, re.MULTILINE))
 
 
 @pytest.mark.slow
-def test_a_launched_worker_that_is_killed_changes_no_bit(cluster: Cluster, tmp_path: Path) -> None:
-    """It is started again by the launcher, and takes its rank back at once."""
+def test_launch_example_is_bit_identical_after_worker_kill(cluster: Cluster, tmp_path: Path) -> None:
+    """Rank 1 is killed after step 50, and the launcher restarts it. The digests match an undisturbed run."""
     gate = StepGate(tmp_path)
-    gate.allow(60)  # it must not be over before the kill
+    gate.allow(60)  # The job must not finish before the kill.
     with launched(cluster.endpoints, "disturbed", gate) as job:
         try:
             assert job.stdout is not None
@@ -149,7 +150,7 @@ def test_a_launched_worker_that_is_killed_changes_no_bit(cluster: Cluster, tmp_p
                 assert line, job.stderr.read()
             os.kill(pids[1], signal.SIGKILL)
             gate.allow(LAUNCHED_STEPS)
-            # Not communicate(), which would miss what was read ahead.
+            # communicate() would miss the output that readline() has buffered.
             out, error = job.stdout.read(), job.stderr.read()
             job.wait()
         finally:
@@ -177,8 +178,8 @@ def test_a_launched_worker_that_is_killed_changes_no_bit(cluster: Cluster, tmp_p
         ("embed_accumulate.py", r"step 150, b = (1\.0|0\.99)"),
     ],
 )
-def test_example_in_one_program(name: str, words: str, cluster: Cluster, tmp_path: Path) -> None:
-    """Run again after its end it says that there is nothing to train, and how to start over; which then works."""
+def test_finished_example_explains_how_to_start_over(name: str, words: str, cluster: Cluster, tmp_path: Path) -> None:
+    """A second run has nothing to train and prints a delete command. After that command, the example trains again."""
     command = [sys.executable, str(ROOT / "examples" / name), cluster.endpoints]
 
     def run(*command: str) -> subprocess.CompletedProcess[str]:
@@ -196,8 +197,8 @@ def test_example_in_one_program(name: str, words: str, cluster: Cluster, tmp_pat
     assert "nothing to train" not in run(*command, "2").stderr
 
 
-def test_pages_and_examples_share_a_cluster() -> None:
-    """One name is one model: where two pages take the same for different ones, whoever follows both is refused."""
+def test_docs_and_examples_use_distinct_model_names() -> None:
+    """No two files use the same model name, so a reader can run all of them on one cluster."""
     users: dict[str, set[str]] = {}
     for path in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").glob("*.py")):
         text = path.read_text(encoding="utf-8")
@@ -220,9 +221,9 @@ def listed_rounds(cluster: Cluster) -> str:
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-def test_rounds_of_members_that_come_and_die_can_be_had_again(cluster: Cluster, tmp_path: Path) -> None:
-    """E7 listed-rounds: from the list alone, without servers, with the same bits."""
-    # A member that stalls for longer than the grace is left out, and might be in none of these few rounds.
+def test_diloco_example_replays_bit_identically_after_member_kill(cluster: Cluster, tmp_path: Path) -> None:
+    """One of two members is killed. Replaying the listed rounds offline gives the same result (E7 listed-rounds)."""
+    # Extend the grace period. Otherwise a stalled member could miss all of these few rounds.
     text, changed = re.subn(r"grace=[\d.]+", "grace=10.0", (ROOT / "examples/diloco_numpy.py").read_text())
     assert changed == 1
     (tmp_path / "diloco_numpy.py").write_text(text)
@@ -230,17 +231,17 @@ def test_rounds_of_members_that_come_and_die_can_be_had_again(cluster: Cluster, 
     gate = StepGate(tmp_path)
     members = [cluster.start_child(f"member {number}", gate.command([*script, "--rounds", "5"])) for number in range(2)]
     cluster.wait_for(lambda: gate.arrived() == 2, "both to be ready for the first round", 60.0)
-    gate.allow(3)  # the rest is for after the kill
+    gate.allow(3)  # The remaining rounds run after the kill.
 
     def reached(count: int, round_: int) -> bool:
-        """A round of so many members, at that number or later."""
+        """Return whether round `round_` or a later round had `count` members."""
         found = re.findall(r"round (\d+): .*members \[(.*)\]", members[0].log.read_text())
-        return any(int(number) >= round_ and len(who.split(",")) == count for number, who in found)
+        return any(int(number) >= round_ and len(member_list.split(",")) == count for number, member_list in found)
 
-    cluster.wait_for(lambda: reached(2, 1), "a round of both", 60.0)
+    cluster.wait_for(lambda: reached(2, 1), "a round with both members", 60.0)
     members[1].kill()
     gate.allow(5)
-    cluster.wait_for(lambda: reached(1, 4), "a round without the one that was killed", 60.0)
+    cluster.wait_for(lambda: reached(1, 4), "a round without the killed member", 60.0)
     assert members[0].wait(90.0) == 0, members[0].last_words()
     file = tmp_path / "rounds.json"
     file.write_text(listed_rounds(cluster))
@@ -254,8 +255,8 @@ def test_rounds_of_members_that_come_and_die_can_be_had_again(cluster: Cluster, 
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_rollouts_that_are_killed_and_added(cluster: Cluster, tmp_path: Path) -> None:
-    """The second run goes on from the newest version, at once."""
+def test_rollouts_example_runs_and_resumes(cluster: Cluster, tmp_path: Path) -> None:
+    """The example runs for 12 versions and then resumes for 3. Each run reports the lag of every batch."""
     script = [sys.executable, str(ROOT / "examples/rollouts.py"), cluster.endpoints, "--rollouts", "2"]
     for versions, line in ((12, "version 10: "), (3, "")):
         ran = subprocess.run(
@@ -272,7 +273,8 @@ def test_rollouts_that_are_killed_and_added(cluster: Cluster, tmp_path: Path) ->
         assert sum(int(batches) for _, batches in behind) == versions
 
 
-def test_a_rollout_that_somebody_ends_is_replaced() -> None:
+def test_rollouts_example_replaces_dead_worker() -> None:
+    """A mock rollout worker's pipe closes. The example starts exactly one replacement and reads from it."""
     ends: list[Any] = []
 
     class Rollouts(runpy.run_path(str(ROOT / "examples/rollouts.py"))["Rollouts"]):  # type: ignore[misc]
@@ -291,7 +293,7 @@ def test_a_rollout_that_somebody_ends_is_replaced() -> None:
     assert len(rollouts.running) == 1
 
 
-def test_a_picture_that_cannot_be_drawn_is_refused_before_the_training(
+def test_rollouts_example_rejects_plot_without_matplotlib(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda _name: None)

@@ -1,4 +1,4 @@
-"""A fork must look to the tests as a new interpreter does."""
+"""Processes from the fork server behave like newly started interpreters."""
 
 import os
 import signal
@@ -27,9 +27,8 @@ def forks(monkeypatch: pytest.MonkeyPatch) -> Iterator[Forks]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("forks")
-def test_each_fork_has_the_environment_output_and_exit_code_of_its_command(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_fork_has_its_own_environment_output_and_exit_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With an invalid variable, a fork fails exactly like a normal process. Later forks without it succeed."""
     command = [*PARAMSERVER, "server", "--node=1", "--members=1=127.0.0.1:1", "--data-dir=data", "--check-config"]
     child = Child("check", command, tmp_path / "check.log")
     monkeypatch.setenv("PARAMSERVER_HEARTBEAT_MS", "often")
@@ -42,7 +41,8 @@ def test_each_fork_has_the_environment_output_and_exit_code_of_its_command(
         assert child.wait(60) == 0
 
 
-def test_a_fork_ends_by_signals_and_with_its_fork_server(forks: Forks, tmp_path: Path) -> None:
+def test_fork_exits_on_signals_and_with_its_fork_server(forks: Forks, tmp_path: Path) -> None:
+    """A forked server exits cleanly on SIGINT, is killed by SIGUSR2, and dies when the fork server closes."""
     with Cluster(1, folder=tmp_path, options=SMALL) as cluster:
         server = cluster.servers[1]
         assert "fork_server" in Path(f"/proc/{server.pid}/cmdline").read_text()
@@ -56,7 +56,8 @@ def test_a_fork_ends_by_signals_and_with_its_fork_server(forks: Forks, tmp_path:
         wait_for(lambda: not os.path.exists(f"/proc/{server.pid}/exe"), "the fork's end", 30)
 
 
-def test_neither_a_thread_nor_a_fork_server_that_ended_fails_later_starts(forks: Forks, tmp_path: Path) -> None:
+def test_spawning_works_after_thread_or_fork_server_exits(forks: Forks, tmp_path: Path) -> None:
+    """A child is first started from a short-lived thread, and later the fork servers close. All starts succeed."""
     child = Child("help", [*PARAMSERVER, "--help"], tmp_path / "help.log")
 
     def run() -> int:

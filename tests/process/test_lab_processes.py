@@ -1,4 +1,4 @@
-"""The harness itself: nothing outlives it, nothing is believed before it is said."""
+"""The test harness's process management: starting, awaiting, signaling and cleaning up children."""
 
 import os
 import signal
@@ -15,12 +15,12 @@ from paramserver.processes.errors import DeadlinePassed, Died, NotReady
 from paramserver.processes.patience import Patience
 from paramserver.processes.ports import ReservedPorts
 
-# Says `ready`, then waits for a signal; SIGTERM ends it with 7.
-POLITE = (
+# This script prints `ready` and waits. It exits with 7 on SIGTERM.
+WAIT_FOR_SIGTERM = (
     "import signal, sys, time\n"
     "signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))\n"
     "print('noise'); print('ready now')\n"
-    "while True: time.sleep(0.05)\n"  # signal.pause() would miss one that comes just before it
+    "while True: time.sleep(0.05)\n"  # signal.pause() would miss a signal that arrives just before the call.
 )
 
 
@@ -29,15 +29,16 @@ def child(tmp_path: Path, code: str) -> Child:
 
 
 def gone(pid: int) -> bool:
-    """Dead: reaped, or a zombie that somebody else has to reap."""
+    """Return whether the process has exited. A zombie counts as exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "Z"
     except OSError:
         return True
 
 
-def test_life(tmp_path: Path) -> None:
-    one = child(tmp_path, POLITE)
+def test_child_can_be_started_terminated_restarted_and_killed(tmp_path: Path) -> None:
+    """A child runs twice. Each run reports its exit code, and the log file keeps the output of both."""
+    one = child(tmp_path, WAIT_FOR_SIGTERM)
     one.start()
     assert one.await_line("ready", 60) == "ready now"
     assert one.running
@@ -49,11 +50,11 @@ def test_life(tmp_path: Path) -> None:
     one.kill()
     assert (one.running, one.code) == (False, -signal.SIGKILL)
     assert one.log.read_text().count("ready now") == 2
-    assert one.output() == "noise\nready now\n"  # of the latest start
+    assert one.output() == "noise\nready now\n"  # This covers only the latest start.
 
 
 def test_a_paused_process_can_be_terminated(tmp_path: Path) -> None:
-    one = child(tmp_path, POLITE)
+    one = child(tmp_path, WAIT_FOR_SIGTERM)
     one.start()
     one.await_line("ready", 60)
     one.pause()
@@ -62,8 +63,8 @@ def test_a_paused_process_can_be_terminated(tmp_path: Path) -> None:
     assert one.terminate() == 7
 
 
-def test_a_child_hears_every_signal_whatever_we_ignore(tmp_path: Path) -> None:
-    """A shell's background has SIGINT ignored, and Python ignores SIGPIPE."""
+def test_child_does_not_inherit_ignored_signals(tmp_path: Path) -> None:
+    """The parent ignores SIGINT, like a background job, and SIGPIPE, like any Python. Its children ignore neither."""
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         shows = Child("shows", ("/bin/cat", "/proc/self/status"), tmp_path / "shows.log")
@@ -74,13 +75,13 @@ def test_a_child_hears_every_signal_whatever_we_ignore(tmp_path: Path) -> None:
         signal.signal(signal.SIGINT, before)
     assert shows.wait(20) == 0
     masks = dict(line.split(":\t") for line in shows.output().splitlines() if line.startswith("Sig"))
-    signals = (1 << 31) - 1  # those above are the C library's own, and real-time ones
+    signals = (1 << 31) - 1  # Higher bits are C library and real-time signals.
     assert (int(masks["SigIgn"], 16) & signals, int(masks["SigBlk"], 16) & signals) == (0, 0)
     waits.interrupt()
     assert waits.wait(20) == -signal.SIGINT
 
 
-def test_death_is_told_with_last_words(tmp_path: Path) -> None:
+def test_early_exit_raises_with_code_and_last_output(tmp_path: Path) -> None:
     one = child(tmp_path, "import sys; print('the disk is full'); sys.exit(74)")
     one.start()
     with pytest.raises(Died, match="exited with 74") as caught:
@@ -89,7 +90,7 @@ def test_death_is_told_with_last_words(tmp_path: Path) -> None:
     assert "the disk is full" in caught.value.hint
 
 
-def test_silence_is_told(tmp_path: Path) -> None:
+def test_waiting_for_silent_child_times_out(tmp_path: Path) -> None:
     one = child(tmp_path, "import signal; signal.pause()")
     one.start()
     with pytest.raises(NotReady):
@@ -106,10 +107,11 @@ def test_deadline_names_what_was_awaited() -> None:
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, None], ids=["parent killed", "parent raises"])
 def test_no_child_outlives_its_parent(tmp_path: Path, end: signal.Signals | None) -> None:
+    """A parent is killed or exits without stopping its child. The child exits too."""
     code = (
         "import sys, time, pathlib\n"
         "from paramserver.processes.child import Child\n"
-        f"one = Child('c', (sys.executable, '-c', {POLITE!r}), pathlib.Path({str(tmp_path / 'c.log')!r}))\n"
+        f"one = Child('c', (sys.executable, '-c', {WAIT_FOR_SIGTERM!r}), pathlib.Path({str(tmp_path / 'c.log')!r}))\n"
         "one.start(); one.await_line('ready', 60); print(one.pid, flush=True)\n"
     )
     code += "time.sleep(600)\n" if end is not None else "raise SystemExit(3)\n"
@@ -123,7 +125,8 @@ def test_no_child_outlives_its_parent(tmp_path: Path, end: signal.Signals | None
     wait_for(lambda: gone(pid), "the child's end", 5)
 
 
-def test_reserved_ports_serve_us_and_nobody_else() -> None:
+def test_reserved_port_can_be_bound_only_with_reuseaddr() -> None:
+    """A server with SO_REUSEADDR can bind a reserved port. Other sockets can bind it only after its release."""
     with ReservedPorts(2) as ports:
         assert len(set(ports.numbers)) == 2
         server = socket.socket()
@@ -137,8 +140,8 @@ def test_reserved_ports_serve_us_and_nobody_else() -> None:
         other.bind(("127.0.0.1", ports.numbers[1]))
 
 
-def test_start_is_quick(tmp_path: Path) -> None:
-    """The go-between that ties a child to its parent is not what a test waits for."""
+def test_child_starts_quickly(tmp_path: Path) -> None:
+    """The wrapper that ties a child to its parent adds little delay, so `echo` finishes within five seconds."""
     one = Child("echo", ("/bin/echo", "ready"), tmp_path / "echo.log")
     patience = Patience(5.0)
     one.start()

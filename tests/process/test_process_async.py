@@ -51,7 +51,7 @@ def newest(model):
 
 
 def push_to_first_group(cluster, client, name, rank, step):
-    """As a worker that dies in the middle of a push, and whose rank becomes free. Returns the blocks that it pushed."""
+    """Push only the first group's blocks and release the rank, like a worker that dies midway. Return those blocks."""
     with raw_client.Client(cluster, "half").open_session() as raw:
         model = raw.call("DescribeModel", pb.DescribeModelRequest(name=name))
         claim, shard = raw.claim_rank(model, rank), model.shards[0]
@@ -75,6 +75,7 @@ def push_to_first_group(cluster, client, name, rank, step):
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.ssp(2)], ids=str)
 def test_every_push_counts_once_while_a_leader_and_a_worker_are_killed(cluster, client, mode, tmp_path):
+    """Four ranks push 60 times each through both kills. Every block ends with exactly 60 pushes per rank."""
     name, steps = f"counting {mode}", 60
     reader = counter(client, name, mode)
     command = [sys.executable, "-c", WORKER, cluster.endpoints, name, "3", str(steps), str(tmp_path / "session")]
@@ -101,6 +102,7 @@ def test_every_push_counts_once_while_a_leader_and_a_worker_are_killed(cluster, 
 
 
 def test_a_rank_waits_in_ssp_and_names_the_slow_ranks(client):
+    """With staleness 2, rank 0's third step times out and names rank 1. It completes once rank 1 pushes."""
     fast, slow = (counter(client, "bounded", paramserver.ssp(2), rank, ranks=2) for rank in (0, 1))
     for _ in range(2):
         fast.push_pull(one_more(0)).result()
@@ -110,7 +112,8 @@ def test_a_rank_waits_in_ssp_and_names_the_slow_ranks(client):
     assert fast.wait().clocks == (3, 1)
 
 
-def test_half_a_push_stays_through_save_and_load_and_the_next_worker_completes_it(cluster, client, tmp_path):
+def test_partial_push_survives_checkpoint_and_is_completed(cluster, client, tmp_path):
+    """Rank 1 pushes to only one group before a save and load. Its successor repeats the push, which counts once."""
     model = counter(client, "half", paramserver.asp(), 0, optimizer=paramserver.momentum(1.0, 0.0))
     pushed = push_to_first_group(cluster, client, "half", 1, 0)
     weights = model.push_pull(one_more(0)).result()
@@ -129,7 +132,8 @@ def test_half_a_push_stays_through_save_and_load_and_the_next_worker_completes_i
     assert client.model("half", rank=0).step == 1
 
 
-def test_a_checkpoint_during_training_is_of_one_moment(client, tmp_path):
+def test_checkpoint_during_async_training_is_consistent(client, tmp_path):
+    """A model is saved while two ranks push. Its blocks differ by at most one push per rank."""
     models = [counter(client, "saved", paramserver.asp(), rank) for rank in range(2)]
     saved = threading.Event()
 
@@ -152,7 +156,8 @@ def test_a_checkpoint_during_training_is_of_one_moment(client, tmp_path):
     assert np.ptp(counts(weights), axis=0).max() <= 1
 
 
-def test_each_push_has_its_own_hyperparameters_and_a_new_rate_applies_to_slow_ranks(client):
+def test_rate_changes_and_hyperparameters_apply_per_push(client):
+    """A new learning rate applies to a slow rank's next push. With parameter groups, each push sets its own rate."""
     fast, slow = (counter(client, "rates", paramserver.asp(), rank) for rank in (0, 1))
     count_up(fast, 3)
     fast.set_learning_rate(4.0)
@@ -163,6 +168,8 @@ def test_each_push_has_its_own_hyperparameters_and_a_new_rate_applies_to_slow_ra
 
 
 def test_asyncio_workers_take_any_free_rank(cluster):
+    """Two asyncio clients open the model with `rank="any"`. They get ranks 0 and 1, and all pushes count."""
+
     async def train(client):
         model = await counter(client, "awaited", paramserver.asp(), "any")
         for _ in range(3):
@@ -178,7 +185,8 @@ def test_asyncio_workers_take_any_free_rank(cluster):
     assert (counts(asyncio.run(main())) == [3, 3, 0, 0]).all()
 
 
-def test_what_needs_a_common_step_is_rejected_by_name(client, tmp_path):
+def test_async_modes_reject_invalid_and_synchronous_options(client, tmp_path):
+    """Invalid staleness values and features that need a common step raise specific errors. The model still trains."""
     for wrong in (-1, 1.5, True, None):
         with pytest.raises(errors.InvalidArgument, match=r"staleness .*expected an integer from 0"):
             paramserver.ssp(wrong)
@@ -201,7 +209,8 @@ def test_what_needs_a_common_step_is_rejected_by_name(client, tmp_path):
     assert model.push_pull(one_more(0)).result().clocks == (1, 0, 0, 0)
 
 
-def test_a_gap_in_a_clock_is_rejected_by_the_servers(cluster, client):
+def test_server_rejects_push_that_skips_a_step(cluster, client):
+    """A raw client pushes step 1 before step 0. It gets FAR_AHEAD, and nothing is applied."""
     reader = counter(client, "gap", paramserver.asp())
     with pytest.raises(grpc.RpcError, match="rank 2 pushed step 1, but its next step is 0") as caught:
         push_to_first_group(cluster, client, "gap", 2, 1)
@@ -209,7 +218,8 @@ def test_a_gap_in_a_clock_is_rejected_by_the_servers(cluster, client):
     assert not counts(newest(reader)).any()
 
 
-def test_a_second_process_with_one_rank_is_rejected_or_fences_the_first(cluster, client):
+def test_second_claim_of_rank_is_rejected_or_fences_first(cluster, client):
+    """Another session cannot claim a held rank. The same session can, and the first handle's next push then fails."""
     first = counter(client, "twice", paramserver.asp(), 0)
     count_up(first, 2)
     with paramserver.connect(cluster.endpoints) as other, pytest.raises(errors.RankTaken, match="rank 0"):

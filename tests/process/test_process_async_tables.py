@@ -57,6 +57,7 @@ def count_up(model, steps):
 
 @pytest.mark.parametrize(("mode", "dense"), [(paramserver.asp(), False), (paramserver.ssp(1), True)], ids=str)
 def test_every_push_counts_once_through_a_failover_and_an_abandoned_step(cluster, client, mode, dense):
+    """A leader is killed, and rank 2 restarts with a push in flight. Every row ends with 25 pushes per rank."""
     name, steps = f"counting {mode}", 25
     models = [opened(client, name, mode, rank, dense=dense) for rank in range(RANKS)]
     reader = client.model(name)
@@ -78,7 +79,8 @@ def test_every_push_counts_once_through_a_failover_and_an_abandoned_step(cluster
 
 
 @pytest.mark.parametrize("dense", [False, True])
-def test_a_checkpoint_keeps_half_a_push_and_the_next_worker_completes_it(cluster, client, dense, tmp_path, monkeypatch):
+def test_partial_push_survives_checkpoint_and_is_completed(cluster, client, dense, tmp_path, monkeypatch):
+    """Rank 1 sends only some rows before a save and load. Its successor repeats the push, which counts once per row."""
     name = f"half {dense}"
     first, dying = (opened(client, name, paramserver.asp(), rank, dense=dense) for rank in (0, 1))
     count_up(first, 2)
@@ -106,7 +108,8 @@ def test_a_checkpoint_keeps_half_a_push_and_the_next_worker_completes_it(cluster
     assert (successor.tables["ids"].lookup(KEYS) == [2, 1, 0]).all()
 
 
-def test_a_stored_half_push_passes_through_a_backup_and_is_completed(tmp_path):
+def test_partial_push_survives_backup_and_is_completed(tmp_path):
+    """A stored checkpoint with a partial push is loaded, backed up and restored. Rank 1 then completes the push."""
     options, directory = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "3")), str(tmp_path / "backup")
     with Cluster(1, options=options) as old, paramserver.connect(old.endpoints, timeout=100) as client:
         client.load(Path(__file__).parents[1] / "compat" / "checkpoint-6-async.npz", name="stored")
@@ -119,7 +122,8 @@ def test_a_stored_half_push_passes_through_a_backup_and_is_completed(tmp_path):
         assert (successor.tables["ids"].lookup(KEYS) == [2, 1, 0]).all()
 
 
-def test_pushes_in_turn_equal_the_reference_with_one_step_per_push(client):
+def test_sequential_pushes_match_reference_with_one_step_per_push(client):
+    """Two ranks push one at a time with Adam. After each push, the rows are bit-identical to the reference table."""
     models = [opened(client, "in turn", paramserver.asp(), rank, optimizer=paramserver.adam(0.1)) for rank in (0, 1)]
     reference, source = ReferenceTable(models[0].spec.tables[0]), np.random.default_rng(0)
     for rank in (0, 0, 1, 0, 1):

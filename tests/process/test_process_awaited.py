@@ -37,6 +37,7 @@ def ranks(cluster, request, monkeypatch):
 
 
 def missing(cluster, name):
+    """Return the ranks that the servers are waiting for, with their client names."""
     statuses = []
     for address in cluster.endpoints.split(","):
         with status.open_channel(address) as channel:
@@ -45,6 +46,7 @@ def missing(cluster, name):
 
 
 def test_a_waiting_step_names_the_missing_ranks_and_their_hosts(cluster, ranks, caplog, monkeypatch):
+    """Three ranks push one after another. Rank 0's `why()` and log name the ranks that have not pushed yet."""
     monkeypatch.setattr(awaited_ranks, "LOG_AFTER_S", 0)
     assert missing(cluster, ranks[0].name) == {}
     steps = [ranks[0].push_pull(WEIGHTS)]
@@ -58,6 +60,7 @@ def test_a_waiting_step_names_the_missing_ranks_and_their_hosts(cluster, ranks, 
 
 
 def test_a_rank_that_does_not_join_a_gather_is_reported(cluster, ranks):
+    """Ranks 0 and 1 call `gather`. The servers report rank 2 as missing, and the gather completes when it joins."""
     with ThreadPoolExecutor(2) as threads:
         calls = [threads.submit(model.gather, 1, step=0) for model in ranks[:2]]
         wait_for(lambda: missing(cluster, ranks[0].name) == {2: "host-2"}, "the missing rank", 25)
@@ -65,7 +68,8 @@ def test_a_rank_that_does_not_join_a_gather_is_reported(cluster, ranks):
     assert all(call.exception() is None for call in calls)
 
 
-def test_a_rank_that_has_sent_its_gradient_but_not_submitted_it_is_reported(cluster, ranks):
+def test_rank_that_holds_back_its_step_is_reported(cluster, ranks):
+    """All ranks send their gradients, but rank 0 does not call `finish`. The servers report it as missing."""
     begun = [model._steps.result(model._steps.begin(None, None, hold=True)) for model in ranks]
     for step in begun:
         step.put("w", WEIGHTS["w"])

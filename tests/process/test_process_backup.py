@@ -1,4 +1,4 @@
-"""A cluster is backed up while it trains, and restored into a new one: same bits, same tokens."""
+"""A backup taken during training restores bit-identical weights and the access tokens into a new cluster."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ ELEMENTS, LATER = 20_000, 6
 OPTIMIZER = paramserver.adam(0.1)
 STORED = Path(__file__).parents[1] / "compat" / "backup-1"
 STORED_TOKEN = "pst_92647eda_sNW804t-mpvyTTb9rzv-PjOYBtqZcbasTlyST3UtINY"
-"""An admin's, of a cluster that is long gone."""
+"""The admin token of the discarded test cluster that produced the stored backup."""
 CUT = bytes.fromhex("2001da02")
-"""How `take_cut` begins in a log."""
+"""The first bytes of a `take_cut` command in the log."""
 
 
 @pytest.fixture
 def options(tmp_path: Path) -> Iterator[ServerOptions]:
-    """Of servers under TLS. What runs in this process is a client of theirs."""
+    """Options for servers with TLS. This process gets a matching client certificate."""
     certificates.create(tmp_path / "certificates", [HOST], days=2)
-    shown = environment(files(tmp_path / "certificates", CLIENT)) | {ACCESS_TOKEN: ""}
-    with patch.dict(os.environ, shown):
+    tls_environment = environment(files(tmp_path / "certificates", CLIENT)) | {ACCESS_TOKEN: ""}
+    with patch.dict(os.environ, tls_environment):
         yield replace(
             SMALL,
             flags=(*SMALL.flags, *flags(files(tmp_path / "certificates", HOST))),
@@ -60,7 +60,7 @@ def step(model: paramserver.Model) -> bytes:
 
 def command(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
     capsys.readouterr()
-    with patch.dict(os.environ):  # a command leaves the certificates there that it was given
+    with patch.dict(os.environ):  # A command stores its certificate settings in the environment.
         code = entry.run(["backup", *words])
     return (code, *capsys.readouterr())
 
@@ -69,6 +69,9 @@ def command(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, 
 def test_a_backup_under_load_is_restored_into_a_new_cluster(
     tmp_path: Path, options: ServerOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """A backup is interrupted and resumed during training. The restored cluster has the same published versions and
+    tokens, and training continues bit-identically.
+    """
     folder, initial = str(tmp_path / "backup"), {"w": np.ones(ELEMENTS, np.float32)}
     with Cluster(1, folder=tmp_path / "old", options=options) as old:
         old.await_leaders(range(2))
@@ -76,8 +79,8 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
         os.environ[ACCESS_TOKEN] = admin.create_token("admin")[0]
         reader, tokens = admin.create_token("reader", "m*", 3600)
         with patch.dict(os.environ, {ACCESS_TOKEN: reader}):
-            code, _, wrong = command(capsys, "create", folder, "--servers", old.endpoints)
-        assert (code, "(reader) may not call" in wrong) == (3, True)
+            code, _, stderr = command(capsys, "create", folder, "--servers", old.endpoints)
+        assert (code, "(reader) may not call" in stderr) == (3, True)
         with paramserver.connect(old.endpoints, timeout=PATIENT_S) as client:
             model = client.model("m", initial, optimizer=OPTIMIZER, ranks=1, rank=0, initial=initial)
             with paramserver.Publisher(client, "policy") as publisher:
@@ -89,24 +92,24 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
                     weights[version] = 0
                     publisher.publish({"w": weights}, version=version)
                 published = client.describe("policy").published
-                assert not published[-1].weights, "the servers hold only what differs"
-            acknowledged, trained, enough = model.step, [step(model)], threading.Event()
+                assert not published[-1].weights, "the newest version must be stored as a delta"
+            acknowledged, trained, stop = model.step, [step(model)], threading.Event()
 
             def train() -> None:
-                while not enough.is_set() or len(trained) < model_step(folder) + LATER:
+                while not stop.is_set() or len(trained) < model_step(folder) + LATER:
                     trained.append(step(model))
 
             training = threading.Thread(target=train)
             training.start()
             try:
-                interrupted(capsys, folder, old)
-                code, said, wrong = command(capsys, "create", folder, "--servers", old.endpoints)
+                interrupt_backup(capsys, folder, old)
+                code, text, stderr = command(capsys, "create", folder, "--servers", old.endpoints)
             finally:
-                enough.set()
+                stop.set()
                 training.join()
-            assert code == 0, wrong
-            assert "resuming the backup started at" in said
-            assert "policy: published version" not in said, "it was there already"
+            assert code == 0, stderr
+            assert "resuming the backup started at" in text
+            assert "policy: published version" not in text, "the resumed backup saved a version again"
             assert command(capsys, "restore", folder, "--servers", old.endpoints)[0] == 3
             assert f"(admin) from {HOST} calls /paramserver.v1.Admin/Backup" in old.servers[1].output()
     saved = model_step(folder)
@@ -114,9 +117,9 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
 
     with Cluster(1, folder=tmp_path / "new", options=options) as new:
         new.await_leaders(range(2))
-        code, said, wrong = command(capsys, "restore", folder, "--servers", new.endpoints)
-        assert code == 0, wrong
-        assert f"m: version {saved}, equal digests on nodes 1" in said
+        code, text, stderr = command(capsys, "restore", folder, "--servers", new.endpoints)
+        assert code == 0, stderr
+        assert f"m: version {saved}, equal digests on nodes 1" in text
         with paramserver.connect(new.endpoints, timeout=PATIENT_S) as client:
             versions = [(one.epoch, one.version, one.digest) for one in client.describe("policy").published]
             assert versions == [(one.epoch, one.version, one.digest) for one in published]
@@ -136,7 +139,7 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
 def test_weights_that_are_published_in_parts_are_restored(
     tmp_path: Path, options: ServerOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Also where one part has a version already that the whole lacks."""
+    """During the backup, only one of two parts has version 3. The restored cluster serves the complete version 2."""
     folder = str(tmp_path / "backup")
     with Cluster(1, folder=tmp_path / "old", options=options) as old:
         old.await_leaders(range(2))
@@ -157,15 +160,15 @@ def test_weights_that_are_published_in_parts_are_restored(
                 try:
                     old.wait_for(lambda: two.describe(part_name("whole", 0)).published[-1].version == 3, "part 0")
                     whole = paramserver.Subscriber(one, "whole").pull()
-                    code, _, wrong = command(capsys, "create", folder, "--servers", old.endpoints)
-                    assert not ahead.done(), "it waits for the other part"
+                    code, _, stderr = command(capsys, "create", folder, "--servers", old.endpoints)
+                    assert not ahead.done(), "part 0 must still be waiting for part 1"
                 finally:
                     publish(1, 3)
-            assert code == 0, wrong
+            assert code == 0, stderr
     with Cluster(1, folder=tmp_path / "new", options=options) as new:
         new.await_leaders(range(2))
-        code, _, wrong = command(capsys, "restore", folder, "--servers", new.endpoints)
-        assert code == 0, wrong
+        code, _, stderr = command(capsys, "restore", folder, "--servers", new.endpoints)
+        assert code == 0, stderr
         with paramserver.connect(new.endpoints, timeout=PATIENT_S) as client:
             weights = paramserver.Subscriber(client, "whole").pull()
             assert (weights.version, weights.digest) == (2, whole.digest)
@@ -175,11 +178,12 @@ def test_weights_that_are_published_in_parts_are_restored(
 def test_a_stored_backup_is_restored_with_its_rounds(
     tmp_path: Path, options: ServerOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """The stored backup is restored twice, and the second restore is a no-op. Training resumes in steps and rounds."""
     with Cluster(1, folder=tmp_path / "new", options=options) as new:
         new.await_leaders(range(2))
-        for said in ("kept: version 2, equal digests on nodes 1", "kept: already restored"):
-            code, out, wrong = command(capsys, "restore", str(STORED), "--servers", new.endpoints)
-            assert (code, said in out) == (0, True), wrong
+        for text in ("kept: version 2, equal digests on nodes 1", "kept: already restored"):
+            code, out, stderr = command(capsys, "restore", str(STORED), "--servers", new.endpoints)
+            assert (code, text in out) == (0, True), stderr
             os.environ[ACCESS_TOKEN] = STORED_TOKEN
         with (
             paramserver.connect(new.endpoints, timeout=PATIENT_S) as client,
@@ -201,8 +205,8 @@ def test_a_stored_backup_is_restored_with_its_rounds(
             assert [(one.round, one.view) for one in client.rounds("rounds")] == [(0, 2), (1, 3), (2, 4)]
 
 
-def test_a_stored_folder_with_a_cut_is_backed_up_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Its log holds the command that pinned all models at once."""
+def test_stored_directory_with_cut_can_be_backed_up(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A server replays a stored log whose cut command pinned all models. A new backup then includes both models."""
     with tarfile.open(STORED.parent / "folder-cut.tar.xz") as stored:
         stored.extractall(tmp_path, filter="data")
     assert any(CUT in segment.read_bytes() for segment in (tmp_path / "1" / "wal").iterdir())
@@ -213,9 +217,9 @@ def test_a_stored_folder_with_a_cut_is_backed_up_again(tmp_path: Path, capsys: p
     server.start()
     try:
         server.await_line("ready", 100)
-        code, said, wrong = command(capsys, "create", str(tmp_path / "backup"), "--servers", address)
-        assert (code, "one: version 3" in said, "two: version 1" in said) == (0, True, True), wrong
-        assert "pin 2 of model 1: placed at step 3" in server.output(), "the first is that of the stored command"
+        code, text, stderr = command(capsys, "create", str(tmp_path / "backup"), "--servers", address)
+        assert (code, "one: version 3" in text, "two: version 1" in text) == (0, True, True), stderr
+        assert "pin 2 of model 1: placed at step 3" in server.output(), "pin 1 belongs to the stored cut"
         with paramserver.connect(address, timeout=PATIENT_S) as client:
             assert [client.model(name).pull()["w"].tolist() for name in ("one", "two")] == [[-3.0] * 4, [-1.0] * 4]
     finally:
@@ -223,8 +227,8 @@ def test_a_stored_folder_with_a_cut_is_backed_up_again(tmp_path: Path, capsys: p
         ports.close()
 
 
-def interrupted(capsys: pytest.CaptureFixture[str], folder: str, cluster: Cluster) -> None:
-    """A backup that ends behind the published weights."""
+def interrupt_backup(capsys: pytest.CaptureFixture[str], folder: str, cluster: Cluster) -> None:
+    """Start a backup and interrupt it after it has saved the published weights."""
     with patch.object(backup, "_save", side_effect=KeyboardInterrupt):
         assert command(capsys, "create", folder, "--servers", cluster.endpoints)[0] == 130
     assert command(capsys, "verify", folder)[0] == 2

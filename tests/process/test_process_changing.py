@@ -1,4 +1,4 @@
-"""A model changes, and is saved, while it trains, on real processes: the bits are those of plain numpy."""
+"""Learning rate changes and saves during training on real servers are bit-identical to a NumPy reference."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ELEMENTS, STEPS, KILL_AT = 20_000, 10, 5
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Each test starts the server again that the one before has killed."""
+    """A shared cluster. Each test first restarts any server that an earlier test killed."""
     with Cluster(3, folder=tmp_path_factory.mktemp("cluster"), options=SMALL) as running:
         yield running
 
@@ -34,11 +34,12 @@ def gradient(step: int, weights: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.timeout(120)
-def test_the_rate_changes_at_its_step_though_a_leader_is_killed(cluster: Cluster) -> None:
-    """Changes that lie ahead, one for a step that is past, and one asked for at once, right after a leader was killed:
-    the step that it returns is the step at which it comes."""
+def test_learning_rate_changes_at_promised_step_despite_leader_kill(cluster: Cluster) -> None:
+    """Two changes are scheduled in advance, and one is requested right after a leader kill. Each takes effect at the
+    returned step, and a change for a past step is rejected.
+    """
     initial = np.random.default_rng(7).standard_normal(ELEMENTS, dtype=np.float32)
-    kept, rates = initial, {0: float32(0.5)}
+    expected, rates = initial, {0: float32(0.5)}
     cluster.start()
     cluster.await_leaders(range(4))
     with paramserver.connect(list(cluster.addresses.values()), timeout=PATIENT_S) as client:
@@ -55,9 +56,9 @@ def test_the_rate_changes_at_its_step_though_a_leader_is_killed(cluster: Cluster
             rates[step] = float32(rate)
         weights = model.pull()
         for step in range(STEPS):
-            assert weights.flat.tobytes() == kept.tobytes(), f"weights of step {step}"
-            made = gradient(step, weights["w"])
-            future = model.push_pull({"w": made})
+            assert weights.flat.tobytes() == expected.tobytes(), f"weights of step {step}"
+            step_gradient = gradient(step, weights["w"])
+            future = model.push_pull({"w": step_gradient})
             if step == KILL_AT:
                 with pytest.raises(paramserver.errors.FailedPrecondition, match="the earliest possible step"):
                     model.set_learning_rate(0.3, from_step=1)
@@ -67,21 +68,23 @@ def test_the_rate_changes_at_its_step_though_a_leader_is_killed(cluster: Cluster
                 rates[now] = float32(0.05)
             weights = future.result()
             rate = np.float32(rates[max(at for at in rates if at <= step)])
-            kept = kept - rate * made
-        assert weights.flat.tobytes() == kept.tobytes()
+            expected = expected - rate * step_gradient
+        assert weights.flat.tobytes() == expected.tobytes()
 
 
 @pytest.mark.timeout(120)
-def test_a_model_is_saved_at_one_step_while_it_trains_though_a_leader_is_killed(
+def test_save_at_future_step_is_exact_despite_leader_kill(
     cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What the file holds is what a faultless run had after that many steps: weights and momentum, bit by bit."""
+    """A save of step 6 is requested at step 3, and a leader is killed at step 5. The saved weights and momentum
+    match the reference, as do later saves of the idle model.
+    """
     initial = np.random.default_rng(7).standard_normal(ELEMENTS, dtype=np.float32)
-    kept = [(initial, np.zeros(ELEMENTS, np.float32))]
+    expected = [(initial, np.zeros(ELEMENTS, np.float32))]
     for step in range(STEPS):
-        weights, velocity = kept[-1]
+        weights, velocity = expected[-1]
         velocity = velocity * np.float32(0.9) + gradient(step, weights)
-        kept.append((weights - velocity * np.float32(0.1), velocity))
+        expected.append((weights - velocity * np.float32(0.1), velocity))
     cluster.start()
     cluster.await_leaders(range(4))
     servers = ",".join(cluster.addresses.values())
@@ -101,12 +104,12 @@ def test_a_model_is_saved_at_one_step_while_it_trains_though_a_leader_is_killed(
         with ThreadPoolExecutor(1) as threads:
             for step in range(STEPS):
                 if step == 5:
-                    # The last one before the version that is asked for: the servers have to know of it now.
+                    # This step produces the requested version, so the pin must be in place first.
                     cluster.wait_for(pinned.is_set, "the pin", 60)
                 weights = model.pull()
                 future = model.push_pull({"w": gradient(step, weights["w"])})
                 if step == 3:
-                    # It lies ahead: training gets there while the save waits for it.
+                    # Step 6 is in the future, so the save waits for training to reach it.
                     path = tmp_path / "ahead.safetensors"
                     asked = threads.submit(other.save, "m", path, step=6, progress=lambda *_: pinned.set())
                     saving = [asked]
@@ -120,8 +123,8 @@ def test_a_model_is_saved_at_one_step_while_it_trains_though_a_leader_is_killed(
         for path, step in (("ahead.safetensors", 6), ("idle.npz", STEPS)):
             found = read(tmp_path / path)
             assert found.step == step
-            assert found.weights.tobytes() == kept[step][0].tobytes()
-            assert found.slots[0].tobytes() == kept[step][1].tobytes()
+            assert found.weights.tobytes() == expected[step][0].tobytes()
+            assert found.slots[0].tobytes() == expected[step][1].tobytes()
         with pytest.raises(paramserver.errors.FailedPrecondition, match="the earliest possible step"):
             model.save(tmp_path / "past.npz", step=2)
         assert not (tmp_path / "past.npz").exists()
@@ -135,4 +138,4 @@ def test_a_model_is_saved_at_one_step_while_it_trains_though_a_leader_is_killed(
     assert f"saved version {STEPS} of m to" in shown.out
     assert "no model 'nobody'" in shown.err
     assert (tmp_path / "by-hand.npz").read_bytes()[:2] == b"PK"
-    assert read(tmp_path / "by-hand.npz").weights.tobytes() == kept[STEPS][0].tobytes()
+    assert read(tmp_path / "by-hand.npz").weights.tobytes() == expected[STEPS][0].tobytes()

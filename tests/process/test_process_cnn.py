@@ -1,4 +1,4 @@
-"""A CNN on a cluster that loses its leader and a worker, against the same training in plain NumPy, bit by bit."""
+"""CNN training on a cluster with faults is bit-identical to the same training in plain NumPy."""
 
 from pathlib import Path
 
@@ -16,8 +16,10 @@ STEPS = 16
 
 
 @pytest.mark.slow
-def test_a_killed_leader_and_a_killed_worker_leave_the_bits_of_a_cnn_as_they_are(tmp_path: Path) -> None:
-    """Batches, augmentation and convolutions are repeated exactly by the worker that comes back (S7 restarted-rank)."""
+def test_cnn_is_bit_identical_after_leader_and_worker_kills(tmp_path: Path) -> None:
+    """The restarted worker repeats its batches, augmentation and convolutions exactly (S7 restarted-rank). All three
+    replicas match the reference.
+    """
     with Cluster(folder=tmp_path, options=SMALL) as cluster:
         training = Training(cluster, STEPS, network="cnn", gated=True)
         training.until(1)
@@ -39,7 +41,7 @@ def test_a_killed_leader_and_a_killed_worker_leave_the_bits_of_a_cnn_as_they_are
 
 
 def block_digests(cluster: Cluster) -> dict[int, tuple[str, ...]]:
-    """Node -> digest of each block."""
+    """Return each node's block digests, in block order."""
     found: dict[int, dict[int, str]] = {}
     for key, copies in read_final(cluster, MODEL, STEPS).blocks.items():
         for node, copy in copies.items():

@@ -1,4 +1,4 @@
-"""Codecs on real processes: a leader is killed in the middle, and the bits are those of plain numpy."""
+"""Training with codecs on real servers stays bit-identical to a NumPy reference when a leader is killed."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tests.process.training import PATIENT_S
 
 ELEMENTS, STEPS, KILL_AT, RATE = 40_000, 8, 4, np.float32(0.25)
 PUSH = (Codec.FP16, Codec.BF16)
-"""By rank; weights come back to both in bf16, and sums are logged in bf16."""
+"""Each rank's gradient codec. Weights and logged sums use bf16."""
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Each test starts the server again that the one before has killed."""
+    """A shared cluster. Each test first restarts any server that an earlier test killed."""
     with Cluster(3, folder=tmp_path_factory.mktemp("cluster"), options=SMALL) as running:
         yield running
 
@@ -40,9 +40,10 @@ def gradient(rank: int, step: int, weights: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.timeout(120)
-def test_a_run_whose_leader_is_killed_has_the_bits_of_plain_numpy_on_every_replica(cluster: Cluster) -> None:
+def test_16_bit_codecs_match_reference_despite_leader_kill(cluster: Cluster) -> None:
+    """Two ranks push fp16 and bf16 through a leader kill. Each step, and each replica in each codec, matches NumPy."""
     initial = np.random.default_rng(7).standard_normal(ELEMENTS, dtype=np.float32)
-    kept = initial
+    expected = initial
     cluster.start()
     cluster.await_leaders(range(4))
     addresses = list(cluster.addresses.values())
@@ -68,33 +69,33 @@ def test_a_run_whose_leader_is_killed_has_the_bits_of_plain_numpy_on_every_repli
         weights = [rank.pull() for rank in ranks]
         killed = 0
         for step in range(STEPS):
-            seen = rounded(Codec.BF16, kept)
+            seen = rounded(Codec.BF16, expected)
             assert [got.flat.tobytes() for got in weights] == [seen.tobytes()] * 2, f"weights of step {step}"
             gradients = [gradient(number, step, got["w"]) for number, got in enumerate(weights)]
-            futures = [rank.push_pull({"w": made}) for rank, made in zip(ranks, gradients, strict=True)]
+            futures = [rank.push_pull({"w": grad}) for rank, grad in zip(ranks, gradients, strict=True)]
             if step == KILL_AT:
                 killed = cluster.leader_of(1)
                 cluster.kill(killed)
             weights = [future.result() for future in futures]
             total = rounded(PUSH[0], gradients[0]) + rounded(PUSH[1], gradients[1])
-            kept = kept - RATE * (rounded(Codec.BF16, total) / np.float32(2))
+            expected = expected - RATE * (rounded(Codec.BF16, total) / np.float32(2))
         cluster.start_server(killed)
-        assert read_final(cluster, "m", STEPS).versions == {STEPS}  # any replica may answer what follows
+        assert read_final(cluster, "m", STEPS).versions == {STEPS}  # Any replica may serve the reads below.
         reader = one.model("m")
         newest = reader.pull()
-        assert (newest.version, newest.flat.tobytes()) == (STEPS, kept.tobytes())
+        assert (newest.version, newest.flat.tobytes()) == (STEPS, expected.tobytes())
         assert reader.pull(if_newer_than=STEPS) is None
-        assert reader.pull(if_newer_than=STEPS - 1).flat.tobytes() == kept.tobytes()
+        assert reader.pull(if_newer_than=STEPS - 1).flat.tobytes() == expected.tobytes()
     with Client(cluster, "reader") as raw:
         raw.open_session()
         model = raw.call("DescribeModel", pb.DescribeModelRequest(name="m"))
         for node in cluster.addresses:
             for codec in Codec:
-                assert _pulled(cluster, raw, model, node, codec).tobytes() == rounded(codec, kept).tobytes()
+                assert _pulled(cluster, raw, model, node, codec).tobytes() == rounded(codec, expected).tobytes()
 
 
 def _pulled(cluster: Cluster, raw: Client, model: Any, node: int, codec: Codec) -> np.ndarray:
-    """All blocks of the last version at that node; it waits until that version is there."""
+    """Pull the final version from one node, waiting until the node has it."""
     stub: Any = services.DataStub(raw.channel(cluster.addresses[node]))
     parts: dict[int, np.ndarray] = {}
     for shard in model.shards:
@@ -114,8 +115,11 @@ def _pulled(cluster: Cluster, raw: Client, model: Any, node: int, codec: Codec) 
 
 
 @pytest.mark.timeout(120)
-def test_codecs_with_error_feedback_send_the_same_bytes_to_the_next_leader(cluster: Cluster) -> None:
-    """S12 encode-once: a gradient that was encoded anew for it would have the error of the first time in it."""
+def test_error_feedback_codecs_resend_same_bytes_to_new_leader(cluster: Cluster) -> None:
+    """Two ranks push int8 and top-k through a leader kill, and the weights match the reference (S12 encode-once).
+
+    Encoding a gradient again for the new leader would wrongly add the residual of the first encoding.
+    """
     zeros = np.zeros(ELEMENTS, np.float32)
     cluster.start()
     cluster.await_leaders(range(4))
@@ -136,19 +140,19 @@ def test_codecs_with_error_feedback_send_the_same_bytes_to_the_next_leader(clust
             )
             for rank, (client, codec) in enumerate(((one, "int8"), (other, "topk")))
         ]
-        left_out, kept = [zeros, zeros], zeros
+        residuals, expected = [zeros, zeros], zeros
         for step in range(STEPS):
-            gradients = [gradient(rank, step, kept) for rank in range(2)]
+            gradients = [gradient(rank, step, expected) for rank in range(2)]
             futures = [ranks[0].push_pull({"w": gradients[0]})]
-            if step == KILL_AT:  # before the other rank pushes, so that the step cannot be over
+            if step == KILL_AT:  # Kill before rank 1 pushes, so that the step is still open.
                 cluster.kill(cluster.leader_of(ranks[0].groups[0]))
             futures.append(ranks[1].push_pull({"w": gradients[1]}))
             weights = [future.result() for future in futures]
-            wanted = [made + missing for made, missing in zip(gradients, left_out, strict=True)]
+            wanted = [grad + missing for grad, missing in zip(gradients, residuals, strict=True)]
             sent = [
                 floats(received(codec, encode(codec, values), ELEMENTS))
                 for codec, values in zip(GradientCodec, wanted, strict=True)
             ]
-            left_out = [all_of_it - some for all_of_it, some in zip(wanted, sent, strict=True)]
-            kept = kept - RATE * ((sent[0] + sent[1]) / np.float32(2))
-            assert [got.flat.tobytes() for got in weights] == [kept.tobytes()] * 2, f"after step {step}"
+            residuals = [all_of_it - some for all_of_it, some in zip(wanted, sent, strict=True)]
+            expected = expected - RATE * ((sent[0] + sent[1]) / np.float32(2))
+            assert [got.flat.tobytes() for got in weights] == [expected.tobytes()] * 2, f"after step {step}"

@@ -1,4 +1,4 @@
-"""A backup is of one moment: no effect is in it without its cause, while training goes on."""
+"""A backup taken during training is a consistent cut: it never contains an effect without its cause."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def two_models(client: paramserver.Client) -> list[paramserver.Model]:
     ]
 
 
-def backed_up(cluster: Cluster, folder: Path) -> backup_folder.Manifest:
+def create_backup(cluster: Cluster, folder: Path) -> backup_folder.Manifest:
     with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client, backup_folder.open_new(folder) as to:
         return backup.create(
             client, Admin(list(cluster.addresses.values())), to, timeout_s=PATIENT_S, report=ProgressLines(sys.stdout)
@@ -44,9 +44,9 @@ def backed_up(cluster: Cluster, folder: Path) -> backup_folder.Manifest:
 
 
 @pytest.mark.timeout(120)
-def test_models_that_are_stepped_in_turns_are_backed_up_in_step(tmp_path: Path) -> None:
-    """And weights that are published after both steps are never of a later one."""
-    enough, rounds = threading.Event(), []
+def test_backup_preserves_order_of_updates_across_models(tmp_path: Path) -> None:
+    """A loop steps one model, steps another and publishes. In each of five backups, the versions reflect that order."""
+    stop, rounds = threading.Event(), []
     with Cluster(1, folder=tmp_path / "cluster", options=OPTIONS) as cluster, ThreadPoolExecutor(1) as threads:
         cluster.await_leaders(range(4))
         with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
@@ -54,7 +54,7 @@ def test_models_that_are_stepped_in_turns_are_backed_up_in_step(tmp_path: Path) 
 
             def train() -> None:
                 with paramserver.Publisher(client, "policy", keep=1) as publisher:
-                    while not enough.is_set():
+                    while not stop.is_set():
                         for model in models:
                             weights = model.push_pull(ONES).result()
                         publisher.publish({"w": weights["w"][:100]}, version=models[0].step)
@@ -65,27 +65,29 @@ def test_models_that_are_stepped_in_turns_are_backed_up_in_step(tmp_path: Path) 
                 for number in range(BACKUPS):
                     cluster.wait_for(lambda least=LEAST * (number + 1): len(rounds) >= least, "steps", 60)
                     before = rounds[-1]
-                    made = backed_up(cluster, tmp_path / str(number))
-                    steps = {one.name: one.step for one in made.models}
+                    manifest = create_backup(cluster, tmp_path / str(number))
+                    steps = {one.name: one.step for one in manifest.models}
                     assert steps["first"] - steps["second"] in (0, 1)
-                    assert steps["second"] - max(one.version for one in made.published) in (0, 1)
+                    assert steps["second"] - max(one.version for one in manifest.published) in (0, 1)
                     assert before <= steps["second"] <= rounds[-1] + 1
             finally:
-                enough.set()
+                stop.set()
             training.result()
 
 
 @pytest.mark.timeout(120)
-def test_leaders_that_die_during_a_backup_cost_it_nothing(tmp_path: Path) -> None:
-    """First the one that holds the cut, then, between two models, one that sends their blocks."""
-    enough, trained = threading.Event(), dict[int, bytes]()
+def test_backup_survives_leader_kills(tmp_path: Path) -> None:
+    """The metadata leader and then a data group's leader are killed during a backup. It is consistent and restores
+    the exact weights.
+    """
+    stop, trained = threading.Event(), dict[int, bytes]()
     with Cluster(3, folder=tmp_path / "old", options=OPTIONS) as cluster, ThreadPoolExecutor(1) as threads:
         cluster.await_leaders(range(4))
         with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             models = two_models(client)
 
             def train() -> None:
-                while not enough.is_set():
+                while not stop.is_set():
                     for model in models:
                         weights = model.push_pull(ONES).result()
                         trained[weights.version] = weights["w"].tobytes()
@@ -105,19 +107,19 @@ def test_leaders_that_die_during_a_backup_cost_it_nothing(tmp_path: Path) -> Non
             try:
                 cluster.wait_for(lambda: len(trained) >= LEAST, "steps", 60)
                 with patch.object(backup, "_save", kill_and_save):
-                    made = backed_up(cluster, tmp_path / "backup")
+                    manifest = create_backup(cluster, tmp_path / "backup")
             finally:
-                enough.set()
+                stop.set()
             training.result()
     assert len(killed) == 2
-    steps = {one.name: one.step for one in made.models}
+    steps = {one.name: one.step for one in manifest.models}
     assert steps["first"] - steps["second"] in (0, 1)
     with Cluster(1, folder=tmp_path / "new", options=OPTIONS) as cluster:
         cluster.await_leaders(range(4))
         with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             admin = Admin([cluster.addresses[1]])
             backup.restore(
-                client, admin, tmp_path / "backup", made, timeout_s=PATIENT_S, report=ProgressLines(sys.stdout)
+                client, admin, tmp_path / "backup", manifest, timeout_s=PATIENT_S, report=ProgressLines(sys.stdout)
             )
             for name, step in steps.items():
                 assert client.model(name).pull()["w"].tobytes() == trained[step], name
@@ -125,7 +127,7 @@ def test_leaders_that_die_during_a_backup_cost_it_nothing(tmp_path: Path) -> Non
 
 @pytest.fixture(scope="module")
 def resting() -> Iterator[tuple[Cluster, paramserver.Client]]:
-    """Two models and two published names, of which none changes by itself."""
+    """An idle cluster with two models and two published names."""
     with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
         two_models(client)
         for value, name in enumerate(("actor", "critic")):
@@ -135,7 +137,7 @@ def resting() -> Iterator[tuple[Cluster, paramserver.Client]]:
 
 
 def test_pins_are_renewed_while_a_file_is_written(resting: tuple[Cluster, paramserver.Client], tmp_path: Path) -> None:
-    """Only that of the file's model was, which is released by then: a slow disk cost the backup all others."""
+    """While the first model's file is written slowly, the second model's pin is renewed so that it cannot expire."""
     cluster, client = resting
     write = files.write
 
@@ -152,25 +154,25 @@ def test_pins_are_renewed_while_a_file_is_written(resting: tuple[Cluster, params
         assert cut.save(first, tmp_path / "first.npz", PATIENT_S, lambda *_: None).step == 0
 
 
-def test_a_backup_that_goes_on_has_the_rates_of_now(
-    resting: tuple[Cluster, paramserver.Client], tmp_path: Path
-) -> None:
+def test_resumed_backup_has_current_learning_rates(resting: tuple[Cluster, paramserver.Client], tmp_path: Path) -> None:
+    """A rate change is scheduled after a backup is interrupted. The resumed backup includes the change."""
     cluster, client = resting
     with (
         patch.object(backup_folder.BackupWriter, "finish", side_effect=InterruptedError),
         pytest.raises(InterruptedError),
     ):
-        backed_up(cluster, tmp_path)
+        create_backup(cluster, tmp_path)
     client.model("first").set_learning_rate(0.5, 100)
-    rates = {one.name: files.read(tmp_path / one.stored.file).rates for one in backed_up(cluster, tmp_path).models}
+    rates = {one.name: files.read(tmp_path / one.stored.file).rates for one in create_backup(cluster, tmp_path).models}
     assert rates == {"first": ((100, 0.5),), "second": ()}
 
 
-def test_a_backup_that_goes_on_keeps_the_published_names_that_it_has(
+def test_resumed_backup_does_not_save_published_weights_again(
     resting: tuple[Cluster, paramserver.Client], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """A backup is interrupted after saving `actor`. The resumed backup has both names and does not repeat `actor`."""
     cluster, _ = resting
     with patch.object(Cut, "release", side_effect=[None, InterruptedError]), pytest.raises(InterruptedError):
-        backed_up(cluster, tmp_path)
-    assert [one.name for one in backed_up(cluster, tmp_path).published] == ["actor", "critic"]
+        create_backup(cluster, tmp_path)
+    assert [one.name for one in create_backup(cluster, tmp_path).published] == ["actor", "critic"]
     assert capsys.readouterr().out.count("actor: published version 1") == 1

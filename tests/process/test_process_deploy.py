@@ -1,7 +1,7 @@
-"""What deploy/ starts, started: its exact command lines and environments, with loopback in place of machines.
+"""Runs the command lines and environments from deploy/ on loopback addresses.
 
-No container is built here. Each machine is an address of loopback, 127.0.0.1 to 127.0.0.3, on which the ports that the
-files name are others, which are free.
+No container is built. The addresses 127.0.0.1 to 127.0.0.3 replace the machines, and free ports replace the configured
+ports.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 PAGE = DEPLOY.parent / "docs" / "operate" / "deploy.md"
 NODES = (1, 2, 3)
 STEPS = "10"
-"""What the files' variable of that name is set to."""
+"""The value for the STEPS variable in the deployment files."""
 BIN = Path(sys.executable).parent
 PLACE = re.compile(
     r"(0\.0\.0\.0|127\.0\.0\.1|(?:server|paramserver|ps)-(\d)(?:\.paramserver(?:\.default\.svc)?)?)(:\d+)?"
@@ -43,16 +43,15 @@ SMALL = {
     "PARAMSERVER_ELECTION_TIMEOUT_MS": "5000",
     "PARAMSERVER_HEARTBEAT_MS": "200",
 }
-"""Nine segments of 64 MiB would be zeroed at each start. No test here is about how fast a leader is replaced, and three
-servers and their workers share the cores with other tests."""
+"""Small log segments for a fast start, and long timeouts because the servers share cores with other tests."""
 
 
-def said_ready(child: Child) -> bool:
+def ready_or_exited(child: Child) -> bool:
     return "ready node=" in child.output() or not child.running
 
 
 class Machines:
-    """Where the files' machines are here."""
+    """Runs the deployment's processes, with its hosts, ports and paths mapped to local ones."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -61,7 +60,7 @@ class Machines:
         self.children: dict[str, Child] = {}
 
     def here(self, node: int, text: str) -> str:
-        """`text` as the machine of that number reads it."""
+        """Rewrite the addresses and paths in `text` for the given node."""
 
         def found(place: re.Match[str]) -> str:
             port = f":{self._ports[int(place[3][1:])]}" if place[3] else ""
@@ -72,13 +71,13 @@ class Machines:
         )
 
     def start(self, node: int, name: str, command: Sequence[str], environment: Mapping[str, str]) -> Child:
-        told = {key: self.here(node, value) for key, value in environment.items()}
+        env = {key: self.here(node, value) for key, value in environment.items()}
         program = [sys.executable, "-m", "paramserver"] if command[0] == "paramserver" else [str(BIN / command[0])]
         child = self.children[name] = Child(
             name,
             [*program, *(self.here(node, word) for word in command[1:])],
             self.folder / f"{name}.log",
-            environment={**SMALL, "PATH": f"{BIN}:{os.environ['PATH']}", **told},
+            environment={**SMALL, "PATH": f"{BIN}:{os.environ['PATH']}", **env},
         )
         child.start()
         return child
@@ -86,7 +85,7 @@ class Machines:
     def await_ready(self, *names: str) -> None:
         for name in names:
             child = self.children[name]
-            wait_for(partial(said_ready, child), f"{name} to be ready", 60)
+            wait_for(partial(ready_or_exited, child), f"{name} to be ready", 60)
             assert child.running, child.last_words()
 
     def get(self, node: int, port: int, path: str) -> str:
@@ -114,31 +113,35 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
         running.close()
 
 
-def ended(child: Child, timeout_s: float = 90) -> None:
+def await_success(child: Child, timeout_s: float = 90) -> None:
     wait_for(lambda: not child.running, f"{child.name} to end", timeout_s)
     assert child.code == 0, child.last_words()
 
 
 @pytest.mark.slow
-def test_compose(machines: Machines) -> None:
+def test_compose_services_start_and_train(machines: Machines) -> None:
+    """The Compose file's commands create certificates, start three servers and train. The health check passes, and
+    every node's metrics count the steps.
+    """
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     names = [f"server-{node}" for node in NODES]
-    ended(machines.start(1, "certs", ["paramserver", *services["certs"]["command"]], {}))
+    await_success(machines.start(1, "certs", ["paramserver", *services["certs"]["command"]], {}))
     for node, name in enumerate(names, start=1):
         settings = {key: re.sub(r"\$\{\w+:-(\w+)\}", r"\1", one) for key, one in services[name]["environment"].items()}
         machines.start(node, name, ["paramserver", *services[name]["command"]], settings)
     machines.await_ready(*names)
     kind, *probe = services["server-2"]["healthcheck"]["test"]
     assert kind == "CMD"
-    ended(machines.start(2, "probe", probe, {"http_proxy": "http://127.0.0.1:7191"}))  # asked as a proxy, it says 404
+    # The health check must ignore http_proxy. A request through this proxy would get a 404.
+    await_success(machines.start(2, "probe", probe, {"http_proxy": "http://127.0.0.1:7191"}))
     job = services["job"]
     words = [re.sub(r"\$\{STEPS:-\d+\}", STEPS, word) for word in job["command"]]
-    ended(machines.start(1, "job", ["paramserver", *words], job["environment"]))
+    await_success(machines.start(1, "job", ["paramserver", *words], job["environment"]))
     scraped = yaml.safe_load((DEPLOY / "prometheus" / "prometheus.yml").read_text())["scrape_configs"]
     (targets,) = [one["targets"] for one in scraped[0]["static_configs"]]
     assert targets == [f"{name}:7191" for name in names]
     counted = f'paramserver_model_steps_total{{model="digits"}} {STEPS}.0'
-    wait_for(lambda: all(counted in machines.get(node, 7191, "/metrics") for node in NODES), "all to count", 60, 0.1)
+    wait_for(lambda: all(counted in machines.get(node, 7191, "/metrics") for node in NODES), "the steps", 60, 0.1)
 
 
 def manifests() -> dict[str, Any]:
@@ -147,7 +150,7 @@ def manifests() -> dict[str, Any]:
 
 
 def variables(container: Mapping[str, Any], index: int) -> dict[str, str]:
-    """As a pod of that index has them."""
+    """Return the container's environment in the pod with this index."""
     found = {}
     for one in container["env"]:
         path = one.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath", "")
@@ -160,22 +163,25 @@ def variables(container: Mapping[str, Any], index: int) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_kubernetes(machines: Machines) -> None:
+def test_kubernetes_manifests_start_train_back_up_and_stop(machines: Machines) -> None:
+    """The manifests' servers pass all probes, the Job trains, and the CronJob takes a backup. After one pod stops,
+    `health --without` reports that a second cannot be spared.
+    """
     kinds = manifests()
     servers = kinds["StatefulSet"]["spec"]
     (container,) = servers["template"]["spec"]["containers"]
     first = servers["ordinals"]["start"]
     nodes = range(first, first + servers["replicas"])
-    told = {node: variables(container, node) for node in nodes}
+    env = {node: variables(container, node) for node in nodes}
     create = re.findall(r"paramserver (certs create .*)", PAGE.read_text().replace("\\\n", ""))[0]
     create = create.replace("create certs", "create /certs")
-    ended(machines.start(1, "certs", ["paramserver", *create.split()], {}))
+    await_success(machines.start(1, "certs", ["paramserver", *create.split()], {}))
     for node in nodes:
-        machines.start(node, f"pod-{node}", ["paramserver", *container["args"]], told[node])
+        machines.start(node, f"pod-{node}", ["paramserver", *container["args"]], env[node])
     machines.await_ready(*(f"pod-{node}" for node in nodes))
-    ended(machines.start(1, "health", ["paramserver", "health", "--wait", "600"], told[1]))
-    # Not one look: a node gives the others a second to answer.
-    asked = "nodes to ask each other with their certificates"
+    await_success(machines.start(1, "health", ["paramserver", "health", "--wait", "600"], env[1]))
+    # Poll, because a node waits only one second for the others to respond.
+    asked = "the nodes to reach each other over TLS"
     wait_for(lambda: '"silent"' not in machines.get(1, 7191, "/state"), asked, 60, 0.1)
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
         for node in nodes:
@@ -185,55 +191,58 @@ def test_kubernetes(machines: Machines) -> None:
     ranks = range(kinds["Job"]["spec"]["completions"])
     for rank in ranks:
         environment = {**variables(worker, rank), "XDG_STATE_HOME": str(machines.folder / f"state-{rank}")}
-        assert environment["STEPS"].isdigit(), "Kubernetes fills in only what the container has"
+        assert environment["STEPS"].isdigit(), "Kubernetes expands only variables that the container defines"
         machines.start(
             1, f"worker-{rank}", [word.replace("$(STEPS)", STEPS) for word in worker["command"]], environment
         )
     for rank in ranks:
-        ended(machines.children[f"worker-{rank}"])
+        await_success(machines.children[f"worker-{rank}"])
 
     (nightly,) = kinds["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
     (machines.folder / "backups").mkdir()
     words = [word.replace("/backups", f"{machines.folder}/backups") for word in nightly["command"]]
     environment = {key: machines.here(1, value) for key, value in variables(nightly, 1).items()}
     path = {"PATH": f"{BIN}:{os.environ['PATH']}"}
-    said = subprocess.run(words, env={**os.environ, **environment, **path}, capture_output=True, text=True)
-    assert (said.returncode, f"digits: version {STEPS}" in said.stdout) == (0, True), said.stderr
+    result = subprocess.run(words, env={**os.environ, **environment, **path}, capture_output=True, text=True)
+    assert (result.returncode, f"digits: version {STEPS}" in result.stdout) == (0, True), result.stderr
 
     stop = container["lifecycle"]["preStop"]["exec"]["command"]
     last = machines.children["pod-3"]
-    environment = {key: machines.here(3, value) for key, value in told[3].items()}
-    said = subprocess.run(stop, env={**os.environ, **environment, **path}, capture_output=True, text=True)
-    assert (said.returncode, said.stderr) == (0, "")
+    environment = {key: machines.here(3, value) for key, value in env[3].items()}
+    result = subprocess.run(stop, env={**os.environ, **environment, **path}, capture_output=True, text=True)
+    assert (result.returncode, result.stderr) == (0, "")
     assert last.terminate() == 0
     wait_for(lambda: all(machines.passes(node, "/readyz") for node in (1, 2)), "the others to lead", 60, 0.1)
-    # Two of three are left: neither may go.
+    # Only two of three nodes remain, so neither may be stopped.
     command = [str(BIN / "paramserver"), "health", "--without", "2", "--timeout", "60"]
-    said = subprocess.run(command, env={**os.environ, **environment}, capture_output=True, text=True)
-    assert (said.returncode, "group 1 would stop without node 2" in said.stdout) == (1, True), said.stdout
+    result = subprocess.run(command, env={**os.environ, **environment}, capture_output=True, text=True)
+    assert (result.returncode, "group 1 would stop without node 2" in result.stdout) == (1, True), result.stdout
 
 
 @contextmanager
 def manager(path: Path) -> Iterator[socket.socket]:
-    """What systemd listens on."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
-        heard.bind(str(path))
-        yield heard
+    """Open a mock of systemd's notification socket."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications:
+        notifications.bind(str(path))
+        yield notifications
 
 
-def test_systemd(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_systemd_unit_starts_and_notifies(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Three servers run the unit's ExecStart command. Node 1 sends READY=1, and sends STOPPING=1 on SIGTERM."""
     unit = ConfigParser(interpolation=None, strict=False)
     unit.optionxform = str  # type: ignore[assignment, method-assign]
     unit.read(DEPLOY / "systemd" / "paramserver.service")
     service = unit["Service"]
     assert service["Type"] == "notify"
-    assert "ExecStartPre" not in service, "RestartPreventExitStatus is about ExecStart alone, which checks as much"
-    assert f"chown -R {service['User']} /etc/paramserver" in PAGE.read_text(), "certs create makes keys for one user"
+    assert "ExecStartPre" not in service, "RestartPreventExitStatus applies only to ExecStart"
+    assert f"chown -R {service['User']} /etc/paramserver" in PAGE.read_text(), "only their owner can read the keys"
     text = (DEPLOY / "systemd" / "node.toml").read_text()
     settings = tomllib.loads(text)
     place = tmp_path_factory.mktemp("s") / "notify"
-    ended(machines.start(1, "certs", ["paramserver", "certs", "create", "/certs", "--hosts", "ps-1,ps-2,ps-3"], {}))
-    with manager(place) as heard:
+    await_success(
+        machines.start(1, "certs", ["paramserver", "certs", "create", "/certs", "--hosts", "ps-1,ps-2,ps-3"], {})
+    )
+    with manager(place) as notifications:
         for node in NODES:
             config = machines.folder / f"node-{node}.toml"
             moved = text.replace(settings["data-dir"], "/data").replace("/etc/paramserver/node", f"/certs/ps-{node}")
@@ -241,9 +250,9 @@ def test_systemd(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -
             config.write_text(here.replace("node = 1\n", f"node = {node}\n"))
             program, *words = shlex.split(service["ExecStart"].replace("/etc/paramserver/node.toml", str(config)))
             assert program == "/opt/paramserver/bin/paramserver"
-            told = {"NOTIFY_SOCKET": str(place)} if node == 1 else {}
-            machines.start(node, f"ExecStart-{node}", ["paramserver", *words], told)
-        assert heard.recv(1000).startswith(b"READY=1\nSTATUS=node 1 serves at 127.0.0.1:")
+            env = {"NOTIFY_SOCKET": str(place)} if node == 1 else {}
+            machines.start(node, f"ExecStart-{node}", ["paramserver", *words], env)
+        assert notifications.recv(1000).startswith(b"READY=1\nSTATUS=node 1 serves at 127.0.0.1:")
         machines.await_ready("ExecStart-1")
         assert machines.children["ExecStart-1"].terminate() == 0
-        assert heard.recv(1000) == b"STOPPING=1"
+        assert notifications.recv(1000) == b"STOPPING=1"

@@ -1,4 +1,4 @@
-"""However a program with clients ends, it ends at once and prints nothing of ours or of a library's."""
+"""A program with open clients exits promptly and silently, regardless of how it exits."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ with paramserver.connect(servers) as client:
     sys.exit()
 """,
     "ctrl-c": """
-signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in a process of the background
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A background process ignores SIGINT.
 with paramserver.connect(servers) as client:
     model = model_of(client)
     try:
@@ -87,7 +87,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_a_program_ends_without_a_word(cluster: Cluster, ending: str) -> None:
+def test_program_exits_cleanly_without_output(cluster: Cluster, ending: str) -> None:
+    """Each script ends in a different way, such as mid-step or on Ctrl-C. It exits with 0 and prints nothing."""
     command = [sys.executable, "-c", BEGIN + ENDINGS[ending], cluster.endpoints, ending.replace(" ", "-")]
     with ReservedPorts(1) as silent:
         command.append(f"{silent.host}:{silent.numbers[0]}")
@@ -96,8 +97,8 @@ def test_a_program_ends_without_a_word(cluster: Cluster, ending: str) -> None:
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-def test_a_script_that_closes_nothing_frees_its_rank_unless_it_crashes(cluster: Cluster, crashes: bool) -> None:
-    """As the README's: it is run again, or its model is deleted, the moment that it has ended."""
+def test_unclosed_model_releases_rank_unless_script_crashes(cluster: Cluster, crashes: bool) -> None:
+    """Like the README's example, a script closes nothing. A normal exit frees its rank, but a crash keeps the lease."""
     script = BEGIN + "model = model_of(paramserver.connect(servers))\n" + "1 / 0" * crashes
     name = f"left-open-{crashes}"
     ran = subprocess.run([sys.executable, "-c", script, cluster.endpoints, name, ""], cwd=ROOT, capture_output=True)

@@ -1,6 +1,7 @@
-"""Faults of network, disk, clock and interpreter on real processes (fault: a failed fsync, a full disk, a slow disk, a
-leader on the minority side, one-way and partial partitions, clocks that jump and drift, a stalled event loop): one-way
-partitions of a leader, and one cluster whose servers take faults, in turn, while a worker trains."""
+"""Network, disk, clock and interpreter faults on real servers.
+
+All tests share one cluster. The one-way partitions run first, and the other faults follow while a worker trains.
+"""
 
 from __future__ import annotations
 
@@ -26,18 +27,18 @@ from tests.process.training import PATIENT_S
 
 GROUPS = range(4)
 ELECTION_MS = 3000
-"""Longer than a busy machine stalls a process or a disk: leaders change by the faults of the tests alone."""
+"""Longer than any stall on a busy machine, so that only injected faults change leaders."""
 FLAGS = (
     f"--election-timeout-ms={ELECTION_MS}",
     "--heartbeat-ms=200",
     "--prefer-after-ms=0",
-    "--lease-ms=3600000",  # raw clients renew none
+    "--lease-ms=3600000",  # Raw clients do not renew leases.
     f"--segment-bytes={1 << 20}",
 )
 
 
 def terms(cluster: Cluster) -> dict[int, int]:
-    """The highest of each group."""
+    """Return the highest term of each group."""
     found: dict[int, int] = {}
     for node in status.reached(cluster.statuses(timeout_s=PATIENT_S)):
         for group in node.groups:
@@ -54,7 +55,7 @@ def successor(cluster: Cluster, old: int, group: int) -> int:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    # Without snapshots the log only grows: no file of it is free to be used again when the disk is full.
+    # Without snapshots the log only grows, so a full disk has no segment to reuse.
     options = ServerOptions(flags=(*FLAGS, "--snapshot-log-bytes-min", str(256 << 20)))
     with Cluster(3, folder=tmp_path_factory.mktemp("faults"), options=options, links=True, faults=True) as running:
         yield running
@@ -62,7 +63,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hears", [True, False], ids=["it hears the others", "the others hear it"])
-def test_a_leader_cut_off_one_way_is_replaced_and_serves_no_linearizable_read(cluster: Cluster, hears: bool) -> None:
+def test_one_way_partitioned_leader_is_replaced_and_rejects_reads(cluster: Cluster, hears: bool) -> None:
+    """The leader can only send or only receive. A new leader commits a step, and the old one serves no linearizable
+    read until the partition heals.
+    """
     group = 1
     cluster.await_leaders(GROUPS)
     with Client(cluster, f"anna-{hears}").open_session() as anna:
@@ -76,7 +80,7 @@ def test_a_leader_cut_off_one_way_is_replaced_and_serves_no_linearizable_read(cl
 
         cluster.links.one_way(old, hears=hears)
         new = successor(cluster, old, group)
-        assert reader.until_linearizable(new).version == 1  # it serves, too
+        assert reader.until_linearizable(new).version == 1  # The new leader is serving.
         stream = anna.stream(model, group, node=new, rank=0, lease_epoch=claim.lease_epoch, view=claim.view.number)
         assert stream.receive().header.status == pb.STREAM_OPEN
         block = next(shard.first_block for shard in model.shards if shard.group == group)
@@ -98,7 +102,7 @@ def test_a_leader_cut_off_one_way_is_replaced_and_serves_no_linearizable_read(cl
 
 @pytest.fixture(scope="module")
 def training(cluster: Cluster) -> Cluster:
-    """A worker trains on it from here on."""
+    """The cluster, with a worker that trains for the rest of the module."""
     cluster.start_worker(WorkerOptions(rank=0, ranks=1, steps=1_000_000, device="numpy"))
     until_more_steps(cluster, 5)
     return cluster
@@ -118,8 +122,8 @@ def until_more_steps(cluster: Cluster, count: int = 10) -> None:
 
 
 @contextmanager
-def resting(cluster: Cluster) -> Iterator[None]:
-    """While a fault only runs out, steps would cost much and show nothing."""
+def worker_paused(cluster: Cluster) -> Iterator[None]:
+    """Pause the worker, to save CPU time while the test waits for a fault to end."""
     cluster.workers[0].pause()
     try:
         yield
@@ -127,12 +131,13 @@ def resting(cluster: Cluster) -> Iterator[None]:
         cluster.workers[0].resume()
 
 
-def asked(cluster: Cluster, node: int) -> NodeSnapshot | None:
+def status_of(cluster: Cluster, node: int) -> NodeSnapshot | None:
+    """Return a node's status, or None if the node does not respond."""
     answer = cluster.status(node)
     return answer if isinstance(answer, NodeSnapshot) else None
 
 
-def test_status_and_log_say_that_faults_can_be_injected(training: Cluster) -> None:
+def test_status_and_log_warn_that_fault_injection_is_on(training: Cluster) -> None:
     shown = training.command("status", f"--timeout={PATIENT_S}")
     assert re.search(
         r"! node 2: fault injection is on: this server is for tests only; active faults: none", shown.stdout
@@ -142,13 +147,15 @@ def test_status_and_log_say_that_faults_can_be_injected(training: Cluster) -> No
 
 def elected(cluster: Cluster) -> Counter[int]:
     """How many leaders each group has had."""
-    said = "".join(server.log.read_text() for server in cluster.servers.values())
-    return Counter(map(int, re.findall(r"this node leads group (\d+) in term", said)))
+    logs = "".join(server.log.read_text() for server in cluster.servers.values())
+    return Counter(map(int, re.findall(r"this node leads group (\d+) in term", logs)))
 
 
 def most_elections(cluster: Cluster, strike: Callable[[], None], *, enough: int) -> int:
-    """Of one group, by the strike. On a busy machine others come in, so the least of three tries counts, or the first
-    that is `enough`."""
+    """Inject a fault and return the highest number of elections in any group.
+
+    A busy machine adds unrelated elections, so use the best of three attempts. Stop at a result of at most `enough`.
+    """
     least = 100
     for _ in range(3):
         cluster.await_leaders(GROUPS)
@@ -163,15 +170,16 @@ def most_elections(cluster: Cluster, strike: Callable[[], None], *, enough: int)
 
 
 def logged_time_s(cluster: Cluster, node: int) -> float:
-    """The time that the node puts on a line now. Other lines may come before and after it."""
-    said = cluster.servers[node].output
-    known = len(said())
+    """Make the node log a line, and return that line's timestamp."""
+    logs = cluster.servers[node].output
+    known = len(logs())
     cluster.faults(node).disk(slow_ms=0)
-    line = cluster.wait_for(lambda: re.search(r"(?m)^(\S{19}).*fault injection: disk", said()[known:]), "its line")
+    line = cluster.wait_for(lambda: re.search(r"(?m)^(\S{19}).*fault injection: disk", logs()[known:]), "the line")
     return calendar.timegm(time.strptime(line[1], "%Y-%m-%dT%H:%M:%S"))
 
 
-def test_a_wall_clock_that_jumps_changes_nothing_but_timestamps(training: Cluster) -> None:
+def test_wall_clock_jump_changes_only_timestamps(training: Cluster) -> None:
+    """Two nodes' clocks jump by hours and drift. Their log timestamps follow, but no election occurs."""
     cluster = training
 
     def jump() -> None:
@@ -189,7 +197,8 @@ def test_a_wall_clock_that_jumps_changes_nothing_but_timestamps(training: Cluste
 
 
 @pytest.mark.slow
-def test_an_interpreter_that_stalls_costs_at_most_one_election(training: Cluster) -> None:
+def test_stalled_interpreter_causes_at_most_one_election(training: Cluster) -> None:
+    """A leader's interpreter stalls for 2.5 election timeouts. Training continues, and the node later responds."""
     cluster = training
 
     def stall() -> None:
@@ -197,14 +206,15 @@ def test_an_interpreter_that_stalls_costs_at_most_one_election(training: Cluster
         started_s = time.monotonic()
         cluster.faults(stalled).stall(2.5 * ELECTION_MS / 1000)
         until_more_steps(cluster)
-        with resting(cluster):
-            cluster.wait_for(lambda: asked(cluster, stalled), "it to answer again")
+        with worker_paused(cluster):
+            cluster.wait_for(lambda: status_of(cluster, stalled), "the node to respond again")
         assert time.monotonic() - started_s > 1.0
 
     assert most_elections(cluster, stall, enough=1) <= 1
 
 
-def test_a_leader_whose_disk_is_slow_hands_over(training: Cluster) -> None:
+def test_leader_with_slow_disk_is_replaced(training: Cluster) -> None:
+    """A leader's disk lags by two election timeouts. Another node takes over, and training continues."""
     cluster = training
     slow = cluster.leader_of(1)
     faults = cluster.faults(slow)
@@ -213,15 +223,18 @@ def test_a_leader_whose_disk_is_slow_hands_over(training: Cluster) -> None:
     until_more_steps(cluster)
     assert faults.state().slowed > 0
     faults.heal()
-    with resting(cluster):
+    with worker_paused(cluster):
         cluster.wait_for(
-            lambda: (seen := asked(cluster, slow)) is not None and not any(one.storage_stalled for one in seen.groups),
-            "its disk to be well again",
+            lambda: (
+                (seen := status_of(cluster, slow)) is not None and not any(one.storage_stalled for one in seen.groups)
+            ),
+            "the disk to recover",
             poll_s=0.1,
         )
 
 
-def test_a_full_disk_refuses_pushes_and_clears_by_itself(training: Cluster) -> None:
+def test_full_disk_rejects_pushes_until_space_returns(training: Cluster) -> None:
+    """A leader with a full disk returns DISK_FULL with a retry delay. The push succeeds once space is free."""
     cluster = training
     with Client(cluster, "fred").open_session() as fred:
         model = opened(fred)
@@ -231,7 +244,7 @@ def test_a_full_disk_refuses_pushes_and_clears_by_itself(training: Cluster) -> N
         faults = cluster.faults(full)
         faults.disk(full=True)
         cluster.wait_for(
-            lambda: (seen := asked(cluster, full)) is not None and seen.disk_full, "the disk to be found full"
+            lambda: (seen := status_of(cluster, full)) is not None and seen.disk_full, "the disk to be found full"
         )
         stream = fred.stream(model, group, node=full, rank=0, lease_epoch=claim.lease_epoch, view=claim.view.number)
         block = model.shards[0].first_block
@@ -244,36 +257,39 @@ def test_a_full_disk_refuses_pushes_and_clears_by_itself(training: Cluster) -> N
         assert cluster.servers[full].running
         faults.disk(full=False)
         cluster.wait_for(
-            lambda: (seen := asked(cluster, full)) is not None and not seen.disk_full, "the disk to have space again"
+            lambda: (seen := status_of(cluster, full)) is not None and not seen.disk_full,
+            "the disk to have space again",
         )
         step(fred, model, claim, group, 0)
     until_more_steps(cluster)
 
 
-def fill(cluster: Cluster, node: int, way_out: str) -> None:
-    """Until the node's alarm names that way out."""
+def fill_disk(cluster: Cluster, node: int, way_out: str) -> None:
+    """Fill the node's disk, and wait for an alarm that suggests the remedy `way_out`."""
     cluster.faults(node).disk(full=True)
     cluster.wait_for(
-        lambda: (seen := asked(cluster, node)) is not None and way_out in " ".join(seen.alarms), f"{way_out!r}"
+        lambda: (seen := status_of(cluster, node)) is not None and way_out in " ".join(seen.alarms), f"{way_out!r}"
     )
 
 
-def test_a_node_with_a_full_disk_is_told_to_lead_nothing(training: Cluster) -> None:
+def test_node_with_full_disk_can_be_drained_of_leaders(training: Cluster) -> None:
+    """The alarm suggests `node drain --leaders-only`. That command works although the node cannot write."""
     cluster = training
     node = next(node for node in cluster.addresses if node != cluster.leader_of(0))
-    fill(cluster, node, f"node drain {node} --leaders-only")
+    fill_disk(cluster, node, f"node drain {node} --leaders-only")
     drained = cluster.command("node", "drain", str(node), "--leaders-only")
     assert drained.returncode == 0, drained.stderr
-    said = cluster.servers[node].output
-    cluster.wait_for(lambda: "cannot store the node list" in said(), "it to be told")
-    assert "Traceback" not in said()
+    logs = cluster.servers[node].output
+    cluster.wait_for(lambda: "cannot store the node list" in logs(), "the node to receive the drain")
+    assert "Traceback" not in logs()
     assert node not in cluster.await_leaders(GROUPS).values()
     until_more_steps(cluster)
     cluster.faults(node).heal()
     assert cluster.command("node", "drain", str(node), "--undo").returncode == 0
 
 
-def test_a_sync_that_fails_ends_the_server_with_74_and_nothing_is_lost(training: Cluster) -> None:
+def test_failed_fsync_exits_74_and_training_continues(training: Cluster) -> None:
+    """A leader's fsync fails, so the server exits. Training continues before and after its restart."""
     cluster = training
     failing = cluster.leader_of(1)
     cluster.faults(failing).disk(fsync_error=True)
@@ -282,13 +298,15 @@ def test_a_sync_that_fails_ends_the_server_with_74_and_nothing_is_lost(training:
     until_more_steps(cluster)
     cluster.start_server(failing)
     until_more_steps(cluster)
-    assert cluster.faults(failing).state().failed_syncs == 0, "a new life begins without faults"
+    assert cluster.faults(failing).state().failed_syncs == 0, "a restart must clear injected faults"
 
 
-def test_group_0s_leader_with_a_full_disk_is_stopped_as_its_alarm_says(training: Cluster) -> None:
-    """It can record no order to drain it."""
+def test_metadata_leader_with_full_disk_stops_cleanly(training: Cluster) -> None:
+    """The metadata leader cannot log a drain, so its alarm suggests SIGTERM. It exits with 0, and training
+    continues.
+    """
     cluster = training
     node = cluster.leader_of(0)
-    fill(cluster, node, "stop this server (SIGTERM)")
+    fill_disk(cluster, node, "stop this server (SIGTERM)")
     assert cluster.terminate(node) == 0
     until_more_steps(cluster)

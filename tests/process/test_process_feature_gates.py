@@ -76,6 +76,9 @@ def assert_old_clients_are_rejected(cluster, older, checkpoint):
 
 @pytest.mark.timeout(400)
 def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
+    """Three servers are upgraded in turn, and new features work only after the last. Old clients then reject the new
+    models, and the cluster rejects a downgraded server.
+    """
     with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")
     older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}

@@ -1,4 +1,4 @@
-"""Processes forked while a client works, such as those that load batches, do their work and end."""
+"""Forking while a client is active, as data loaders do, breaks neither the children nor the client."""
 
 from __future__ import annotations
 
@@ -45,7 +45,8 @@ with paramserver.connect(sys.argv[1], timeout={PATIENT_S}) as client:
 """
 
 
-def test_forked_children_do_their_work_and_the_client_goes_on(tmp_path: Path) -> None:
+def test_forking_during_push_breaks_neither_children_nor_client(tmp_path: Path) -> None:
+    """A script forks children while a push is in flight. All children exit with 0, and all steps complete."""
     script = tmp_path / "forks.py"
     script.write_text(SCRIPT)
     environment = {name: value for name, value in os.environ.items() if name != "GRPC_ENABLE_FORK_SUPPORT"}

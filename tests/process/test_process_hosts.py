@@ -1,4 +1,4 @@
-"""Hosts in network namespaces: what reaches whom."""
+"""Simulated hosts in network namespaces: partitions, packet loss and running commands."""
 
 import os
 import socket
@@ -15,6 +15,7 @@ PORT = 7000
 
 
 def bound(hosts, host):
+    """Return a UDP socket that is bound on the given host."""
     with hosts.entered(host):
         one = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     one.bind(("", PORT))
@@ -24,6 +25,7 @@ def bound(hosts, host):
 
 @privileged
 def test_a_cut_drops_one_direction_until_it_is_healed():
+    """The link from host 0 to host 1 is cut. Packets in that direction are lost, but the reverse direction works."""
     with Hosts(2, mbit=100) as hosts, bound(hosts, 0) as first, bound(hosts, 1) as second:
         hosts.cut(0, 1)
         first.sendto(b"lost", (hosts.address(1), PORT))
@@ -37,6 +39,7 @@ def test_a_cut_drops_one_direction_until_it_is_healed():
 
 @privileged
 def test_a_lossy_link_drops_some_packets():
+    """With 50% loss, more than 10 and fewer than 90 of 100 packets arrive."""
     with Hosts(2) as hosts, bound(hosts, 0) as first, bound(hosts, 1) as second:
         first.sendto(b"", (hosts.address(1), PORT))
         second.recv(9)
@@ -49,7 +52,8 @@ def test_a_lossy_link_drops_some_packets():
 
 
 @privileged
-def test_a_command_runs_on_its_host_and_this_process_stays_where_it_was():
+def test_command_runs_in_its_hosts_namespace():
+    """Only a command on host 1 can bind host 1's address. The test's own namespace does not change."""
     home = os.readlink("/proc/thread-self/ns/net")
     with Hosts(2, congestion="reno") as hosts:
         code = f"import socket; socket.socket().bind(({hosts.address(1)!r}, 0))"

@@ -21,6 +21,9 @@ CHOICES = {1: "auto", 2: "numpy", 3: "baseline"}
 
 @pytest.mark.usefixtures("no_forks")
 def test_replicas_with_different_kernels_agree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Three servers with different kernels apply random bit patterns with AdamW. Their digests are equal, and the
+    weights match the reference.
+    """
     draw, optimizer = np.random.default_rng(3), paramserver.adamw()
     expected, state = draw.standard_normal(ELEMENTS, np.float32), optimizer.first_state(ELEMENTS)
     cluster = Cluster(3, folder=tmp_path, options=SMALL)

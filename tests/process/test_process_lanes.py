@@ -1,4 +1,4 @@
-"""Lanes on a real server: the same bits as over gRPC, nothing lost when one breaks, and nothing but a key opens one."""
+"""Pushes over data connections (lanes) on a real server: results, recovery from faults and authentication."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def gauge(cluster: Cluster, name: str) -> float:
 def trained(
     cluster: Cluster, name: str, transport: str | None = None, steps: int = STEPS, *, on_lanes: bool = True
 ) -> bytes:
-    """The weights after some steps, as bytes."""
+    """Train a new model and return its final weights as bytes."""
     with paramserver.connect(cluster.endpoints, transport=transport, timeout=PATIENT_S) as client:
         zeros = {"w": np.zeros(ELEMENTS, np.float32)}
         model = client.model(name, {"w": (ELEMENTS,)}, optimizer=paramserver.adam(0.1), ranks=1, rank=0, initial=zeros)
@@ -56,7 +56,8 @@ def trained(
         return weights["w"].tobytes()
 
 
-def test_lanes_and_grpc_give_the_same_bits(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lanes_and_grpc_give_bit_identical_weights(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The same training runs over lanes and over gRPC, which is selected by argument and by environment variable."""
     expected = trained(cluster, "over_lanes")
     monkeypatch.delattr(lanes, "connect")
     assert trained(cluster, "over_grpc", "grpc") == expected
@@ -65,10 +66,10 @@ def test_lanes_and_grpc_give_the_same_bits(cluster: Cluster, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("cuts", [2, math.inf])
-def test_a_lane_cut_in_the_middle_of_a_block_costs_no_step(
+def test_lane_broken_mid_block_loses_no_step(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, cuts: float
 ) -> None:
-    """Where every lane is cut, blocks go over gRPC."""
+    """Lanes break halfway through a block, and the result is unchanged. If all break, the client falls back to gRPC."""
     expected = trained(cluster, f"whole_{cuts}")
     cut, real = [], Lane.send
 
@@ -96,18 +97,20 @@ DISTURBANCES: dict[str, Callable[[Links], None]] = {
 }
 
 
-def test_faults_of_a_lane_change_no_bit(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """They are not faults of the gRPC call beside it."""
+def test_lane_faults_leave_weights_bit_identical(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """A proxy drops, resets and throttles the lane while the gRPC call stays healthy. The result is unchanged."""
     expected = trained(cluster, "undisturbed", steps=len(DISTURBANCES) + 1)
-    port, real = offered(cluster, monkeypatch).port, lanes.connect
+    port, real = used_offer(cluster, monkeypatch).port, lanes.connect
     links = Links(
         {CLIENT: "127.0.0.1:1", LANE: f"127.0.0.1:{port}"}, sockets=SocketFolder(tmp_path), start=cluster.start_child
     )
     links.start()
-    way = int(links.dial(CLIENT)[f"127.0.0.1:{port}"].rpartition(":")[2])
+    proxy_port = int(links.dial(CLIENT)[f"127.0.0.1:{port}"].rpartition(":")[2])
 
     def detour(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:
-        return real(host, LaneOffer(way, offer.key), timeout_s=timeout_s)
+        return real(host, LaneOffer(proxy_port, offer.key), timeout_s=timeout_s)
 
     monkeypatch.setattr(lanes, "connect", detour)
     monkeypatch.setattr("paramserver.worker.transport.lanes.BREAKS_MAX", math.inf)  # Each fault must meet a lane.
@@ -132,13 +135,15 @@ def test_faults_of_a_lane_change_no_bit(cluster: Cluster, monkeypatch: pytest.Mo
         links.close()
 
 
-def test_where_the_way_is_shut_it_goes_over_grpc_and_is_said_once(
+def test_unreachable_lane_port_falls_back_to_grpc_with_one_warning(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def shut(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:
+    """Every lane connection fails. Two models still train, and a single warning mentions `--lane-listen`."""
+
+    def fail_to_connect(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:
         raise ConnectionRefusedError("refused")
 
-    monkeypatch.setattr(lanes, "connect", shut)
+    monkeypatch.setattr(lanes, "connect", fail_to_connect)
     with caplog.at_level(logging.WARNING):
         trained(cluster, "shut", "grpc", steps=1)
         with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
@@ -146,13 +151,13 @@ def test_where_the_way_is_shut_it_goes_over_grpc_and_is_said_once(
             for name in ("first", "second"):
                 model = client.model(name, {"w": (10,)}, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=zeros)
                 assert model.push_pull({"w": np.ones(10, np.float32)}).result()["w"][0] == -1
-    said = [record.message for record in caplog.records if "go over gRPC" in record.message]
-    assert len(said) == 1
-    assert "--lane-listen" in said[0]
+    fallback_warnings = [record.message for record in caplog.records if "go over gRPC" in record.message]
+    assert len(fallback_warnings) == 1
+    assert "--lane-listen" in fallback_warnings[0]
 
 
-def offered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> LaneOffer:
-    """An offer that a client has used."""
+def used_offer(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> LaneOffer:
+    """Train one step and return a lane offer whose key the client has already used."""
     offers: list[LaneOffer] = []
     real = lanes.connect
 
@@ -166,7 +171,8 @@ def offered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> LaneOffer:
 
 
 def test_only_a_fresh_key_opens_a_lane(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    used = offered(cluster, monkeypatch)
+    """The server rejects and counts a used key, two wrong keys and three malformed handshakes."""
+    used = used_offer(cluster, monkeypatch)
     monkeypatch.undo()
     before = gauge(cluster, "lanes_refused")
     for key in (used.key, os.urandom(16), bytes(16)):
@@ -182,8 +188,9 @@ def test_only_a_fresh_key_opens_a_lane(cluster: Cluster, monkeypatch: pytest.Mon
     assert gauge(cluster, "lanes_refused") == before + 6
 
 
-def test_a_thousand_silent_connections_hold_up_nobody(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    used = offered(cluster, monkeypatch)
+def test_idle_connections_do_not_block_lanes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lane port receives 1,000 connections that send nothing. A client still trains over lanes."""
+    used = used_offer(cluster, monkeypatch)
     monkeypatch.undo()
     silent = []
     try:

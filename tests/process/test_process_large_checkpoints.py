@@ -22,13 +22,15 @@ def client():
 
 @pytest.fixture
 def large(monkeypatch):
+    """Treat every checkpoint as too large for memory."""
     monkeypatch.setattr(file_flat, "IN_MEMORY_BYTES_MAX", 0)
     monkeypatch.setattr(blocks, "BATCH_BYTES", 1 << 20)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("suffix", SUFFIXES)
-def test_saving_and_loading_never_hold_the_weights(client, tmp_path, suffix, large, monkeypatch):
+def test_large_checkpoint_is_streamed_and_resumes_exactly(client, tmp_path, suffix, large, monkeypatch):
+    """Saving and reading use less memory than the largest tensor. Streamed and in-memory loads resume identically."""
     random = np.random.default_rng(0)
     values = {name: random.random(shape, np.float32) for name, shape in (("w", (3000, 2000)), ("n", (3,)), ("s", (1,)))}
     options = {"optimizer": paramserver.momentum(0.1, 0.9), "buffers": ["n"], "initial": values, "rank": 0}
@@ -54,6 +56,7 @@ def test_saving_and_loading_never_hold_the_weights(client, tmp_path, suffix, lar
 
 
 def test_an_unfinished_step_is_saved_and_loaded(client, tmp_path, large):
+    """A step has reached three of four blocks. A copy loaded from a streamed checkpoint trains like the original."""
     abandon(client, "plain")
     path = tmp_path / "plain.npz"
     client.save("plain", path, step=COMPLETE)
@@ -65,6 +68,7 @@ def test_an_unfinished_step_is_saved_and_loaded(client, tmp_path, large):
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
 def test_scalars_are_exported_and_corruption_is_found(client, tmp_path, suffix, large):
+    """A streamed export preserves a scalar tensor. Loading a checkpoint with one changed value fails."""
     values = {"w": np.full((100, 50), 1.5, np.float32), "scalar": np.float32(2).reshape(())}
     client.model("small", values, optimizer=paramserver.sgd(0.1), initial=values)
     with np.load(client.save("small", tmp_path / "weights.npz", weights_only=True).path) as found:

@@ -29,7 +29,8 @@ def servers():
         yield "--servers", cluster.endpoints
 
 
-def test_a_launcher_waits_for_its_own_name_until_the_join_timeout(tmp_path):
+def test_launcher_waits_for_its_hostname_to_resolve(tmp_path):
+    """While DNS fails, the launcher waits. It exits with 2 at `--join-timeout`, or succeeds if the name appears."""
     with ReservedPorts(1) as ports:
         flags = ("--hosts", f"127.0.0.1:{ports.numbers[0]}", "--no-tls", "--local-servers", "state")
         with Launcher(tmp_path, *flags, "--join-timeout", 1, "--", "true", patch=LATE_DNS) as launcher:
@@ -41,8 +42,11 @@ def test_a_launcher_waits_for_its_own_name_until_the_join_timeout(tmp_path):
             assert launcher.wait() == 0
 
 
-def test_a_new_command_waits_until_the_old_job_begins_to_stop_and_gets_its_own_launch(tmp_path, servers):
-    """The old job's second worker ignores SIGTERM, so its launcher is still present when the new job starts."""
+def test_new_command_waits_for_old_job_to_begin_stopping(tmp_path, servers):
+    """A launcher with a different command waits until the old job is stopping, and then gets a new launch ID.
+
+    The old job's second worker ignores SIGTERM, so its launcher is still present when the new job starts.
+    """
     with contextlib.ExitStack() as stack:
 
         def start(node, prelude):
@@ -69,7 +73,7 @@ def output_of(directory, servers, script):
     return launcher.output
 
 
-def test_a_script_that_spawns_its_ranks_is_told_what_to_do(tmp_path, servers):
+def test_script_that_spawns_ranks_gets_hint_to_remove_spawn(tmp_path, servers):
     script = """
 if __name__ == "__main__":
     with paramserver.connect():
@@ -79,7 +83,10 @@ if __name__ == "__main__":
     assert "remove mp.spawn" in output_of(tmp_path, servers, script)
 
 
-def test_warnings_are_labeled_once_and_a_traceback_shows_only_the_script(tmp_path, servers):
+def test_warnings_print_once_and_traceback_shows_only_script(tmp_path, servers):
+    """A script logs before and after `basicConfig`, then fails. Each warning has one label, and library frames are
+    hidden.
+    """
     script = """
 client = paramserver.connect()
 logging.getLogger("paramserver.diloco").warning("first %d", 1)

@@ -6,7 +6,10 @@ from paramserver.cli.launcher.rendezvous import JobSettings, Rendezvous
 from paramserver.lab.cluster import Cluster
 
 
-def test_a_replacement_joins_the_running_launch_and_the_next_job_begins_another():
+def test_replacement_joins_running_launch_and_next_job_starts_new_one():
+    """A launcher that replaces a failed one keeps the launch number. The number rises after a launcher has finished
+    or all have failed.
+    """
     launchers = []
 
     def join(node_rank):

@@ -69,7 +69,7 @@ class Machines(contextlib.ExitStack):
         return self.enter_context(Launcher(self.directory, *words, **{**SETTINGS, **environment}))
 
     def hosts(self, count):
-        """Addresses that stay reserved, as `ReservedPorts` keeps them."""
+        """Reserve a port on each of `count` loopback addresses, and return them as a `--hosts` value."""
         holders = [self.enter_context(socket.socket()) for _ in range(count)]
         for number, holder in enumerate(holders, 1):
             holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -104,7 +104,10 @@ def job(cluster, request):
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_a_host_that_loses_its_disk_is_rebuilt_and_the_result_is_the_same(machines):
+def test_host_that_loses_its_disk_is_rebuilt(machines):
+    """Two of three hosts lose their disks in turn and are rebuilt, and the result is correct. Launchers with a
+    duplicate node rank or a wrong secret are rejected.
+    """
     hosts, directory = machines.hosts(3), machines.directory
     for step in (2, 4):
         (directory / f"hold-{step}").touch()
@@ -135,7 +138,8 @@ def test_a_host_that_loses_its_disk_is_rebuilt_and_the_result_is_the_same(machin
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_servers_outlive_the_last_save_when_every_process_is_signalled_and_the_job_resumes(machines):
+def test_servers_stay_up_for_final_save_after_sigterm(machines):
+    """All launchers and servers receive SIGTERM. A worker can still save, and the next launch resumes at step 3."""
     hosts, hold = machines.hosts(2), machines.directory / "hold-3"
     hold.touch()
     launchers = [machines.host(hosts, rank, *["save"] * rank, flags=("--grace", 100)) for rank in range(2)]
@@ -155,6 +159,7 @@ def test_servers_outlive_the_last_save_when_every_process_is_signalled_and_the_j
 
 
 def test_a_host_that_never_starts_is_named(machines):
+    """Only one of two hosts starts. After the join timeout, it exits with 69 and names the missing host."""
     hosts = machines.hosts(2)
     launcher = machines.host(hosts, 0, flags=("--join-timeout", 1))
     assert launcher.wait() == 69
@@ -163,6 +168,7 @@ def test_a_host_that_never_starts_is_named(machines):
 
 @pytest.mark.slow
 def test_launchers_that_conflict_are_rejected_and_the_job_continues(machines, job):
+    """Launchers with a duplicate node rank or a different job size exit with an error. A valid one can still join."""
     first = machines.launch(*job, "--nnodes", 3, "--node-rank", 0, "-n", 2, *WAITS)
     first.expect(r"\[1\] rank 1/6 1 0/3")
     twin = machines.launch(*job, "--nnodes", 3, "--node-rank", 0, "-n", 2, *WAITS)
@@ -186,7 +192,8 @@ def test_launchers_that_conflict_are_rejected_and_the_job_continues(machines, jo
 
 
 @pytest.mark.slow
-def test_the_watchdog_prints_the_stack_of_the_hung_rank_and_restarts_only_that_rank(machines, job):
+def test_watchdog_dumps_stack_and_restarts_only_hung_rank(machines, job):
+    """Rank 1 of three hangs at step 2. The output shows where it hung, and the job finishes with the correct result."""
     launcher = machines.launch(*job, "-n", 3, "--watchdog", 5, "--", sys.executable, "train.py", "hang", MODEL="hung")
     assert launcher.wait() == 0
     assert launcher.output.count(final(3)) == 3

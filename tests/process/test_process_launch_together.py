@@ -80,7 +80,8 @@ def node(machines, cluster, request):
     return lambda node_rank, *flags: machines.launch(*job, "--node-rank", node_rank, *flags)
 
 
-def test_one_machine_restarts_all_workers_warm_on_a_new_port_without_servers(machines):
+def test_worker_failure_restarts_all_local_workers_on_new_port(machines):
+    """In a job without servers, killing one worker restarts both from warm standbys. A second kill ends the job."""
     launcher = machines.launch(*NO_SERVERS, "-n", 2, "--max-restarts", 1)
     first = [started(launcher, rank) for rank in range(2)]
     launcher.expect("has a standby", 2)
@@ -98,6 +99,7 @@ def test_one_machine_restarts_all_workers_warm_on_a_new_port_without_servers(mac
 
 
 def test_a_library_that_reads_the_port_is_not_preloaded(machines):
+    """A library reads MASTER_PORT on import. After a restart, it sees the new port."""
     (machines.directory / "site-packages/library.py").write_text("import os\nVALUE = os.environ['MASTER_PORT']")
     launcher = machines.launch(*NO_SERVERS)
     launcher.expect("cannot preload library or later libraries, because it reads MASTER_PORT")
@@ -106,7 +108,8 @@ def test_a_library_that_reads_the_port_is_not_preloaded(machines):
     assert second["library"] == second["MASTER_PORT"]
 
 
-def test_failures_on_two_machines_count_once_and_a_finished_machine_restarts_too(machines, node):
+def test_simultaneous_failures_count_once_and_finished_machine_restarts(machines, node):
+    """Kills on two machines cause one restart. A later kill also restarts the machine whose workers had finished."""
     launchers = [node(node_rank, "-n", 2) for node_rank in range(2)]
     first = [started(launchers[rank // 2], rank) for rank in range(4)]
     names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR")
@@ -128,6 +131,7 @@ def test_failures_on_two_machines_count_once_and_a_finished_machine_restarts_too
 
 
 def test_the_restart_limit_ends_the_job_on_every_machine(node):
+    """With `--max-restarts 0`, one worker is killed. Both launchers report it and exit with 137."""
     launchers = [node(node_rank, "--max-restarts", 0) for node_rank in range(2)]
     started(launchers[0], 0)
     os.kill(started(launchers[1], 1)["pid"], signal.SIGKILL)
@@ -136,7 +140,8 @@ def test_the_restart_limit_ends_the_job_on_every_machine(node):
 
 
 @pytest.mark.parametrize("stopped", [0, 1])
-def test_when_one_launcher_is_stopped_all_workers_save_and_the_others_wait_for_it(machines, node, stopped):
+def test_stopping_one_launcher_lets_all_workers_save_and_resume(machines, node, stopped):
+    """One launcher receives SIGTERM, and both workers save. The other waits for its return without using a restart."""
     other, slow_save = 1 - stopped, machines.directory / f"slow-save-{1 - stopped}"
     launchers = [node(node_rank, "--max-restarts", 0) for node_rank in range(2)]
     for rank, launcher in enumerate(launchers):
@@ -154,6 +159,7 @@ def test_when_one_launcher_is_stopped_all_workers_save_and_the_others_wait_for_i
 
 
 def test_a_worker_gets_one_sigterm_when_all_launchers_are_stopped(machines, node):
+    """A launcher is stopped while its worker is already saving. The worker finishes without a second signal."""
     slow_save = machines.directory / "slow-save-1"
     launchers = [node(node_rank) for node_rank in range(2)]
     for rank, launcher in enumerate(launchers):
@@ -169,6 +175,7 @@ def test_a_worker_gets_one_sigterm_when_all_launchers_are_stopped(machines, node
 
 
 def test_local_servers_outlive_a_restart_and_a_worker_that_saves(machines):
+    """The workers restart, and then the launcher is stopped. The servers respond while the last worker is saving."""
     launcher = machines.launch("--local-servers", "disk", "-n", 2)
     started(launcher, 0)
     os.kill(started(launcher, 1)["pid"], signal.SIGKILL)
@@ -188,6 +195,7 @@ def test_local_servers_outlive_a_restart_and_a_worker_that_saves(machines):
     ("node_rank", "cause"), [(0, "node rank 1 was not ready"), (1, "could not reach the launcher of node rank 0")]
 )
 def test_a_machine_that_never_starts_is_named(node, node_rank, cause):
+    """Only one of two launchers starts. It names the other and exits with 69 without starting a worker."""
     launcher = node(node_rank, "--join-timeout", 1)
     assert launcher.wait() == 69
     assert cause in launcher.output
@@ -196,6 +204,7 @@ def test_a_machine_that_never_starts_is_named(node, node_rank, cause):
 
 @pytest.mark.slow
 def test_hosts_survive_the_loss_of_each_launcher(machines):
+    """The launchers of node ranks 2 and 0 are killed and replaced in turn. All workers restart twice and finish."""
     hosts = ",".join(f"127.0.0.1:{port}" for port in machines.enter_context(ReservedPorts(3)).numbers)
 
     def host(node_rank):
@@ -217,6 +226,7 @@ def test_hosts_survive_the_loss_of_each_launcher(machines):
 
 
 def test_the_coordinator_ignores_connections_without_its_token(machines, cluster, node, request):
+    """The coordinator closes an HTTP request and a hello with a stale token. The job finishes without a restart."""
     launchers = [node(node_rank) for node_rank in range(2)]
     started(launchers[1], 1)
     with paramserver.connect(cluster.endpoints) as client:

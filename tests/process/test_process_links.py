@@ -1,4 +1,4 @@
-"""Training between hosts, where connections limit their windows: the network benchmark at a small size."""
+"""Runs the network benchmark at a small size, between hosts whose connections limit their windows."""
 
 import pytest
 
@@ -10,7 +10,10 @@ pytestmark = pytest.mark.skipif(unavailable() is not None, reason=str(unavailabl
 
 
 @pytest.mark.slow
-def test_a_stalled_worker_an_old_worker_and_lost_packets_leave_the_weights_exact():
+def test_stalls_old_worker_and_packet_loss_leave_weights_exact():
+    """Four trials use a stopped worker, a very slow worker, an older release and a lossy link. All results are
+    exact.
+    """
     setting = Setting(workers=2, servers=1, model_mb=4, mbit=200)
     with (
         Hosts(4, mbit=setting.mbit) as hosts,

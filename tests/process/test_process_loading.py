@@ -1,4 +1,4 @@
-"""A saved model is loaded beside the one that trains and over it, and deleted, on real processes: same bits."""
+"""Loading a checkpoint under a new or existing name, and deleting models, on real servers."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ def gradient(step: int, weights: np.ndarray) -> np.ndarray:
 
 
 def faultless(initial: np.ndarray) -> list[np.ndarray]:
+    """Return the reference weights of every version."""
     kept, velocity = [initial], np.zeros(ELEMENTS, np.float32)
     for step in range(STEPS):
         velocity = velocity * np.float32(0.9) + gradient(step, kept[-1])
@@ -40,11 +41,12 @@ def train(model: paramserver.Model, kept: list[np.ndarray], until: int) -> None:
 
 
 @pytest.mark.timeout(120)
-def test_a_checkpoint_goes_on_with_the_same_bits_wherever_it_is_loaded(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Its file holds a learning rate that will change, and momentum. A leader is killed while it is loaded over the
-    model that it was saved of, which trained on meanwhile."""
+def test_checkpoint_resumes_bit_identically_under_any_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A checkpoint with momentum and a scheduled rate change is loaded as a copy, and over the original during a leader
+    kill. Both models resume exactly.
+
+    The commands also reject a corrupt file, a mismatched spec and an unforced deletion of a model in use.
+    """
     initial = np.random.default_rng(7).standard_normal(ELEMENTS, dtype=np.float32)
     kept, path = faultless(initial), tmp_path / "m.npz"
     with Cluster(3, folder=tmp_path, options=SMALL) as cluster:
@@ -93,20 +95,20 @@ def test_a_checkpoint_goes_on_with_the_same_bits_wherever_it_is_loaded(
 
             with pytest.raises(ZeroDivisionError):
                 client.model("x", {"other": (5,)}, optimizer=paramserver.sgd(0.1), initial=lambda: 1 / 0)
-            assert client.load(path, name="x").step == SAVED_AT, "a model that never had values stands in nobody's way"
+            assert client.load(path, name="x").step == SAVED_AT, "an uninitialized model must not block a load"
             client.delete("x")
 
             damaged = bytearray(path.read_bytes())
             damaged[len(damaged) // 2] ^= 1
             (tmp_path / "damaged.npz").write_bytes(damaged)
-            code, said = run("load", str(tmp_path / "damaged.npz"))
-            assert (code, "damaged" in said) == (1, True)
-            code, said = run("delete", "m", "--yes")
+            code, output = run("load", str(tmp_path / "damaged.npz"))
+            assert (code, "damaged" in output) == (1, True)
+            code, output = run("delete", "m", "--yes")
             assert code == 3
-            assert "rank 0 of model 'm' is held" in said
-            code, said = run("delete", "m")
+            assert "rank 0 of model 'm' is held" in output
+            code, output = run("delete", "m")
             assert code == 2
-            assert "cannot ask for confirmation" in said
+            assert "cannot ask for confirmation" in output
             assert run("delete", "m", "--yes", "--force") == (0, "deleted m\n")
             with pytest.raises(paramserver.errors.NotFound, match="'m' was deleted"):
                 opened["m"].push_pull({"w": initial}).result()
@@ -114,7 +116,7 @@ def test_a_checkpoint_goes_on_with_the_same_bits_wherever_it_is_loaded(
                 "m", {"other": (5,)}, optimizer=paramserver.sgd(0.1), rank=0, initial={"other": np.ones(5)}
             )
             assert small.step == 0
-            code, said = run("load", str(path))
+            code, output = run("load", str(path))
             assert code == 3
-            assert "exists with another spec" in said
-            assert "'w' of shape (20000,)" in said
+            assert "exists with another spec" in output
+            assert "'w' of shape (20000,)" in output

@@ -79,6 +79,7 @@ class Launch:
         return [int(self.expect(rf"server {node} at 127.0.0.1:\d+, process (\d+), log ")[1]) for node in (1, 2, 3)]
 
     def ends(self, code: int) -> str:
+        """Wait for the launcher to exit with `code`, and return its output."""
         assert self.process.stdout is not None
         self.output += self.process.stdout.read()
         assert self.process.wait() == code, self.output
@@ -136,9 +137,10 @@ def occupy_ports(directory: Path, stack: ExitStack) -> None:
 
 
 @pytest.mark.slow
-def test_a_job_resumes_after_sigkill_and_on_other_ports_and_its_model_can_be_saved(
-    launch: Start, tmp_path: Path
-) -> None:
+def test_job_resumes_on_new_ports_after_launcher_is_killed(launch: Start, tmp_path: Path) -> None:
+    """The launcher is killed at step 3, and its ports are taken. The next launch resumes, and a third saves the
+    model.
+    """
     first = launch("-n", "2", "--", *train("3", "wait"))
     servers = [os.pidfd_open(pid) for pid in first.servers()]
     first.expect("waits")
@@ -160,7 +162,8 @@ def test_a_job_resumes_after_sigkill_and_on_other_ports_and_its_model_can_be_sav
 
 
 @pytest.mark.slow
-def test_killed_servers_are_restarted_without_using_the_restarts_of_workers(launch: Start) -> None:
+def test_server_restarts_do_not_count_toward_max_restarts(launch: Start) -> None:
+    """Two servers are killed in a job with `--max-restarts 0`. Both restart, and the worker finishes."""
     job = launch("--max-restarts", "0", "--", *train("2", "wait"))
     servers = job.servers()
     worker = int(job.expect(r"waits (\d+)")[1])
@@ -173,6 +176,7 @@ def test_killed_servers_are_restarted_without_using_the_restarts_of_workers(laun
 
 
 def test_the_job_stops_when_two_servers_have_no_restarts_left(launch: Start) -> None:
+    """Two servers are killed until they stay down. The launcher reports the lost majority and exits."""
     job = launch("--", *IDLE)
     servers = job.servers()
     job.expect("waits")
@@ -189,6 +193,7 @@ def test_the_job_stops_when_two_servers_have_no_restarts_left(launch: Start) -> 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
 def test_a_signal_stops_the_servers_cleanly(launch: Start, tmp_path: Path, number: signal.Signals) -> None:
+    """The launcher receives a signal. All three servers log a clean stop, and the exit code is 128 plus the signal."""
     job = launch("--", *IDLE)
     servers = job.servers()
     job.expect("waits")
@@ -199,7 +204,10 @@ def test_a_signal_stops_the_servers_cleanly(launch: Start, tmp_path: Path, numbe
 
 
 @pytest.mark.usefixtures("interrupted")
-def test_an_interrupted_start_can_be_repeated_and_a_failed_job_stops_the_servers(launch: Start, tmp_path: Path) -> None:
+def test_interrupted_start_is_repeatable_and_failed_job_stops_servers(launch: Start, tmp_path: Path) -> None:
+    """A launch is stopped during startup. The next launch starts, returns its worker's exit code and stops the
+    servers.
+    """
     (tmp_path / "numpy.py").write_text("raise SystemExit('servers must not import modules of the user')")
     job = launch("--", *IDLE)
     servers = job.servers()
@@ -214,6 +222,7 @@ def test_an_interrupted_start_can_be_repeated_and_a_failed_job_stops_the_servers
 
 
 def test_a_second_launch_on_the_directory_or_a_copy_is_rejected(launch: Start, tmp_path: Path) -> None:
+    """While a job runs, launches on its directory and on a copy of its state file fail without disturbing it."""
     job = launch("--", *IDLE)
     job.expect("waits")
     assert "another paramserver launch is using it" in launch("--", "true").ends(codes.USAGE)
@@ -226,6 +235,7 @@ def test_a_second_launch_on_the_directory_or_a_copy_is_rejected(launch: Start, t
 
 @pytest.mark.usefixtures("interrupted")
 def test_a_server_that_cannot_start_is_reported_with_its_cause(launch: Start, tmp_path: Path) -> None:
+    """Node 3's data directory is a file, and the launcher prints that error. A retry fails if the ports are taken."""
     (tmp_path / "run" / "node-3").write_text("a file")
     job = launch("--", "true")
     servers = job.servers()
@@ -247,12 +257,15 @@ def test_a_server_that_cannot_start_is_reported_with_its_cause(launch: Start, tm
 def test_a_directory_with_other_files_is_left_unchanged(
     launch: Start, tmp_path: Path, name: str, text: str, message: str
 ) -> None:
+    """The directory holds a foreign file or a corrupt state file. The launcher rejects it and writes nothing."""
     (tmp_path / name).write_text(text)
     assert message in launch("--", "true", directory=".").ends(codes.USAGE)
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {name: text}
 
 
 @pytest.mark.parametrize(("flag", "value"), [("--servers", "127.0.0.1:1"), ("--tls-ca", "ca.pem")])
-def test_flags_for_another_cluster_conflict(launch: Start, tmp_path: Path, flag: str, value: str) -> None:
+def test_flags_for_another_cluster_conflict_with_local_servers(
+    launch: Start, tmp_path: Path, flag: str, value: str
+) -> None:
     assert f"{flag} conflicts with --local-servers" in launch(flag, value, "--", "true").ends(codes.USAGE)
     assert list(tmp_path.iterdir()) == []

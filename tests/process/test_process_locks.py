@@ -61,11 +61,13 @@ def await_parties(cluster, client, name, count):
 
 
 def script(cluster, name, code):
+    """Run Python code in a child process that has a connected `client`."""
     start = "import os, signal, sys, paramserver\nclient = paramserver.connect(sys.argv[1], timeout=100)\n"
     return cluster.start_child(name, [sys.executable, "-c", start + code, cluster.endpoints])
 
 
 def locked(cluster, name, *words):
+    """Start `paramserver lock` in a child process."""
     return cluster.start_child(name, [sys.executable, "-m", "paramserver", "lock", name, *servers(cluster), *words])
 
 
@@ -80,15 +82,16 @@ def state_of(pid):
         return "Z"
 
 
-def test_a_history_with_a_killed_leader_is_mutually_exclusive(cluster):
-    history, enough = [], threading.Event()
+def test_lock_stays_exclusive_through_leader_kill(cluster):
+    """Four clients compete while the metadata leader is killed. Holders never overlap, and fencing tokens increase."""
+    history, stop = [], threading.Event()
 
     def contend():
         with paramserver.connect(cluster.endpoints, timeout=100) as client:
-            while not enough.is_set():
+            while not stop.is_set():
                 with client.lock("history") as lock:
                     history.append(("enter", lock.token))
-                    client.models()  # a round trip, during which another holder would show
+                    client.models()  # This round trip gives a second holder time to appear.
                     history.append(("leave", lock.token))
 
     def await_more():
@@ -104,14 +107,15 @@ def test_a_history_with_a_killed_leader_is_mutually_exclusive(cluster):
             await_more()
             cluster.start_server(killed)
         finally:
-            enough.set()
+            stop.set()
     assert [one.result() for one in running] == [None] * 4
     tokens = [token for _, token in history[::2]]
     assert history == [(event, token) for token in tokens for event in ("enter", "leave")]
     assert all(earlier < later for earlier, later in pairwise(tokens))
 
 
-def test_waiters_are_served_in_order_and_those_that_give_up_leave_the_queue(cluster, client):
+def test_waiters_are_served_in_order_and_leave_queue_on_timeout(cluster, client):
+    """Three waiters get the lock in arrival order. Waiters that time out or close their client leave the queue."""
     served = []
 
     def wait(number):
@@ -143,7 +147,9 @@ def test_waiters_are_served_in_order_and_those_that_give_up_leave_the_queue(clus
         assert lock.token > first
 
 
-def test_acquire_works_as_in_threading(cluster, client):
+def test_acquire_behaves_like_threading_lock(cluster, client):
+    """`acquire` accepts `blocking` and `timeout`, and returns whether it got the lock."""
+
     async def awaited_results():
         async with aio.connect(cluster.endpoints, timeout=100) as awaited:
             return await awaited.lock("usual").acquire(False), await awaited.lock("unused").acquire()
@@ -163,7 +169,8 @@ def test_acquire_works_as_in_threading(cluster, client):
     holder.release()
 
 
-def test_bad_arguments_are_rejected(client):
+def test_invalid_lock_and_barrier_arguments_are_rejected(client):
+    """Invalid timeouts, leases, party counts and steps raise an error. So does reading `token` before `acquire`."""
     for arguments in ((5.0,), (False, 1), (True, -2), (True, math.nan)):
         with pytest.raises(errors.InvalidArgument, match="timeout"):
             client.lock("bad").acquire(*arguments)
@@ -179,8 +186,10 @@ def test_bad_arguments_are_rejected(client):
         _ = client.lock("bad").token
 
 
-def test_asyncio_forms_and_cancellation(cluster, client):
-    async def story():
+def test_asyncio_locks_and_barriers_work_and_can_be_cancelled(cluster, client):
+    """A cancelled waiter leaves the queue, three tasks pass a barrier, and closing the client releases its lock."""
+
+    async def scenario():
         async with aio.connect(cluster.endpoints, timeout=100) as awaited:
             async with awaited.lock("awaited") as lock:
                 waiting = asyncio.create_task(awaited.lock("awaited").acquire())
@@ -195,11 +204,14 @@ def test_asyncio_forms_and_cancellation(cluster, client):
         with pytest.raises(errors.LockLost, match="the client was closed"):
             lock.check()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     await_queue(cluster, client, "awaited", 0)
 
 
-def test_a_holder_that_is_paused_past_its_lease_is_told(cluster, client):
+def test_holder_paused_past_lease_gets_lock_lost(cluster, client):
+    """Another client gets the lock with a higher token while the holder is paused. The resumed holder raises
+    LockLost.
+    """
     code = f"with client.lock('paused', lease={SHORT_S}) as lock:\n"
     code += "    print(lock.token); os.kill(os.getpid(), signal.SIGSTOP); print('held:', lock.held)"
     holder = script(cluster, "paused holder", code)
@@ -214,7 +226,9 @@ def test_a_holder_that_is_paused_past_its_lease_is_told(cluster, client):
         await_queue(cluster, client, "paused", 1)
 
 
-def test_a_barrier_counts_a_restarted_rank_once_and_survives_its_leader(cluster, client):
+def test_barrier_ignores_dead_party_and_survives_leader_kill(cluster, client):
+    """A frozen party does not count toward the barrier. Its replacement passes despite a metadata leader kill."""
+
     def arrive(**options):
         return client.barrier("epoch", **{"parties": 2, "step": 3} | options)
 
@@ -239,7 +253,8 @@ def test_a_barrier_counts_a_restarted_rank_once_and_survives_its_leader(cluster,
     assert arrive() is arrive(step=0) is False
 
 
-def test_the_command_gets_the_token_and_returns_its_exit_code(cluster, client):
+def test_lock_command_passes_token_and_returns_exit_code(cluster, client):
+    """`paramserver lock` exports the token to its command. Each way of ending has its exit code and frees the lock."""
     running = locked(
         cluster, "exits", "--", "sh", "-c", 'echo "$PARAMSERVER_LOCK_NAME $PARAMSERVER_LOCK_TOKEN"; exit 7'
     )
@@ -264,6 +279,7 @@ def test_the_command_gets_the_token_and_returns_its_exit_code(cluster, client):
 
 
 def test_the_command_and_its_children_never_outlive_the_lock(cluster, client):
+    """`paramserver lock` is signaled, killed or paused past its lease. In each case, the command's children exit."""
     command = "--", "sh", "-c", 'trap "exit 9" USR1; sleep 300 & echo $! started; wait'
     signalled, killed = locked(cluster, "signalled", *command), locked(cluster, "killed", *command)
     paused = locked(cluster, "suspended", "--ttl", str(SHORT_S), *command)
@@ -282,7 +298,9 @@ def test_the_command_and_its_children_never_outlive_the_lock(cluster, client):
 
 
 @pytest.mark.slow
-def test_tokens_rise_across_a_restore_and_a_command_is_stopped_without_servers(tmp_path):
+def test_tokens_rise_across_restore_and_outage_stops_command(tmp_path):
+    """A locked command is stopped when its server dies. After a restore, fencing tokens exceed the old cluster's."""
+
     def token_of(cluster):
         with paramserver.connect(cluster.endpoints, timeout=100) as client, client.lock("kept") as lock:
             return lock.token
@@ -290,7 +308,7 @@ def test_tokens_rise_across_a_restore_and_a_command_is_stopped_without_servers(t
     backup = str(tmp_path / "backup")
     with Cluster(1, options=OPTIONS) as old:
         first = token_of(old)
-        # As if the old cluster's clock had been years ahead, so that only the backup can tell the new cluster.
+        # Simulate a clock that is years ahead, so that the new cluster needs the backup to issue higher tokens.
         assert Admin([old.endpoints]).restore_lock_token(2 * first)
         assert old.command("backup", "create", backup, *servers(old)).returncode == 0
         after_backup = max(token_of(old) for _ in range(3))

@@ -35,6 +35,7 @@ def step(model, meanwhile=lambda: None):
 
 
 def test_lanes_serve_lookups_and_reopen_after_faults(monkeypatch):
+    """Lookups use lanes unless they exceed one frame. After a leader is paused or killed, lanes are used again."""
     calls, real = [], RowReader.read
     monkeypatch.setattr(RowReader, "read", lambda *given: calls.append(1) or real(*given))
     with Cluster(options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
@@ -55,6 +56,7 @@ def test_lanes_serve_lookups_and_reopen_after_faults(monkeypatch):
 
 
 def test_older_servers_get_ordinary_lookups(tmp_path):
+    """A server of release 652e0370 never returns rows with a step. Separate lookups give the correct rows."""
     with tarfile.open(Path(__file__).parents[1] / "compat" / "release-652e0370.tar.xz") as stored:
         stored.extractall(tmp_path, filter="data")
     older = ServerOptions(flags=SMALL.flags, environment={"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1"})

@@ -1,4 +1,4 @@
-"""Commands in an interpreter that lacks what Python lacks on macOS. No real Mac is used."""
+"""Runs commands with Python's Linux-only APIs removed, to imitate macOS. No real Mac is used."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ sys.exit(main())
 
 
 @pytest.mark.slow
-def test_client_commands_work(tmp_path: Path) -> None:
+def test_client_commands_work_without_linux_apis(tmp_path: Path) -> None:
+    """Every command module imports, and `worker`, `status` and `backup create` succeed."""
     with Cluster(1, options=SMALL) as cluster:
         for words in (
             ["worker", "--steps", "3", "--rank", "0", "--ranks", "1", "--session", str(tmp_path / "session")],
@@ -49,6 +50,7 @@ def test_client_commands_work(tmp_path: Path) -> None:
 def test_commands_that_need_linux_report_it(
     words: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """On macOS, a Linux-only command exits with 2 and explains why. Its `--help` still works."""
     monkeypatch.setattr(sys, "platform", "darwin")
     assert entry._run(words.split()) == 2
     assert "needs Linux, and this system is darwin" in capsys.readouterr().err

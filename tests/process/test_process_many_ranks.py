@@ -22,7 +22,8 @@ def test_seventy_ranks_survive_a_killed_leader():
     assert (found["bit_identical"], found["tracked_state_intact"], found["clipped_steps"]) == (True, True, 3)
 
 
-def test_a_model_whose_ranks_cannot_all_get_their_streams_is_rejected():
+def test_ranks_beyond_stream_limit_are_rejected():
+    """Two ranks need six streams, but the limit is five. A fixed model and a second elastic rank are both rejected."""
     ones = {"w": np.ones(3 * 1024, np.float32)}
     options = {"optimizer": paramserver.sgd(0.1), "initial": ones, "block_bytes": 4096}
     with (
@@ -39,8 +40,8 @@ def test_a_model_whose_ranks_cannot_all_get_their_streams_is_rejected():
         assert first.push_pull(ones).result().version == 1
 
 
-def test_the_index_of_all_records_is_omitted_only_on_request():
-    """Released elastic workers read it from the answer for their own key."""
+def test_record_index_is_omitted_only_on_request():
+    """The current client opts out of the index. A plain GetState returns it, because older elastic workers need it."""
     ones = {"w": np.ones(4, np.float32)}
     with Cluster(1) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
         model = client.model("one", ones, optimizer=paramserver.sgd(0.1), initial=ones, ranks=1, rank=0)
@@ -53,6 +54,7 @@ def test_the_index_of_all_records_is_omitted_only_on_request():
             assert [one.key for one in DataStub(channel).GetState(request).index] == ["state"]
 
 
-def test_only_a_few_of_many_ranks_ask_early_which_rank_a_step_waits_for():
+def test_few_ranks_of_large_job_poll_early_for_stragglers():
+    """All of 64 ranks poll early, but only 16 of 1,024 do. The last rank still polls before the timeout."""
     assert [sum(first_s(rank, ranks) == FIRST_S for rank in range(ranks)) for ranks in (64, 1024)] == [64, 16]
     assert first_s(1023, 1024) < TIMEOUT_S

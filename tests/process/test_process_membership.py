@@ -1,6 +1,8 @@
-"""Nodes come, go and die for good, and groups are moved and handed over by the commands people use, while workers
-train: they end with the bits of the faultless run (I1 replica-identity to I3 state-in-its-own-log, C6 planned-transfer;
-Fault: membership changes with a crash at each stage, a wiped disk under an old identity)."""
+"""Admin commands replace, drain and remove nodes and transfer leadership during training.
+
+The result must be bit-identical to the fault-free run (I1 replica-identity to I3 state-in-its-own-log, C6
+planned-transfer).
+"""
 
 import json
 from pathlib import Path
@@ -29,7 +31,7 @@ def states(cluster: Cluster) -> dict[int, str]:
 
 
 def hosted(cluster: Cluster, node: int) -> set[int]:
-    """Groups with a replica there, a member or not."""
+    """Return the groups that have a replica on the node, including replicas that are no longer members."""
     answer = cluster.status(node, timeout_s=PATIENT_S)
     assert isinstance(answer, NodeSnapshot), answer
     return {group.group for group in answer.groups}
@@ -37,18 +39,19 @@ def hosted(cluster: Cluster, node: int) -> set[int]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
-def test_dead_node_whose_disk_is_gone_is_replaced_during_training(tmp_path: Path) -> None:
+def test_wiped_node_is_replaced_during_training(tmp_path: Path) -> None:
+    """A node returns with an empty disk. `node add` fails and suggests `node replace`, which restores its replicas."""
     with Cluster(folder=tmp_path, options=CALM) as cluster:
         training = started(cluster)
         dead = cluster.leader_of(1)
         training.lose(dead)
         place = f"{dead}={cluster.join(dead)}"
 
-        refused = cluster.command("node", "add", place)
-        assert refused.returncode == 3
-        assert f"paramserver node replace {dead} {place}" in refused.stderr, "the command that repairs it"
-        foreseen = do(cluster, "node", "replace", str(dead), place, "--dry-run")
-        assert "needs 2; up: " in foreseen
+        rejected = cluster.command("node", "add", place)
+        assert rejected.returncode == 3
+        assert f"paramserver node replace {dead} {place}" in rejected.stderr, "the error must suggest the repair"
+        dry_run = do(cluster, "node", "replace", str(dead), place, "--dry-run")
+        assert "needs 2; up: " in dry_run
         assert hosted(cluster, dead) == set()
 
         with training.going():
@@ -57,12 +60,13 @@ def test_dead_node_whose_disk_is_gone_is_replaced_during_training(tmp_path: Path
         assert hosted(cluster, dead) == set(GROUPS)
         training.finish()
         cluster.kill(next(node for node in cluster.servers if node != dead))
-        cluster.await_leaders(GROUPS)  # the new replicas vote
+        cluster.await_leaders(GROUPS)  # A majority now needs the new replicas' votes.
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
-def test_node_of_leaders_is_drained_and_removed_during_training(tmp_path: Path) -> None:
+def test_leader_node_is_drained_and_removed_during_training(tmp_path: Path) -> None:
+    """The metadata leader's replicas move to a new node. After its removal, the old node exits with 2 on restart."""
     with Cluster(folder=tmp_path, options=CALM) as cluster:
         leaving = cluster.leader_of(CATALOGUE_GROUP)
         do(cluster, "node", "add", f"4={cluster.join(4)}")
@@ -72,11 +76,11 @@ def test_node_of_leaders_is_drained_and_removed_during_training(tmp_path: Path) 
         assert all(leaving not in nodes and 4 in nodes for nodes in homes(cluster).values())
         cluster.wait_for(lambda: not hosted(cluster, leaving), f"the replicas on node {leaving} to be deleted")
         assert states(cluster)[leaving] == "draining"
-        assert Admin([cluster.addresses[leaving]], timeout_s=120).members().node(4), "one that answers is enough"
+        assert Admin([cluster.addresses[leaving]], timeout_s=120).members().node(4), "a drained node must redirect"
 
         do(cluster, "node", "remove", str(leaving))
         assert states(cluster)[leaving] == "removed"
-        cluster.wait_for(lambda: "this node was removed" in cluster.servers[leaving].output(), "it to be told")
+        cluster.wait_for(lambda: "this node was removed" in cluster.servers[leaving].output(), "the removal notice")
         assert cluster.terminate(leaving) == 0
         cluster.servers[leaving].start()
         cluster.servers[leaving].wait(20)
@@ -87,7 +91,8 @@ def test_node_of_leaders_is_drained_and_removed_during_training(tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
-def test_leadership_moves_by_command_and_before_a_stop_during_training(tmp_path: Path) -> None:
+def test_leadership_moves_by_command_and_on_sigterm_during_training(tmp_path: Path) -> None:
+    """`group transfer` and `node drain --leaders-only` move leaders. A stopping server transfers each group once."""
     with Cluster(folder=tmp_path, options=CALM) as cluster:
         training = started(cluster)
         with training.going():
@@ -103,7 +108,7 @@ def test_leadership_moves_by_command_and_before_a_stop_during_training(tmp_path:
             assert cluster.terminate(stopping) == 0
         cluster.await_leaders(GROUPS)
         after = terms(cluster)
-        assert {group: after[group] - before[group] for group in led} == dict.fromkeys(led, 1), "one hand-over each"
+        assert {group: after[group] - before[group] for group in led} == dict.fromkeys(led, 1), "one transfer each"
         assert "still leads group" not in cluster.servers[stopping].output()
         training.finish()
 

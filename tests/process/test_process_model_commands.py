@@ -1,4 +1,4 @@
-"""`paramserver model` and the client agree on which models there are, on a real server."""
+"""The `paramserver model` commands and the client API give the same view of a real server's models."""
 
 from __future__ import annotations
 
@@ -36,9 +36,11 @@ def command(servers: str, capsys: pytest.CaptureFixture[str]) -> Callable[..., t
 
 
 @pytest.mark.parametrize(("first", "second"), [(COMPOSED, DECOMPOSED), (DECOMPOSED, COMPOSED)])
-def test_a_name_in_either_form_of_unicode_is_one_model(
+def test_nfc_and_nfd_names_refer_to_same_model(
     servers: str, command: Callable[..., tuple[int, str]], first: str, second: str
 ) -> None:
+    """A model is created with one Unicode normalization of its name. The other form opens, shows and deletes it."""
+
     def listed() -> list[str]:
         return [one["name"] for one in json.loads(command("list", "--json")[1])["models"]]
 
@@ -65,7 +67,7 @@ def test_a_name_in_either_form_of_unicode_is_one_model(
         assert listed() == []
 
 
-def test_show_says_how_long_a_round_waits(servers: str, command: Callable[..., tuple[int, str]]) -> None:
+def test_model_show_prints_grace_period_of_rounds(servers: str, command: Callable[..., tuple[int, str]]) -> None:
     with paramserver.connect(servers, timeout=PATIENT_S) as client:
         mode = paramserver.rounds(min_workers=2, grace=1.5)
         client.model("slow", ZEROS, optimizer=paramserver.sgd(1.0), mode=mode, initial=ZEROS).close()

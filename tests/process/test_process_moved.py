@@ -1,4 +1,4 @@
-"""Whole folders at other addresses: the servers are started with a new `--members`, and nothing else."""
+"""Servers with intact data directories move to new addresses by restarting with a new `--members` list."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Moving:
             shutil.copytree(cluster.data_folder(node), folder / str(node))
 
     def start(self, nodes: Mapping[int, Mapping[int, str]]) -> None:
-        """Node -> its member list."""
+        """Start or restart each given node with its own member list."""
         for node, members in nodes.items():
             if node in self.running:
                 self.running[node].terminate()
@@ -51,7 +51,7 @@ class Moving:
         return paramserver.connect(list(self.at.values()), timeout=PATIENT_S)
 
     def check(self) -> None:
-        """The model is served, and all servers know where all are."""
+        """Check that the cluster has recorded the current addresses and serves the model."""
 
         def on_record() -> bool:
             answers = ask_all(list(self.at.values()))
@@ -71,7 +71,7 @@ class Moving:
 
 @pytest.fixture(scope="module")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Its folders hold a model, and its ports stay reserved."""
+    """A stopped cluster that stores one model. Its ports stay reserved."""
     with Cluster(folder=tmp_path_factory.mktemp("stopped"), options=SMALL) as cluster:
         cluster.await_leaders(range(4))
         with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
@@ -90,12 +90,13 @@ def moving(stopped: Cluster, tmp_path: Path) -> Iterator[Moving]:
 
 @pytest.fixture
 def places() -> Iterator[list[str]]:
+    """Three free addresses."""
     ports = ReservedPorts(3)
     yield [f"{ports.host}:{port}" for port in ports.numbers]
     ports.close()
 
 
-def test_all_move_and_two_change_places(moving: Moving, places: list[str]) -> None:
+def test_cluster_works_after_all_nodes_move_and_two_swap_addresses(moving: Moving, places: list[str]) -> None:
     there = dict(enumerate(places, start=1))
     moving.start(dict.fromkeys(there, there))
     moving.check()
@@ -106,18 +107,20 @@ def test_all_move_and_two_change_places(moving: Moving, places: list[str]) -> No
     moving.check()
 
 
-def test_one_after_the_other_moves_while_others_keep_the_old_list(moving: Moving, places: list[str]) -> None:
+def test_nodes_move_one_at_a_time_while_others_keep_old_list(moving: Moving, places: list[str]) -> None:
+    """Node 3 moves, then node 2, and node 1 restarts with the original list. The cluster works after each change."""
     old = dict(moving.at)
     first = {**old, 3: places[2]}
     moving.start({1: old, 2: old, 3: first})
     moving.check()
     moving.start({2: {**first, 2: places[1]}})
     moving.check()
-    moving.start({1: old})  # the record is newer than its list
+    moving.start({1: old})  # The recorded addresses override this outdated list.
     moving.check()
 
 
-def test_a_folder_of_the_first_version_moves(tmp_path: Path, places: list[str]) -> None:
+def test_directory_of_version_0_1_starts_at_new_address(tmp_path: Path, places: list[str]) -> None:
+    """A server opens the stored directory at a new address and serves its weights."""
     with tarfile.open(ROOT / "tests/compat/folder-0.1.tar.xz") as stored:
         stored.extractall(tmp_path, filter="data")
     command = [sys.executable, "-m", "paramserver", "server", "--node", "1", "--members", f"1={places[0]}"]
@@ -131,7 +134,8 @@ def test_a_folder_of_the_first_version_moves(tmp_path: Path, places: list[str]) 
         server.kill()
 
 
-def test_a_wrong_address_of_another_harms_nobody(moving: Moving, places: list[str]) -> None:
+def test_wrong_peer_address_in_member_list_is_harmless(moving: Moving, places: list[str]) -> None:
+    """Node 1 starts with a wrong address for node 2. The recorded addresses stay correct, and the model is served."""
     old = dict(moving.at)
     moving.start({1: {**old, 2: places[0]}, 2: old, 3: old})
     moving.check()

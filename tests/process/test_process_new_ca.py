@@ -1,4 +1,4 @@
-"""A running cluster gets another CA, machine by machine, while it trains."""
+"""A running cluster's certificate authority (CA) is rotated during training."""
 
 from __future__ import annotations
 
@@ -21,28 +21,29 @@ from tests.process.training import PATIENT_S
 ONE = {"w": np.ones(10, np.float32)}
 
 
-def copied(made: Path, to: Path) -> None:
-    """As an operator does it."""
+def install_files(made: Path, to: Path) -> None:
+    """Copy the certificate files and replace each atomically, as an operator would."""
     for path in made.iterdir():
         shutil.copy(path, to / f"{path.name}.new")
         (to / f"{path.name}.new").replace(to / path.name)
 
 
 @pytest.mark.timeout(120)
-def test_the_ca_is_replaced_without_a_stop(tmp_path: Path) -> None:
+def test_ca_is_rotated_without_downtime(tmp_path: Path) -> None:
+    """The servers and then the client get the new CA, and the old CA is dropped. Steps succeed in every phase."""
     made, servers, client_files = (tmp_path / name for name in ("made", "servers", "client"))
     certificates.create(made, [HOST], days=2)
     for folder in (servers, client_files):
         shutil.copytree(made, folder)
     options = replace(SMALL, flags=(*SMALL.flags, "--require-tls", *flags(files(servers, HOST))))
-    shown = patch.dict(os.environ, environment(files(client_files, CLIENT)))
-    with shown, Cluster(3, folder=tmp_path / "cluster", options=options) as cluster:
+    client_environment = patch.dict(os.environ, environment(files(client_files, CLIENT)))
+    with client_environment, Cluster(3, folder=tmp_path / "cluster", options=options) as cluster:
         cluster.await_leaders(range(4))
 
         def put(on: Path) -> None:
-            """New files, on all servers, each of which shows another certificate then."""
+            """Install the new files, and wait until every server presents a new certificate."""
             before = [shown_by(address, client_files) for address in cluster.addresses.values()]
-            copied(made, on)
+            install_files(made, on)
             for address, old in zip(cluster.addresses.values(), before, strict=True):
                 cluster.wait_for(
                     lambda at=address, then=old: shown_by(at, client_files) != then, "the new certificate", poll_s=0.2
@@ -60,9 +61,9 @@ def test_the_ca_is_replaced_without_a_stop(tmp_path: Path) -> None:
             steps(2)
             certificates.create(made, [HOST], days=2, new_ca=True)
             put(servers)
-            cluster.restart(1)  # every connection to it is made again, by a client that has the old files
+            cluster.restart(1)  # This forces the client to reconnect with its old files.
             steps(2)
-            copied(made, client_files)
+            install_files(made, client_files)
             certificates.create(made, [HOST], days=2, drop_old_ca=True)
             put(servers)
             cluster.restart(2)

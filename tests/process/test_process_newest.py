@@ -1,4 +1,4 @@
-"""Default reads of a handle without a rank, while one replica is behind and still answers (R7 newest-reads)."""
+"""Default reads by a handle without a rank, while a lagging replica still responds (R7 newest-reads)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ def versions_read(client, name):
 
 
 @pytest.mark.parametrize("mode", MODES.values(), ids=MODES)
-def test_a_default_read_is_current_with_a_quorum_and_still_succeeds_without_one(mode, monkeypatch):
+def test_default_read_is_current_with_quorum_and_stale_without(mode, monkeypatch):
+    """Reads return the newest version although one replica is isolated. Once only it remains, they return version 0."""
     monkeypatch.setattr(puller, "SILENCE_S", 60.0)  # A busy machine must not look like a lost quorum.
     options = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "1", "--prefer-after-ms", "0"))
     with (

@@ -1,4 +1,4 @@
-"""Servers whose limit of open files is used up by connections (a monitor, many readers) go on, and say so."""
+"""Servers keep running and raise an alarm when connections use up their file descriptors."""
 
 from __future__ import annotations
 
@@ -15,17 +15,27 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from tests.process.training import PATIENT_S
 
 SPARE = 6
-OFTEN = ("--snapshot-log-bytes-min", "100000", "--snapshot-log-bytes-max", "1000000", "--segment-bytes", "1048576")
-"""Segments and snapshots are made all the time."""
+FREQUENT_SNAPSHOTS = (
+    "--snapshot-log-bytes-min",
+    "100000",
+    "--snapshot-log-bytes-max",
+    "1000000",
+    "--segment-bytes",
+    "1048576",
+)
+"""Flags that make the servers create log segments and snapshots frequently."""
 ELEMENTS = 50_000
 STEPS = 60
 
 
 @pytest.mark.slow
-def test_connections_that_take_every_descriptor_end_no_server_and_stop_no_training() -> None:
+def test_servers_survive_file_descriptor_exhaustion() -> None:
+    """Idle connections use up every server's descriptors. The servers raise alarms and close the connections, and
+    training completes.
+    """
     gradient = {"w": np.ones(ELEMENTS, np.float32)}
     with (
-        Cluster(options=ServerOptions(flags=OFTEN)) as cluster,
+        Cluster(options=ServerOptions(flags=FREQUENT_SNAPSHOTS)) as cluster,
         paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,
     ):
         model = client.model(
@@ -47,16 +57,16 @@ def test_connections_that_take_every_descriptor_end_no_server_and_stop_no_traini
                 held += [socket.create_connection((host, int(port)), timeout=PATIENT_S) for _ in range(3 * SPARE)]
             alarmed: set[int] = set()
 
-            def all_have_told() -> bool:
-                """Not at one look: the alarm of one may be over before another answers."""
-                alarmed.update(node for node, alarm in told(cluster).items() if alarm)
+            def all_have_alarmed() -> bool:
+                """Accumulate over polls, because one server's alarm may clear before another responds."""
+                alarmed.update(node for node, alarm in open_file_alarms(cluster).items() if alarm)
                 return len(alarmed) == 3
 
-            cluster.wait_for(all_have_told, "all servers to say that they have no descriptor left", poll_s=0.1)
+            cluster.wait_for(all_have_alarmed, "all servers to raise the alarm", poll_s=0.1)
             while model.step < STEPS:
                 model.push(gradient).result()
-            well = dict.fromkeys(cluster.servers, False)
-            cluster.wait_for(lambda: told(cluster) == well, "unused connections to be closed", 60, 0.5)
+            no_alarms = dict.fromkeys(cluster.servers, False)
+            cluster.wait_for(lambda: open_file_alarms(cluster) == no_alarms, "unused connections to be closed", 60, 0.5)
         finally:
             for one in held:
                 one.close()
@@ -69,6 +79,6 @@ def test_connections_that_take_every_descriptor_end_no_server_and_stop_no_traini
             assert text.count("Traceback") == text.count("in grpc._cython.cygrpc._decode\n")
 
 
-def told(cluster: Cluster) -> dict[int, bool]:
-    """Node that answers -> whether it has the alarm."""
+def open_file_alarms(cluster: Cluster) -> dict[int, bool]:
+    """Return whether each responding node has the open-files alarm."""
     return {one.node: "open files: the log" in " ".join(one.alarms) for one in status.reached(cluster.statuses())}

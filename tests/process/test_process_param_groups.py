@@ -21,7 +21,8 @@ def cluster():
         yield running
 
 
-def test_a_leader_that_is_killed_between_sum_and_apply_changes_nothing(cluster):
+def test_leader_kill_between_sum_and_apply_changes_nothing(cluster):
+    """A leader dies during a clipped step. Both ranks get the expected norm, per-group weight decay and buffer."""
     with paramserver.connect(cluster.endpoints, timeout=100) as client:
         first, second = (grouped(client, "held", rank, 2) for rank in (0, 1))
         options = {"hyperparameters": {"learning_rate": 0.25}}
@@ -42,7 +43,10 @@ def test_a_leader_that_is_killed_between_sum_and_apply_changes_nothing(cluster):
         assert cluster.command("health", "--wait", "60").returncode == 0
 
 
-def test_what_needs_groups_or_conflicts_with_them_is_rejected(cluster):
+def test_misuse_of_parameter_groups_is_rejected(cluster):
+    """A plain model rejects options that need groups. A grouped model rejects `set_learning_rate` and invalid
+    values.
+    """
     with paramserver.connect(cluster.endpoints) as client:
         with pytest.raises(errors.InvalidArgument, match="hyperparameters needs parameter groups"):
             plain(client, "plain").push_pull(GRADIENTS, hyperparameters={"lr": 0.1})
@@ -57,7 +61,8 @@ def test_what_needs_groups_or_conflicts_with_them_is_rejected(cluster):
         assert model.push_pull(GRADIENTS).result().version == 1
 
 
-def test_a_block_with_hundreds_of_tensors_keeps_their_counts_in_a_checkpoint(cluster, tmp_path):
+def test_checkpoint_keeps_per_tensor_step_counts(cluster, tmp_path):
+    """One of 1,500 small tensors has had an extra Adam step. A loaded copy takes the same next step as the original."""
     ones = {f"t{at}": np.ones(2, np.float32) for at in range(1500)}
     with paramserver.connect(cluster.endpoints) as client:
         model = client.model("many", ones, optimizer=paramserver.adam(), param_groups=[], initial=ones, rank=0)
@@ -70,6 +75,9 @@ def test_a_block_with_hundreds_of_tensors_keeps_their_counts_in_a_checkpoint(clu
 
 
 def test_gather_is_safe_for_a_rank_that_restarts_alone(cluster):
+    """A restarted rank that repeats a gather gets the original result. If it skips one, the other rank is not
+    blocked.
+    """
     with paramserver.connect(cluster.endpoints, timeout=100) as client, ThreadPoolExecutor(1) as pool:
         first, second = (plain(client, "gathering", rank, 2) for rank in (0, 1))
         with pytest.raises(errors.DeadlineExceeded, match="gather for step 0"):

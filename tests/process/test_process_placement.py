@@ -1,4 +1,4 @@
-"""Blocks over groups, leaders over nodes, pulls over replicas, on real servers."""
+"""Real servers spread blocks over groups, leaders over nodes and pulls over replicas."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.timeout(90)
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    # What is sent again to a new leader counts twice: leaders get to their places first, and stay there.
+    # Data resent to a new leader would count twice, so wait for the preferred leaders and keep them in place.
     flags = (*SMALL.flags, *SLOW_ELECTIONS, "--prefer-after-ms", "500", "--groups", str(GROUPS))
     with Cluster(options=ServerOptions(flags=flags, zones=ZONES)) as cluster:
         await_preferred(cluster)
@@ -38,13 +38,13 @@ def cluster() -> Iterator[Cluster]:
 def await_preferred(cluster: Cluster) -> None:
     preferred = preferred_leaders(cluster)
     cluster.wait_for(
-        lambda: status.leaders(cluster.statuses(timeout_s=60)) == preferred, "leaders in their places", poll_s=0.2
+        lambda: status.leaders(cluster.statuses(timeout_s=60)) == preferred, "the preferred leaders", poll_s=0.2
     )
 
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where blocks are counted, none is asked for elsewhere because a server was silent for a moment."""
+    """Keep the client from retrying at another replica after a brief stall, which would distort the block counts."""
     monkeypatch.setattr(replicas, "SILENCE_FIRST_S", 60.0)
 
 
@@ -59,18 +59,21 @@ def create(client: paramserver.Client, name: str) -> Model:
 
 
 def pulled(cluster: Cluster) -> dict[int, int]:
-    """Node -> blocks sent to pulls since it was started."""
+    """Return how many blocks each node has served to pulls since it started."""
     return {total.node: total.load.pulls for total in loads.by_node(cluster.statuses(timeout_s=60))}
 
 
 def pulled_since(cluster: Cluster, before: dict[int, int], least: int) -> dict[int, int]:
-    """A client may have a block before its server has counted it."""
+    """Wait until the servers have counted at least `least` new blocks, and return the increase per node."""
     cluster.wait_for(lambda: sum(pulled(cluster).values()) - sum(before.values()) >= least, "blocks to be counted")
     return {node: count - before[node] for node, count in pulled(cluster).items()}
 
 
 @pytest.mark.usefixtures("patient")
-def test_blocks_and_leaders_are_even_and_status_says_what_they_hold_and_do(cluster: Cluster) -> None:
+def test_blocks_and_leaders_are_balanced_and_shown_in_status(cluster: Cluster) -> None:
+    """Six groups hold equal shares of 48 blocks, and each node leads two. The status counts one step's bytes
+    exactly.
+    """
     with paramserver.connect(cluster.endpoints) as client:
         model = create(client, "even")
         before = {total.node: total.load for total in loads.by_node(cluster.statuses(timeout_s=60))}
@@ -82,20 +85,20 @@ def test_blocks_and_leaders_are_even_and_status_says_what_they_hold_and_do(clust
             totals = loads.by_node(cluster.statuses(timeout_s=60))
             return totals if all(len(total.leads) == GROUPS // 3 for total in totals) else None
 
-        nodes = cluster.wait_for(even, "each node to lead as many groups")
+        nodes = cluster.wait_for(even, "evenly spread leaders")
         assert [total.blocks_led for total in nodes] == [BLOCKS // 3] * 3
         assert [total.zone for total in nodes] == list(ZONES.values())
         groups = loads.by_group(cluster.statuses(timeout_s=60))
         assert [total.group for total in groups] == list(range(1, GROUPS + 1))
         assert [total.weight_bytes for total in groups] == [ELEMENTS * 4 // GROUPS] * GROUPS
-        did = [(total.load, before[total.node]) for total in nodes]
-        assert sum(now.pushed_bytes - then.pushed_bytes for now, then in did) == ELEMENTS * 4
-        assert sum(now.returned_bytes - then.returned_bytes for now, then in did) == ELEMENTS * 4
-        assert sum(now.pushes - then.pushes for now, then in did) == BLOCKS
-        assert all(now.pulls == then.pulls for now, then in did), "what a push returns stays on its stream"
-        told = cluster.command("status", "--timeout", "30", "--json")
-        assert told.returncode == 0
-        load = json.loads(told.stdout)["load"]
+        load_pairs = [(total.load, before[total.node]) for total in nodes]
+        assert sum(now.pushed_bytes - then.pushed_bytes for now, then in load_pairs) == ELEMENTS * 4
+        assert sum(now.returned_bytes - then.returned_bytes for now, then in load_pairs) == ELEMENTS * 4
+        assert sum(now.pushes - then.pushes for now, then in load_pairs) == BLOCKS
+        assert all(now.pulls == then.pulls for now, then in load_pairs), "returned weights must not count as pulls"
+        result = cluster.command("status", "--timeout", "30", "--json")
+        assert result.returncode == 0
+        load = json.loads(result.stdout)["load"]
         assert [one["blocks"] for one in load["groups"]] == [BLOCKS // GROUPS] * GROUPS
         text = cluster.command("status", "--timeout", "30").stdout
         assert "blocks led" in text
@@ -103,7 +106,8 @@ def test_blocks_and_leaders_are_even_and_status_says_what_they_hold_and_do(clust
 
 
 @pytest.mark.usefixtures("patient")
-def test_nearest_pulls_come_from_the_zone(cluster: Cluster) -> None:
+def test_nearest_policy_pulls_only_from_own_zone(cluster: Cluster) -> None:
+    """A client in zone west pulls a model. The node in zone east serves no block."""
     with (
         paramserver.connect(cluster.endpoints) as trainer,
         paramserver.connect(cluster.endpoints, pull_policy="nearest", zone="west") as client,
@@ -120,7 +124,8 @@ def test_nearest_pulls_come_from_the_zone(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("patient")
-def test_pulls_are_spread_and_go_on_when_a_follower_is_killed(cluster: Cluster) -> None:
+def test_pulls_are_spread_and_survive_server_kill(cluster: Cluster) -> None:
+    """All three nodes serve a share of the blocks. Pulls keep succeeding when node 3 is killed."""
     with paramserver.connect(cluster.endpoints) as trainer, paramserver.connect(cluster.endpoints) as client:
         create(trainer, "spread")
         model = client.model("spread")
@@ -158,8 +163,10 @@ def test_pulls_are_spread_and_go_on_when_a_follower_is_killed(cluster: Cluster) 
         assert not failures
 
 
-def test_readers_get_one_version_of_all_blocks_while_training_goes_on(cluster: Cluster) -> None:
-    """Replicas are a step apart at times, and pulls ask all of them: what comes is one version all the same."""
+def test_pull_during_training_returns_single_version(cluster: Cluster) -> None:
+    """Pulls read from all replicas, which can be a step apart. Each returns one version, and versions never
+    decrease.
+    """
     with paramserver.connect(cluster.endpoints) as trainer, paramserver.connect(cluster.endpoints) as client:
         trained = create(trainer, "trained")
         model = client.model("trained")
@@ -178,7 +185,7 @@ def test_readers_get_one_version_of_all_blocks_while_training_goes_on(cluster: C
         versions: list[int] = []
 
         def enough() -> bool:
-            """It was trained meanwhile, and every node has served."""
+            """Return whether the pulls have covered several versions and every node."""
             if len(versions) < 20 or len(set(versions)) < 3:
                 return False
             return all(count > before[node] for node, count in pulled(cluster).items())

@@ -1,4 +1,4 @@
-"""Paxos on real servers, mixtures of protocols and releases (X5 one-protocol), and X4 sound-log-is-usable."""
+"""Paxos on real servers, and clusters that mix protocols or releases (X5 one-protocol, X4 sound-log-is-usable)."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ COMPAT = Path(__file__).resolve().parents[1] / "compat"
 ONES = {"w": np.ones(4, np.float32)}
 
 
-def on(protocol: str, *flags: str) -> ServerOptions:
-    """The variable, unlike the flag, can also be given to a release without Paxos."""
+def options_for(protocol: str, *flags: str) -> ServerOptions:
+    """Select the protocol by environment variable, because a release without Paxos would reject the flag."""
     return ServerOptions(flags=(*SMALL.flags, "--groups", "1", *flags), environment={"PARAMSERVER_PROTOCOL": protocol})
 
 
@@ -38,7 +38,7 @@ def files(folder: Path) -> dict[Path, bytes]:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(options=on("paxos")) as running:
+    with Cluster(options=options_for("paxos")) as running:
         yield running
 
 
@@ -58,9 +58,10 @@ def other(request: pytest.FixtureRequest) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_a_paxos_cluster_survives_its_leader_whose_directory_only_paxos_opens(
-    cluster: Cluster, release: dict[str, str]
-) -> None:
+def test_paxos_fails_over_and_its_directory_requires_paxos(cluster: Cluster, release: dict[str, str]) -> None:
+    """Training survives a leader kill. Raft and an older release both reject that node's directory and leave it
+    intact.
+    """
     with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
         model = open_model(client, "failover")
         model.push_pull(ONES).result()
@@ -82,6 +83,7 @@ def test_a_paxos_cluster_survives_its_leader_whose_directory_only_paxos_opens(
 
 
 def test_a_server_without_paxos_is_not_admitted(cluster: Cluster, other: dict[str, str], tmp_path: Path) -> None:
+    """`node add` fails for a server that runs Raft, and the error names both protocols."""
     command = list(cluster.servers[1].command)
     command[command.index("--node") + 1], command[command.index("--data-dir") + 1] = "4", str(tmp_path)
     with ReservedPorts(1) as ports:
@@ -95,7 +97,8 @@ def test_a_server_without_paxos_is_not_admitted(cluster: Cluster, other: dict[st
 
 
 def test_a_mixed_first_start_fails_and_can_be_corrected(other: dict[str, str]) -> None:
-    mixed = Cluster(2, options=on("paxos"))
+    """Two new servers start with different protocols, and neither becomes ready. Restarting both with Paxos works."""
+    mixed = Cluster(2, options=options_for("paxos"))
     try:
         mixed.servers[1].start()
         servers = (mixed.servers[1], mixed.start_child("other", mixed.servers[2].command, other))
@@ -115,7 +118,7 @@ def test_a_stored_paxos_directory_opens(tmp_path: Path) -> None:
     with tarfile.open(COMPAT / "folder-paxos.tar.xz") as stored:
         stored.extractall(tmp_path, filter="data")
     with (
-        Cluster(1, folder=tmp_path, options=on("paxos")) as cluster,
+        Cluster(1, folder=tmp_path, options=options_for("paxos")) as cluster,
         paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,
     ):
         assert client.model("kept").pull(consistency=paramserver.LINEARIZABLE)["w"].tolist() == [-1, 0, 1, 2]
@@ -123,13 +126,17 @@ def test_a_stored_paxos_directory_opens(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["raft", "paxos"])
 def test_a_group_resumes_from_the_log_of_a_diverged_replica(name: str) -> None:
+    """Node 1 is down, node 3 lags, and node 2 is distrusted. The group resumes without loss and rebuilds node 2."""
+
     def settled() -> bool:
         states = [node.group(1) for node in reached(cluster.statuses())]
         return all(state.snapshot_index for state in states) and len({state.applied_index for state in states}) == 1
 
     large = {"w": np.ones(20_000, np.float32)}
     with (
-        Cluster(options=on(name, "--snapshot-log-bytes-min", "1", "--snapshot-log-bytes-max", "100000")) as cluster,
+        Cluster(
+            options=options_for(name, "--snapshot-log-bytes-min", "1", "--snapshot-log-bytes-max", "100000")
+        ) as cluster,
         paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,
     ):
         model = open_model(client, "small")

@@ -1,5 +1,7 @@
-"""Weights are published once and followed, on real processes: whole versions, in order, from one publisher (P1
-whole-versions, P2 never-backwards, P3 one-publisher)."""
+"""Publishing and subscribing on real servers.
+
+Readers get complete versions, in order, from one publisher (P1 whole-versions, P2 never-backwards, P3 one-publisher).
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ ELEMENTS = 300_000
 
 
 def state(version: int) -> dict[str, np.ndarray]:
-    """All its tensors say which version they are of."""
+    """Return weights whose numeric tensors all encode the version."""
     return {
         "layers.0.weight": np.full((ELEMENTS // 100, 100), version, np.float32),
         "scale": np.float16(version % 1000),
@@ -51,7 +53,7 @@ def check(weights: paramserver.Weights) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """One server: no replica is behind, and no leader changes."""
+    """A single server, so that no replica lags and no leader changes."""
     options = ServerOptions(flags=(*SMALL.flags, "--groups=3"))
     with Cluster(1, folder=tmp_path_factory.mktemp("publishing"), options=options) as running:
         running.await_leaders(range(4))
@@ -65,7 +67,10 @@ def client(cluster: Cluster) -> Iterator[paramserver.Client]:
 
 
 @pytest.mark.timeout(120)
-def test_a_version_is_there_as_a_whole_and_later_ones_follow(client: paramserver.Client) -> None:
+def test_subscriber_reads_and_follows_published_versions(client: paramserver.Client) -> None:
+    """A subscriber sees each version's tensors, digest and lag. Future versions time out, and missing ones raise
+    Gone.
+    """
     reader = paramserver.Subscriber(client, "policy")
     with paramserver.Publisher(client, "policy") as publisher:
         first = publisher.publish(state(3), version=3)
@@ -81,7 +86,7 @@ def test_a_version_is_there_as_a_whole_and_later_ones_follow(client: paramserver
         assert next(following).changed == ("scale",)
         assert reader.pull(version=3).digest == first.digest
         with pytest.raises(DeadlineExceeded, match="the newest version is 5"):
-            reader.pull(min_version=6, timeout=4)  # it has to hear from the server first
+            reader.pull(min_version=6, timeout=4)  # The timeout must allow for one response from the server.
         publisher.publish(state(6), version=6)
         with pytest.raises(Gone, match=r"version 4 of 'policy' is not kept; available versions: .*5, 6"):
             reader.pull(version=4)
@@ -92,13 +97,14 @@ def test_a_version_is_there_as_a_whole_and_later_ones_follow(client: paramserver
 def test_following_raises_closed_if_the_client_closes_during_a_pull(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, awaited: bool
 ) -> None:
+    """The client closes while `follow` waits for a response. The blocking and asyncio forms both raise Closed."""
     pulling = threading.Event()
 
     async def forever(*_: Any) -> None:
         pulling.set()
         await asyncio.Event().wait()
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with paramserver.aio.connect(cluster.endpoints) as client:
             if awaited:
                 following = asyncio.ensure_future(anext(paramserver.aio.Subscriber(client, "later").follow()))
@@ -110,10 +116,13 @@ def test_following_raises_closed_if_the_client_closes_during_a_pull(
             await following
 
     monkeypatch.setattr(Catalogue, "published", forever)
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_going_back_is_a_new_epoch_and_so_is_another_layout(client: paramserver.Client) -> None:
+def test_rollback_and_layout_change_each_start_new_epoch(client: paramserver.Client) -> None:
+    """An old version number cannot be published again. A rollback starts epoch 2, and a renamed tensor starts epoch
+    3.
+    """
     reader = paramserver.Subscriber(client, "back")
     with paramserver.Publisher(client, "back") as publisher:
         for version in (1, 2):
@@ -138,7 +147,8 @@ def test_going_back_is_a_new_epoch_and_so_is_another_layout(client: paramserver.
 
 
 @pytest.mark.timeout(120)
-def test_one_publisher_at_a_time_and_no_trained_model(cluster: Cluster, client: paramserver.Client) -> None:
+def test_name_allows_one_publisher_and_cannot_be_trained_model(cluster: Cluster, client: paramserver.Client) -> None:
+    """A second publisher is rejected until the first closes. Publishing under a trained model's name also fails."""
     with paramserver.connect(",".join(cluster.addresses.values()), timeout=30, name="berta") as other:
         with paramserver.Publisher(other, "mine"):
             with pytest.raises(RankTaken, match=r"'mine' is published by .*berta.*lease expires in [\d.]+ s") as caught:
@@ -156,7 +166,8 @@ def test_one_publisher_at_a_time_and_no_trained_model(cluster: Cluster, client: 
 
 
 @pytest.mark.timeout(120)
-def test_a_model_that_trains_here_is_followed_the_same_way(client: paramserver.Client) -> None:
+def test_subscriber_follows_model_trained_in_steps(client: paramserver.Client) -> None:
+    """After three steps, the subscriber's lag is 3. It then receives version 3 and the name of the changed tensor."""
     model = client.model(
         "learner",
         {"w": (4, 2), "b": ()},
@@ -179,7 +190,8 @@ def test_a_model_that_trains_here_is_followed_the_same_way(client: paramserver.C
 
 
 @pytest.mark.timeout(120)
-def test_rounds_are_followed_the_same_way(client: paramserver.Client) -> None:
+def test_subscriber_follows_model_trained_in_rounds(client: paramserver.Client) -> None:
+    """After two rounds, the subscriber reads version 2 with the same weights as the member."""
     zeros = {"w": np.zeros(5, np.float32)}
     model = client.model(
         "local", zeros, optimizer=paramserver.sgd(1.0), mode=paramserver.rounds(grace=0), initial=zeros
@@ -195,8 +207,10 @@ def test_rounds_are_followed_the_same_way(client: paramserver.Client) -> None:
 
 
 @pytest.mark.timeout(120)
-def test_a_reader_gets_what_changed_and_the_whole_where_that_is_not_enough(client: paramserver.Client) -> None:
-    """P5 exact-deltas."""
+def test_subscriber_uses_deltas_and_falls_back_to_full_version(client: paramserver.Client) -> None:
+    """Subscribers reconstruct versions exactly from deltas (P5 exact-deltas). A subscriber whose cached copy was
+    overwritten still gets correct weights.
+    """
     weights = np.random.default_rng(3).standard_normal(700_000, np.float32)
     slow, follower = paramserver.Subscriber(client, "small steps"), paramserver.Subscriber(client, "small steps")
     with paramserver.Publisher(client, "small steps", dtype="bf16", keep=1, keep_deltas=2) as publisher:
@@ -210,26 +224,26 @@ def test_a_reader_gets_what_changed_and_the_whole_where_that_is_not_enough(clien
                 assert slow.pull().digest == published.digest
         assert slow._core.deltas == 2
         publisher.publish({"w": weights}, version=5)
-        assert client.describe("small steps").published[-1].delta_size < 100, "the same weights take no room"
+        assert client.describe("small steps").published[-1].delta_size < 100, "the delta must be tiny"
         found = follower.pull()
         assert (found.version, found.changed) == (5, ())
-        np.frombuffer(found.safetensors, np.uint8)[-100:] = 0  # the caller writes into what it was given
+        np.frombuffer(found.safetensors, np.uint8)[-100:] = 0  # The caller overwrites the returned buffer.
         np.testing.assert_array_equal(follower.pull()["w"], slow.pull()["w"])
 
 
 @pytest.mark.timeout(120)
-def test_whole_versions_are_sent_beside_later_ones(client: paramserver.Client) -> None:
-    """So no publish but the first has to send all, and new readers find a whole version that is not too old."""
+def test_full_versions_are_uploaded_in_background(client: paramserver.Client) -> None:
+    """Only the first of 12 publishes waits for a full upload. Recent full versions still appear for new subscribers."""
     weights = np.random.default_rng(4).standard_normal(700_000, np.float32)
     with paramserver.Publisher(client, "steady", dtype="bf16", keep=1, keep_deltas=3) as publisher:
-        wholes = set()
+        full_versions = set()
         for version in range(12):
             weights[version::1000] += 1
             digest = publisher.publish({"w": weights}, version=version).digest
             published = client.describe("steady").published
             assert bool(published[-1].weights) == (version == 0)
-            wholes |= {one.version for one in published if one.weights}
-        assert len(wholes) >= 3
+            full_versions |= {one.version for one in published if one.weights}
+        assert len(full_versions) >= 3
         assert paramserver.Subscriber(client, "steady").pull().digest == digest
     names = {one.name for one in client.models() if one.name.startswith("steady@")}
     assert len(names) <= 5
@@ -237,16 +251,18 @@ def test_whole_versions_are_sent_beside_later_ones(client: paramserver.Client) -
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(("held", "received"), [(True, 1), (False, 4)])
-def test_a_slow_reader_gets_what_it_reads_or_the_newest(
+def test_slow_reader_gets_its_version_only_while_holding_it(
     client: paramserver.Client, monkeypatch: pytest.MonkeyPatch, held: bool, received: int
 ) -> None:
-    """P4 bounded-versions: the servers keep it for who says that it is still reading, and not for who stands still."""
-    said_s: list[float] = []
+    """Three versions are published during a slow read. The reader gets its original version if it renews its hold,
+    and otherwise the newest (P4 bounded-versions).
+    """
+    contact_times_s: list[float] = []
     hold = Catalogue.hold
 
     async def holding(catalogue: Catalogue, weights: int) -> Any:
         answer = await (hold(catalogue, weights) if held else catalogue.describe(model=weights))
-        said_s.append(time.monotonic())
+        contact_times_s.append(time.monotonic())
         return answer
 
     monkeypatch.setattr(Catalogue, "hold", holding)
@@ -256,9 +272,9 @@ def test_a_slow_reader_gets_what_it_reads_or_the_newest(
 
     class Slow(Puller):
         async def pull(self, *arguments: Any) -> Any:
-            said_s.append(time.monotonic())
+            contact_times_s.append(time.monotonic())
             reading.set()
-            await asyncio.to_thread(published.wait, 30)  # the loop of this client runs the publisher, too
+            await asyncio.to_thread(published.wait, 30)  # Do not block the event loop, which the publisher shares.
             return await super().pull(*arguments)
 
     found: list[paramserver.Weights] = []
@@ -272,15 +288,15 @@ def test_a_slow_reader_gets_what_it_reads_or_the_newest(
             publisher.publish(state(version), version=version)
         published.set()
         reader.join()
-    # On a busy machine a reader may be late.
-    late = max(np.diff([*said_s, time.monotonic()])) > 1.5
+    # On a busy machine, the reader may renew its hold too late.
+    late = max(np.diff([*contact_times_s, time.monotonic()])) > 1.5
     assert found[0].version == received or (late and found[0].version == 4)
     check(found[0])
 
 
 @pytest.mark.timeout(180)
-def test_readers_get_whole_versions_in_order_while_leaders_die(tmp_path: Path) -> None:
-    """Each version that `publish` returned for is there afterwards, or a later one."""
+def test_readers_get_complete_versions_in_order_while_leaders_die(tmp_path: Path) -> None:
+    """Two leaders are killed during nine publishes. Each version is readable as soon as `publish` returns."""
     with Cluster(3, folder=tmp_path, options=SMALL) as cluster, paramserver.connect(cluster.endpoints) as client:
         publish_while_leaders_die(cluster, client)
 
@@ -307,12 +323,12 @@ def publish_while_leaders_die(cluster: Cluster, client: paramserver.Client) -> N
         for version in range(1, last + 1):
             if version in (4, 8):
                 cluster.wait_for(lambda: all(seen) or bool(problems), "both readers to follow")
-                struck = cluster.leader_of(version // 4 - 1) or 1
-                cluster.kill(struck)
+                killed = cluster.leader_of(version // 4 - 1) or 1
+                cluster.kill(killed)
             publisher.publish(state(version), version=version, timeout=60)
             assert paramserver.Subscriber(client, "faults").pull(timeout=60).version == version
             if version == 6:
-                cluster.restart(struck)
+                cluster.restart(killed)
                 cluster.await_leaders(range(4))
     for reader in readers:
         reader.join()
@@ -326,6 +342,10 @@ def publish_while_leaders_die(cluster: Cluster, client: paramserver.Client) -> N
 def test_files_are_published_and_mirrored_by_commands(
     cluster: Cluster, client: paramserver.Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """The `weights` commands publish, mirror, roll back, follow and list versions. Bad input gets specific exit
+    codes.
+    """
+
     def run(*words: str) -> tuple[int, str]:
         code = entry.run(["weights", *words, "--servers", ",".join(cluster.addresses.values())])
         return code, "".join(capsys.readouterr())
@@ -341,20 +361,22 @@ def test_files_are_published_and_mirrored_by_commands(
     for version in ("3", "5", "6"):
         assert run("publish", str(tmp_path / "net.npz"), "--version", version)[0] == 0
         assert run("mirror", "net", str(mirror), "--count", "1")[0] == 0
-    for _ in range(2):  # a version that is there gets them, too
+    for _ in range(2):  # A version that is already mirrored also gets the extra files.
         assert run("mirror", "net", str(mirror), "--count", "1", "--beside", str(tmp_path / "files"))[0] == 0
-    beside = ["config.json", "model.safetensors", "version.json"]
-    assert sorted(one.name for one in (mirror / "latest").iterdir()) == beside
+    expected_files = ["config.json", "model.safetensors", "version.json"]
+    assert sorted(one.name for one in (mirror / "latest").iterdir()) == expected_files
     assert run("mirror", "net", str(mirror), "--beside", str(tmp_path / "none"))[0] == codes.USAGE
     assert sorted(one.name for one in mirror.iterdir()) == ["2-5", "2-6", "latest"]
     assert (mirror / "latest").resolve() == mirror / "2-6"
-    # A mirror's file is published as it is, and its bits give the same digest.
+    # Publishing a mirrored file again gives the same digest.
     again = run("publish", str(mirror / "latest" / "model.safetensors"), "--name", "copy")[1]
     assert again.split()[-1] == json.loads((mirror / "latest" / "version.json").read_text())["digest"]
     assert run("rollback", "net", "--to", "5")[1].startswith("version 5 of net, epoch 3, ")
     assert run("follow", "net", "--count", "1")[1].startswith("version 5 of net, epoch 3, ")
-    code, said = run("list", "--json")
-    listed = {one["name"]: [version["version"] for version in one["versions"]] for one in json.loads(said)["published"]}
+    code, output = run("list", "--json")
+    listed = {
+        one["name"]: [version["version"] for version in one["versions"]] for one in json.loads(output)["published"]
+    }
     assert code == 0
     assert (listed["net"][-1], listed["copy"]) == (5, [0])
     (tmp_path / "bad.safetensors").write_bytes(b"no weights")
@@ -365,7 +387,7 @@ def test_files_are_published_and_mirrored_by_commands(
 
 
 @pytest.mark.timeout(120)
-def test_the_example_of_the_guide(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_guide_example_prints_documented_output(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     page = (Path(__file__).parents[2] / "docs/guide/publish.md").read_text()
     code = page.partition("```python\n")[2].partition("```")[0]
     exec(code.replace("127.0.0.1:7101", cluster.endpoints).replace('"policy"', '"guide"'), {})

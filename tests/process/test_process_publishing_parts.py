@@ -1,4 +1,4 @@
-"""Versions whose parts come from several processes are seen whole (P1 whole-versions); and publishing, awaited."""
+"""Versions published in parts become visible atomically (P1 whole-versions). Also covers asyncio publishing."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.mark.timeout(120)
-def test_a_version_in_parts_is_seen_when_the_last_part_is_there(cluster: Cluster) -> None:
+def test_version_becomes_visible_when_last_part_arrives(cluster: Cluster) -> None:
+    """Two publishers each send one part. Readers see only complete versions, and a tensor in both parts is rejected."""
     with (
         paramserver.connect(cluster.endpoints, timeout=30) as one,
         paramserver.connect(cluster.endpoints, timeout=30) as two,
@@ -51,31 +52,31 @@ def test_a_version_in_parts_is_seen_when_the_last_part_is_there(cluster: Cluster
             weights = reader.pull()
             assert {name: values[0] for name, values in weights.items()} == {"layer0": version, "layer1": version}
             assert weights.changed == ("layer0", "layer1")
-            assert {weights.digest} == {made.digest for made in published}
+            assert {weights.digest} == {result.digest for result in published}
             assert paramserver.Subscriber(two, "whole").pull().safetensors == weights.safetensors
         listed = reader._start(reader._core.exactly(2, bytes.fromhex(weights.digest)), 30)
         assert list(listed.result()) == [PARTS]
         with pytest.raises(DeadlineExceeded, match="'whole@part1' has no version 3 yet"):
-            publish(0, 3, timeout=5)  # the process of the other part is gone
+            publish(0, 3, timeout=5)  # The other publisher does not send its part.
         assert reader.pull().version == 2
         other = threads.submit(publish, 1, 3)
         assert publish(0, 3).version == other.result().version == 3
         assert reader.pull()["layer1"][0] == 3
-        assert [made.version for made in threads.map(lambda each: each.rollback(to=2), publishers)] == [2, 2]
+        assert [result.version for result in threads.map(lambda each: each.rollback(to=2), publishers)] == [2, 2]
         assert reader.pull()["layer0"][0] == 2
         threads.submit(publishers[1].publish, {"layer0": np.zeros(1)}, version=4, timeout=60)
         with pytest.raises(InvalidArgument, match="tensor 'layer0' is in part 0 and in part 1"):
             publish(0, 4)
         for publisher in publishers:
             publisher.close()
-        two.close()  # ends the wait of part 1 for a version that never comes
+        two.close()  # This ends part 1's wait for a version that never completes.
         one.delete("whole")
         assert not [model.name for model in one.models() if model.name.startswith("whole")]
 
 
 @pytest.mark.timeout(120)
-def test_who_missed_a_rollback_of_parts_is_refused_and_told_what_to_do(cluster: Cluster) -> None:
-    """P1 whole-versions: what follows a version that is gone never gets beside what follows the one gone back to."""
+def test_part_that_missed_rollback_is_rejected_with_hint(cluster: Cluster) -> None:
+    """Only part 0 rolls back. Part 1 cannot publish until it does too, so parts never mix (P1 whole-versions)."""
     with paramserver.connect(cluster.endpoints, timeout=30) as client, ThreadPoolExecutor(2) as threads:
         parts = [paramserver.Publisher(client, "back", part=(at, 2), keep=3) for at in range(2)]
         reader = paramserver.Subscriber(client, "back")
@@ -102,22 +103,24 @@ def test_who_missed_a_rollback_of_parts_is_refused_and_told_what_to_do(cluster: 
 
 
 @pytest.mark.timeout(120)
-def test_the_list_shows_how_large_weights_in_parts_are(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_weights_list_shows_total_size_of_parts(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+    """Two parts of 4,000 bytes each are published. `weights list` reports the sum of their sizes."""
     with paramserver.connect(cluster.endpoints, timeout=30) as client, ThreadPoolExecutor(2) as threads:
         parts = [paramserver.Publisher(client, "sized", part=(at, 2)) for at in range(2)]
         weights = {"w": np.ones(1000, np.float32)}
-        made = list(threads.map(lambda at: parts[at].publish({f"{at}": weights["w"]}, version=1, timeout=60), range(2)))
+        result = list(
+            threads.map(lambda at: parts[at].publish({f"{at}": weights["w"]}, version=1, timeout=60), range(2))
+        )
         assert entry.run(["weights", "list", "--json", "--servers", cluster.endpoints]) == 0
         listed = {one["name"]: one["versions"] for one in json.loads(capsys.readouterr().out)["published"]}
-        assert listed["sized"][0]["size"] == sum(one.size for one in made) > 8000
+        assert listed["sized"][0]["size"] == sum(one.size for one in result) > 8000
         for part in parts:
             part.close()
 
 
 @pytest.mark.timeout(120)
-def test_a_pull_of_a_trained_model_may_take_longer_than_the_timeout(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_follow_allows_pull_longer_than_client_timeout(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A pull of a trained model takes 0.5 s with a client timeout of 0.1 s. It completes in one attempt."""
     begun: list[object] = []
     pull = Engine.pull
 
@@ -126,7 +129,7 @@ def test_a_pull_of_a_trained_model_may_take_longer_than_the_timeout(
         await asyncio.sleep(0.5)
         return await pull(engine, *wanted, **how)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with aio.connect(cluster.endpoints, timeout=30) as client:
             await client.model("slow", {"w": (2,)}, optimizer=paramserver.sgd(1.0), rank=0, initial={"w": np.ones(2)})
             monkeypatch.setattr(Engine, "pull", slow)
@@ -134,12 +137,13 @@ def test_a_pull_of_a_trained_model_may_take_longer_than_the_timeout(
             assert (await anext(aio.Subscriber(client, "slow").follow())).version == 0
             client._client._calls.timeout_s = 30
 
-    asyncio.run(story())
-    assert len(begun) == 1, "it was broken off and begun anew"
+    asyncio.run(scenario())
+    assert len(begun) == 1, "the pull was cancelled and restarted"
 
 
 @pytest.mark.timeout(120)
-def test_the_lag_is_known_after_a_checkpoint_was_loaded(cluster: Cluster, tmp_path: Path) -> None:
+def test_loading_checkpoint_counts_as_lag(cluster: Cluster, tmp_path: Path) -> None:
+    """A checkpoint replaces the model at the same version. The subscriber's lag is 1 until it pulls epoch 2."""
     with paramserver.connect(cluster.endpoints, timeout=30) as client:
         client.model("again", {"w": (2,)}, optimizer=paramserver.sgd(1.0), rank=0, initial={"w": np.ones(2)}).close()
         reader = paramserver.Subscriber(client, "again")
@@ -151,8 +155,10 @@ def test_the_lag_is_known_after_a_checkpoint_was_loaded(cluster: Cluster, tmp_pa
 
 
 @pytest.mark.timeout(120)
-def test_publishing_and_following_are_awaited(cluster: Cluster) -> None:
-    async def story() -> None:
+def test_asyncio_publisher_and_subscriber_work(cluster: Cluster) -> None:
+    """The asyncio API publishes, rolls back, follows and cancels a wait. It also follows a trained model."""
+
+    async def scenario() -> None:
         async with aio.connect(cluster.endpoints, timeout=30) as client:
             reader = aio.Subscriber(client, "awaited")
             first = asyncio.create_task(reader.pull())
@@ -178,7 +184,7 @@ def test_publishing_and_following_are_awaited(cluster: Cluster) -> None:
             await model.push({"w": np.ones(2)})
             assert (await anext(trained.follow(timeout=30))).version == 1
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def publish_part(publisher: paramserver.Publisher, part: int, version: int, value: float, timeout: float = 100) -> None:
@@ -191,7 +197,7 @@ def await_part(client: paramserver.Client, name: str, version: int) -> None:
 
 
 def leave_part_behind(client: paramserver.Client, name: str, part: int, version: int) -> None:
-    """As a process that dies while it waits for the other part."""
+    """Publish one part and abandon it, like a process that dies while waiting for the other part."""
     with paramserver.Publisher(client, name, part=(part, 2)) as publisher:
         waiting = publisher._start_publish({f"w{part}": np.full(3, -1.0)}, version, 100)
         await_part(client, f"{name}@part{part}", version)
@@ -200,6 +206,7 @@ def leave_part_behind(client: paramserver.Client, name: str, part: int, version:
 
 @pytest.mark.timeout(200)
 def test_a_restarted_trainer_replaces_the_parts_of_its_earlier_run(cluster: Cluster) -> None:
+    """A dead trainer leaves one part behind. In either start order, the version contains only the new run's parts."""
     with paramserver.connect(cluster.endpoints, timeout=60) as client, ThreadPoolExecutor(1) as threads:
         for version, (left, first) in enumerate([(1, 0), (1, 1), (0, 0)]):
             leave_part_behind(client, "runs", left, version)
@@ -216,6 +223,7 @@ def test_a_restarted_trainer_replaces_the_parts_of_its_earlier_run(cluster: Clus
 
 @pytest.mark.timeout(120)
 def test_a_part_that_waits_is_sent_again_when_part_0_starts(cluster: Cluster) -> None:
+    """Part 1 is published before part 0's publisher starts. The version still completes with both parts."""
     with paramserver.connect(cluster.endpoints, timeout=60) as client, ThreadPoolExecutor(1) as threads:
         with paramserver.Publisher(client, "late", part=(1, 2)) as second:
             waiting = threads.submit(publish_part, second, 1, 1, 1.0)
@@ -227,7 +235,8 @@ def test_a_part_that_waits_is_sent_again_when_part_0_starts(cluster: Cluster) ->
 
 
 @pytest.mark.timeout(200)
-def test_servers_of_8a74d9f_take_parts_and_leftovers_are_reported(tmp_path: Path) -> None:
+def test_servers_of_8a74d9f_accept_parts_and_leftovers_are_reported(tmp_path: Path) -> None:
+    """An old server cannot discard a leftover part. A new publisher fails and suggests a rollback, which fixes it."""
     with tarfile.open(Path(__file__).parents[1] / "compat/release-8a74d9f.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")
     older = replace(CALM, environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})

@@ -1,4 +1,4 @@
-"""Published weights on lanes of a real server: the same bits, however a lane ends, and whoever does not read."""
+"""Pulls of published weights over data connections (lanes), including broken lanes and slow readers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No lane is given up because the server stood still for a second."""
+    """Extend the timeouts so that a brief server stall does not close a lane."""
     monkeypatch.setattr("paramserver.worker.transport.lanes.CONNECT_S", 30.0)
     monkeypatch.setattr("paramserver.worker.pull.puller.SILENCE_S", 30.0)
 
@@ -51,7 +51,8 @@ def pulled(cluster: Cluster, name: str) -> npt.NDArray[np.float32]:
         return found
 
 
-def test_versions_come_on_lanes_that_are_used_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pulls_reuse_lanes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One client pulls four times. It completes more transfers than it opens lanes."""
     opened, used = [], []
     real_connect, real_next = lanes.connect, PullLane.next
 
@@ -76,10 +77,10 @@ def test_versions_come_on_lanes_that_are_used_again(cluster: Cluster, monkeypatc
 
 
 @pytest.mark.parametrize("cuts", [2, math.inf])
-def test_a_lane_cut_in_the_middle_of_a_block_costs_no_pull(
+def test_lane_broken_mid_block_does_not_fail_pull(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, cuts: float
 ) -> None:
-    """Where every lane is cut, blocks come over gRPC."""
+    """Lanes break halfway through a block, and the weights still arrive. If all break, the client uses gRPC."""
     weights = published(cluster, f"cut_{cuts}")
     cut, real = [], Lane._fill
 
@@ -96,56 +97,57 @@ def test_a_lane_cut_in_the_middle_of_a_block_costs_no_pull(
     assert len(cut) >= 2
 
 
-def test_a_reader_that_stands_still_holds_up_nobody(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_reader_does_not_block_others(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One reader stalls in the middle of a block. Other clients still publish and pull a new version."""
     published(cluster, "still")
-    stands, goes_on, real = threading.Event(), threading.Event(), Lane._fill
+    stalled, resume, real = threading.Event(), threading.Event(), Lane._fill
     reader = threading.Thread(target=lambda: found.append(pulled(cluster, "still")))
     found: list[npt.NDArray[np.float32]] = []
 
     def fill(lane: Lane, into: memoryview, *, idle: bool = False) -> bool:
-        if len(into) > 1 << 20 and not goes_on.is_set():
-            stands.set()
-            goes_on.wait()
+        if len(into) > 1 << 20 and not resume.is_set():
+            stalled.set()
+            resume.wait()
         return real(lane, into, idle=idle)
 
     monkeypatch.setattr(Lane, "_fill", fill)
     reader.start()
-    stands.wait()
+    stalled.wait()
     try:
         newer = published(cluster, "still", 2)
         with paramserver.connect(cluster.endpoints, transport="grpc") as client:
             assert np.array_equal(paramserver.Subscriber(client, "still").pull(min_version=2)["w"], newer)
     finally:
-        goes_on.set()
+        resume.set()
         reader.join()
     assert found[0].size == ELEMENTS
 
 
-def test_where_the_way_is_shut_versions_come_over_grpc(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_lane_port_falls_back_to_grpc(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     weights = published(cluster, "shut")
 
-    def shut(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:
+    def fail_to_connect(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:
         raise ConnectionRefusedError("refused")
 
-    monkeypatch.setattr(lanes, "connect", shut)
+    monkeypatch.setattr(lanes, "connect", fail_to_connect)
     assert np.array_equal(pulled(cluster, "shut"), weights)
 
 
-def test_blocks_that_always_arrive_damaged_are_named_at_the_deadline(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    published(cluster, "damaged", elements=300_000)  # just enough for a lane: it is pulled again and again
+def test_timeout_error_reports_repeatedly_corrupt_block(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every checksum fails. The pull retries until its deadline, and the error names the corrupt block."""
+    published(cluster, "damaged", elements=300_000)  # Just large enough for a lane, so that retries are cheap.
     monkeypatch.setattr(blocks, "crc32c", lambda payload: -1)
     with paramserver.connect(cluster.endpoints) as client:
         with pytest.raises(paramserver.errors.DeadlineExceeded, match=r"group 1: block .* arrived corrupted"):
             paramserver.Subscriber(client, "damaged").pull(timeout=5)
 
 
-def test_a_reader_that_needs_many_versions_time_for_the_whole_reads_it_once(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The deltas from there were gone by then, so it began anew, for as long as the trainer published."""
-    weights, real, wholes = np.zeros(1 << 19, np.float32), VersionCache.whole, []
+def test_slow_reader_downloads_full_version_only_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Seven versions are published during a slow full download. The reader returns the version that it started on.
+
+    If its deltas expired meanwhile, the reader would start over for as long as the trainer published.
+    """
+    weights, real, full_downloads = np.zeros(1 << 19, np.float32), VersionCache.whole, []
     with (
         paramserver.connect(cluster.endpoints) as client,
         paramserver.Publisher(client, "busy", keep=1, keep_deltas=2) as publisher,
@@ -157,13 +159,13 @@ def test_a_reader_that_needs_many_versions_time_for_the_whole_reads_it_once(
                 publisher.publish({"w": weights}, version=version)
 
         def slowly(held: VersionCache, flat: npt.NDArray[np.float32], size: int, named: bytes) -> None:
-            wholes.append(named)
-            if len(wholes) == 1:
-                time.sleep(HOLD_MS / 1000)  # so long the servers keep what was newest when a reader asked
+            full_downloads.append(named)
+            if len(full_downloads) == 1:
+                time.sleep(HOLD_MS / 1000)  # The servers keep a requested version for this long.
                 publish(range(3, 10))
             real(held, flat, size, named)
 
         publish(range(1, 3))
         monkeypatch.setattr(VersionCache, "whole", slowly)
         found = pulled(cluster, "busy")
-    assert (list(np.flatnonzero(found)), len(wholes)) == ([1, 2], 1)
+    assert (list(np.flatnonzero(found)), len(full_downloads)) == ([1, 2], 1)

@@ -28,6 +28,7 @@ def members(cluster):
 
 @pytest.mark.slow
 def test_a_cluster_is_spread_over_its_zones_and_shrinks_during_training(tmp_path):
+    """`rebalance` gives every group a replica in each zone, then drains two of five nodes. The result is unchanged."""
     zones = dict(enumerate("aabcc", 1))
     with Cluster(5, folder=tmp_path, options=replace(CALM, zones=zones, flags=(*CALM.flags, "--groups=3"))) as cluster:
         training = Training(cluster, 60, gated=True)
@@ -46,6 +47,7 @@ def test_a_cluster_is_spread_over_its_zones_and_shrinks_during_training(tmp_path
 
 
 def test_a_drain_is_rejected_if_the_remaining_servers_have_too_few_streams(tmp_path):
+    """After the drain, a server would need six streams with a limit of five. The command fails, and no node changes."""
     ones = {"w": np.ones(4096, np.float32)}
     with (
         Cluster(4, folder=tmp_path, options=replace(CALM, flags=(*CALM.flags, "--streams-max=5"))) as cluster,
@@ -66,6 +68,7 @@ def peak_bytes(pid):
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_forks")
 def test_memory_is_estimated_checked_and_returned(tmp_path):
+    """Peak memory stays within the estimate, an oversized model is rejected, and a drained server frees memory."""
     ones = {"w": np.ones(12_000_000, np.float32)}
     estimate = sizing.estimate(sizing.Workload(parameters=len(ones["w"])), servers=3, groups=3)
     with (
@@ -99,6 +102,7 @@ def start(cluster, node, *flags, environment=None):
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_forks")
 def test_grow_to_applies_only_to_a_new_cluster(tmp_path):
+    """`--grow-to` sets the group count at the first start. Later it changes neither that count nor the cluster ID."""
     with Cluster(1, folder=tmp_path / "new", options=replace(CALM, flags=(*CALM.flags, "--grow-to=5"))) as cluster:
         cluster.terminate(1)
         start(cluster, 1, "--grow-to=7")
@@ -115,7 +119,10 @@ def test_grow_to_applies_only_to_a_new_cluster(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_server_of_the_previous_release_is_named(tmp_path):
+def test_rebalance_is_rejected_with_older_server(tmp_path):
+    """One of two servers runs release 652e0370. Whichever server leads, `rebalance` exits with 3 and gives the
+    cause.
+    """
     with tarfile.open(Path(__file__).parents[1] / "compat/release-652e0370.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")
     older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}

@@ -1,5 +1,4 @@
-"""Rounds on real servers: a member is killed for good, a leader too, and another member comes (E4 lost-members, E7
-listed-rounds)."""
+"""Training in rounds on real servers, with lost, late and new members (E4 lost-members, E7 listed-rounds)."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ from tests.process.small import SMALL
 
 SHAPES = {"w": (300, 100), "b": (7,)}
 GRACE_S = 3.0
-"""Where two members have to get onto one roster: either may stand still for a moment."""
+"""A grace period that puts two members in the same round even if one stalls briefly."""
 MEMBER = """
 import json, os, sys, time
 import numpy as np
@@ -59,14 +58,16 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def seen_by(member: Child) -> dict[int, tuple[str, list[int]]]:
-    """Version -> its digest, and the weights of those who counted. A line that is half written is left out."""
+    """Parse the digest and contribution weights of each version from a member's output. Skip incomplete lines."""
     lines = re.findall(r"^round (\d+) (\S+) (\[.*\])$", member.output(), re.MULTILINE)
     return {int(version): (digest, json.loads(weights)) for version, digest, weights in lines}
 
 
 @pytest.mark.timeout(180)
-def test_a_member_and_a_leader_die_and_rounds_go_on(tmp_path: Path) -> None:
-    """Members go on until they are told to stop, so each may take as long to start as it does."""
+def test_rounds_continue_after_member_and_leader_die(tmp_path: Path) -> None:
+    """A member and the metadata leader are killed, and a new member joins. The members agree on every version, and
+    no round is missing from the list.
+    """
     stop = tmp_path / "stop"
     with Cluster(folder=tmp_path, options=SMALL) as cluster:
 
@@ -79,7 +80,10 @@ def test_a_member_and_a_leader_die_and_rounds_go_on(tmp_path: Path) -> None:
 
             def ended() -> bool:
                 assert all(one.running for one in members.values()), [one.last_words() for one in members.values()]
-                each = [{at for at, (_, who) in seen_by(one).items() if who == weights} for one in members.values()]
+                each = [
+                    {at for at, (_, counted_weights) in seen_by(one).items() if counted_weights == weights}
+                    for one in members.values()
+                ]
                 return any(at > after for at in set.intersection(*each))
 
             cluster.wait_for(ended, f"a round of members {list(members)}", 60.0, poll_s=0.1)
@@ -104,19 +108,22 @@ def test_a_member_and_a_leader_die_and_rounds_go_on(tmp_path: Path) -> None:
     assert [one.round for one in rounds] == sorted(one.round for one in rounds)
     assert {one.round for one in rounds} == set(range(last))
     weights = [{member.weight for member in one.members} for one in rounds]
-    assert {10, 20, 30} in weights, "three members at first"
-    assert any(30 not in one and 40 in one for one in weights), "then another one in place of the third"
+    assert {10, 20, 30} in weights, "no round had the three original members"
+    assert any(30 not in one and 40 in one for one in weights), "member 4 never replaced member 3"
 
 
 @pytest.mark.timeout(60)
-def test_a_round_waits_for_enough_members_and_says_so(cluster: Cluster) -> None:
+def test_round_waits_for_min_workers_and_reports_why(cluster: Cluster) -> None:
+    """With `min_workers=2`, a lone contribution waits. The round completes with a weighted mean after a second
+    joins.
+    """
     zeros = {"w": np.zeros(9, np.float32)}
     mode = paramserver.rounds(min_workers=2, grace=0)
     with paramserver.connect(next(iter(cluster.addresses.values()))) as client:
         first = client.model("enough", zeros, optimizer=paramserver.sgd(1.0), mode=mode, initial=zeros)
         base = first.join()
         done = first.contribute({"w": base["w"] + 1}, weight=3)
-        cluster.wait_for(lambda: "at least 2" in first.why(), "to be told why", 10.0)
+        cluster.wait_for(lambda: "at least 2" in first.why(), "the reason for waiting", 10.0)
         assert client.rounds("enough") == []
         with pytest.raises(paramserver.errors.FailedPrecondition, match="still in flight"):
             first.contribute(base)
@@ -130,15 +137,15 @@ def test_a_round_waits_for_enough_members_and_says_so(cluster: Cluster) -> None:
 
 
 @pytest.mark.timeout(90)
-def test_a_member_that_reaches_no_leader_is_not_waited_for(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Group 0 hears of it, and still what it contributes cannot arrive."""
+def test_round_completes_without_member_that_cannot_push(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A member reaches the metadata group but no data group. It does not count, and it still gets the new weights."""
     address = next(iter(cluster.addresses.values()))
     zeros = {"w": np.zeros(9, np.float32)}
     mode = paramserver.rounds(grace=0.5)
     with paramserver.connect(address) as client, paramserver.connect(address) as other:
-        sound = client.model("cut off", zeros, optimizer=paramserver.sgd(1.0), mode=mode, initial=zeros)
+        healthy = client.model("cut off", zeros, optimizer=paramserver.sgd(1.0), mode=mode, initial=zeros)
         cut_off = other.model("cut off")
-        sound.join()
+        healthy.join()
         cut_off.join()
 
         def push(*_: object) -> NoReturn:
@@ -147,7 +154,7 @@ def test_a_member_that_reaches_no_leader_is_not_waited_for(cluster: Cluster, mon
         with monkeypatch.context() as patched:
             patched.setattr(cut_off._engine._network, "push", push)
             late = cut_off.contribute({"w": zeros["w"] + 5}, timeout=60)
-            counted = sound.contribute({"w": zeros["w"] + 1}, timeout=60).result()
+            counted = healthy.contribute({"w": zeros["w"] + 1}, timeout=60).result()
         missed = late.result()
     assert counted.counted
     assert not missed.counted
@@ -157,8 +164,11 @@ def test_a_member_that_reaches_no_leader_is_not_waited_for(cluster: Cluster, mon
 
 @pytest.mark.slow
 @pytest.mark.timeout(90)
-def test_who_comes_in_the_middle_of_a_round_soon_goes_in_step_with_the_others(cluster: Cluster) -> None:
-    """Local steps may take much longer than the grace: who always begins half a round late never counts."""
+def test_member_that_starts_mid_round_aligns_with_others(cluster: Cluster) -> None:
+    """A late member is held until the current round ends, and it counts in the next round.
+
+    Otherwise, if local steps outlast the grace period, a member that is half a round late would never count.
+    """
     zeros = {"w": np.zeros(9, np.float32)}
     address = next(iter(cluster.addresses.values()))
     with paramserver.connect(address) as client, paramserver.connect(address) as other:
@@ -168,14 +178,14 @@ def test_who_comes_in_the_middle_of_a_round_soon_goes_in_step_with_the_others(cl
         first.join()
         second.join()
         assert dict(first.contribute(zeros).result().members) == {0: 1}
-        # So long its local steps take. The late one is held back no longer, so all up to `ended` has to fit in.
+        # Simulate local steps. A late member is held at most this long, which must cover the code up to `ended`.
         time.sleep(GRACE_S + 7.0)
         assert first.contribute(zeros).result().round == 2
         time.sleep(GRACE_S + 0.2)
         late = second.contribute(zeros, timeout=60)
-        cluster.wait_for(lambda: late.done() or "without this member" in second.why(), "it to be late", 10.0)
+        cluster.wait_for(lambda: late.done() or "without this member" in second.why(), "the member to be late", 10.0)
         hurried = client.model("middle")
-        hurried.join()  # with the weights of now, and it has no time to wait for the others
+        hurried.join()  # This member has no time to wait, so it gets the current weights.
         engine: Any = hurried._engine
         engine.step = 1
         contribution = engine.contribute(PushKind.GRADIENT, zeros["w"], 1, Tensors(engine.layout), patience_s=0.0)
@@ -189,10 +199,10 @@ def test_who_comes_in_the_middle_of_a_round_soon_goes_in_step_with_the_others(cl
 
 
 @pytest.mark.timeout(90)
-def test_the_list_gives_the_bits_of_a_round_that_lost_a_member_half_way(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Some blocks had that round with the member, the others without (E7 listed-rounds)."""
+def test_replay_is_exact_for_round_that_lost_member_midway(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A member's contribution reaches only half of the blocks. The list records both rosters, and replaying it gives
+    the same digest (E7 listed-rounds).
+    """
     zeros = {"w": np.zeros(4000, np.float32)}
     optimizer, mode = paramserver.momentum(0.7, 0.9, nesterov=True), paramserver.rounds(grace=GRACE_S)
     spec = paramserver.Spec(zeros, optimizer, mode=mode, block_bytes=4096)
@@ -201,16 +211,16 @@ def test_the_list_gives_the_bits_of_a_round_that_lost_a_member_half_way(
         return {"w": np.float32(0.3) * (base["w"] - np.float32(member + 1) / 7)}
 
     def contributions(*members: paramserver.Model) -> list[paramserver.Contributed]:
-        """Of one round. Their weights differ, and one is late where it cannot push."""
+        """Run one round with a different weight per member. A member that cannot push is late."""
         futures = [one.contribute(delta(one.pull(), one.rank or 0), weight=3 + (one.rank or 0)) for one in members]
         return [future.result(timeout=60) for future in futures]
 
     address = next(iter(cluster.addresses.values()))
     with paramserver.connect(address) as client, paramserver.connect(address) as other:
-        sound, cut_off = client.model("half way", spec, initial=zeros), other.model("half way")
-        sound.join()
+        healthy, cut_off = client.model("half way", spec, initial=zeros), other.model("half way")
+        healthy.join()
         cut_off.join()
-        contributions(sound, cut_off)
+        contributions(healthy, cut_off)
         stream, unreachable = GroupPusher._stream, cut_off.groups[-1]
 
         async def broken(self: GroupPusher, *way: Any) -> None:
@@ -221,9 +231,9 @@ def test_the_list_gives_the_bits_of_a_round_that_lost_a_member_half_way(
         with monkeypatch.context() as patched:
             patched.setattr(GroupPusher, "_stream", broken)
             patched.setattr("paramserver.worker.push.rounds.CUT_OFF_S", 0.5)
-            contributions(sound, cut_off)
-        contributions(sound, cut_off)
-        rounds, digest = client.rounds("half way"), sound.pull().digest()
+            contributions(healthy, cut_off)
+        contributions(healthy, cut_off)
+        rounds, digest = client.rounds("half way"), healthy.pull().digest()
     with_both, alone = (one for one in rounds if one.round == 1)
     assert [len(one.members) for one in (with_both, alone)] == [2, 1]
     assert (with_both.blocks, alone.blocks) == (((0, 2),), ((2, 2),))
@@ -234,7 +244,10 @@ def test_the_list_gives_the_bits_of_a_round_that_lost_a_member_half_way(
     assert paramserver.replay(spec, zeros, written, delta).digest() == digest
 
 
-def test_rounds_go_on_in_a_stored_folder(tmp_path: Path) -> None:
+def test_rounds_resume_from_stored_directory(tmp_path: Path) -> None:
+    """A server opens a stored directory with two completed rounds. A third round and an elastic model's step
+    succeed.
+    """
     with tarfile.open(Path(__file__).parents[1] / "compat/folder-rounds.tar.xz") as stored:
         stored.extractall(tmp_path, filter="data")
     ports = ReservedPorts(1)

@@ -31,16 +31,20 @@ def client(cluster):
 
 
 def contribution(weights, member):
-    """Member 0 has a NaN in round 1, member 1 in its buffers in round 2, and all in round 3."""
+    """Return a contribution. It has a NaN for member 0 in round 1, member 1 in round 2 (a buffer) and all in round
+    3.
+    """
     draw = np.random.default_rng([weights.version, member])
-    made = {name: draw.standard_normal(weights[name].shape, np.float32) for name in ("w", "mean")}
-    made["w"][5] *= np.nan if (weights.version, member) == (1, 0) or weights.version == 3 else 1
-    made["mean"][1500] *= np.nan if (weights.version, member) == (2, 1) else 1
-    return made | {"count": np.array(10 * weights.version + member)}
+    values = {name: draw.standard_normal(weights[name].shape, np.float32) for name in ("w", "mean")}
+    values["w"][5] *= np.nan if (weights.version, member) == (1, 0) or weights.version == 3 else 1
+    values["mean"][1500] *= np.nan if (weights.version, member) == (2, 1) else 1
+    return values | {"count": np.array(10 * weights.version + member)}
 
 
-def test_buffers_and_exclusions_survive_a_killed_leader_and_replay_bit_identically(cluster, client):
-    """E8 excluded-members, E9 round-buffers."""
+def test_buffers_and_exclusions_survive_leader_kill_and_replay(cluster, client):
+    """Members with NaNs are excluded, and buffers come from the remaining members. Despite a leader kill, the replay
+    is bit-identical (E8 excluded-members, E9 round-buffers).
+    """
     initial = {"w": np.zeros(3000, np.float32), "mean": np.zeros(2000, np.float32), "count": np.zeros((), np.float32)}
     spec = paramserver.Spec(
         initial,
@@ -53,10 +57,10 @@ def test_buffers_and_exclusions_survive_a_killed_leader_and_replay_bit_identical
     members = [client.model("buffers", spec, initial=initial) for _ in range(3)]
     weights, *_ = [one.join() for one in members]
     for number, counted in enumerate([[0, 1, 2], [1, 2], [0, 2], [], [0, 1, 2]]):
-        made = [contribution(weights, one.rank) for one in members]
+        values = [contribution(weights, one.rank) for one in members]
         futures = [
             one.contribute({"w": own["w"]}, weight=1 + one.rank, buffers={key: own[key] for key in ("mean", "count")})
-            for one, own in zip(members, made, strict=True)
+            for one, own in zip(members, values, strict=True)
         ]
         if number == 1:
             cluster.kill(killed := cluster.leader_of(members[0].groups[-1]))
@@ -65,7 +69,7 @@ def test_buffers_and_exclusions_survive_a_killed_leader_and_replay_bit_identical
         assert done[0].members == {rank: 1 + rank for rank in counted}
         before, weights = weights, done[0].weights
         if counted:
-            mean = np.average([made[rank]["mean"] for rank in counted], 0, [1 + rank for rank in counted])
+            mean = np.average([values[rank]["mean"] for rank in counted], 0, [1 + rank for rank in counted])
             np.testing.assert_allclose(weights["mean"], mean, atol=1e-6)
             assert weights["count"] == 10 * number + counted[0]
         else:
@@ -77,6 +81,7 @@ def test_buffers_and_exclusions_survive_a_killed_leader_and_replay_bit_identical
 
 
 def test_a_backup_keeps_buffers_and_exclusions(tmp_path):
+    """A model has one excluded and one counted contribution. A restore preserves its digest and both rounds."""
     zeros = {"w": np.zeros(2, np.float32), "mean": np.zeros(2, np.float32)}
     options = {"optimizer": OUTER, "mode": paramserver.rounds(), "non_finite": paramserver.NonFinite.SKIP}
     with Cluster(1) as old, paramserver.connect(old.endpoints, timeout=100) as client:
@@ -101,6 +106,8 @@ def test_integers_that_float32_cannot_hold_are_rejected(client):
 
 
 def fragments(client, name, tensors=("a", "b")):
+    """Create and join one fragment model per tensor, named `name.0`, `name.1` and so on."""
+
     def opened(index, tensor):
         zeros = {tensor: np.zeros(3, np.float32)}
         outer = paramserver.adam(1.0)
@@ -117,6 +124,9 @@ def advance(model):
 
 
 def test_a_subscriber_reads_the_round_that_all_fragments_have_completed(client):
+    """With one fragment a round ahead, the subscriber gets the common round. Further ahead, it gets the newest of
+    each.
+    """
     subscriber = paramserver.Subscriber(client, "followed")
     first, last = fragments(client, "followed")
     following = subscriber.follow(timeout=100)
@@ -133,6 +143,7 @@ def test_a_subscriber_reads_the_round_that_all_fragments_have_completed(client):
 
 @pytest.mark.parametrize("suffix", [".npz", ".safetensors"])
 def test_a_run_is_saved_loaded_and_deleted_under_one_name(client, tmp_path, suffix):
+    """A loaded copy of a two-fragment run continues identically. Loading it over a three-fragment run fails."""
     name, path = f"saved{suffix}", tmp_path / f"run{suffix}"
     original = fragments(client, name)
     for model in (*original, original[0]):
@@ -148,7 +159,8 @@ def test_a_run_is_saved_loaded_and_deleted_under_one_name(client, tmp_path, suff
 
 
 @pytest.mark.slow
-def test_commands_show_a_run_as_one_model_but_not_similar_names(cluster, client, tmp_path):
+def test_commands_group_fragments_but_not_similarly_named_models(cluster, client, tmp_path):
+    """The `model` commands treat `shown.0` and `shown.1` as one run. Models that share a tensor name stay separate."""
     advance(fragments(client, "shown")[0])
     fragments(client, "rate", ("a", "a"))
     rows = [line.split("  ")[0] for line in cluster.command("model", "list").stdout.splitlines()]

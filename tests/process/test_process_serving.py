@@ -1,5 +1,4 @@
-"""`paramserver serve` on real processes: requests while versions are published, while servers are away, and at the end
-of a process (P1 whole-versions, P2 never-backwards)."""
+"""`paramserver serve` and `model export` on real processes (P1 whole-versions, P2 never-backwards)."""
 
 from __future__ import annotations
 
@@ -44,10 +43,12 @@ def client(cluster: Cluster) -> Iterator[paramserver.Client]:
 
 
 @pytest.mark.timeout(120)
-def test_no_request_is_dropped_or_answered_from_mixed_weights(
+def test_no_request_is_dropped_or_served_from_mixed_weights(
     cluster: Cluster, client: paramserver.Client, tmp_path: Path
 ) -> None:
-    """Two processes; one of them is asked to end while it answers."""
+    """Four clients query two processes through eight version changes, and each response uses one version. One
+    process then stops cleanly under load.
+    """
     last = 8
     with ReservedPorts(2) as ports, paramserver.Publisher(client, "policy") as publisher:
         publisher.publish(state(0), version=0)
@@ -57,7 +58,9 @@ def test_no_request_is_dropped_or_answered_from_mixed_weights(
         problems: list[str] = []
 
         def ask(place: int) -> None:
-            """Two clients a process: one keeps its connection, and one opens another each time."""
+            """Send requests until the last version. Clients 0 and 1 keep their connections, and the others
+            reconnect.
+            """
             port = ports.numbers[place % 2]
             kept = http.client.HTTPConnection("127.0.0.1", port, timeout=60) if place < 2 else None
             versions = seen[place]
@@ -83,10 +86,10 @@ def test_no_request_is_dropped_or_answered_from_mixed_weights(
             one.start()
         for version in range(1, last + 1):
             publisher.publish(state(version), version=version)
-            # So every change of version happens under requests, whoever is faster.
+            # Wait for all clients, so that every version change happens under load.
             wait_for(
                 lambda at=version: bool(problems) or all(versions[-1] == at for versions in seen.values()),
-                f"answers of version {version}",
+                f"responses with version {version}",
                 60,
             )
         for one in clients:
@@ -99,7 +102,7 @@ def test_no_request_is_dropped_or_answered_from_mixed_weights(
         connection = http.client.HTTPConnection("127.0.0.1", ports.numbers[0], timeout=60)
         connection.connect()
         ending.start()
-        # The process says on the connection that it ends; it may have ended where this one stood still for long.
+        # The process announces its shutdown in a response. If this test stalls, the process may have exited already.
         with contextlib.suppress(http.client.RemoteDisconnected, ConnectionError):
             while connection.sock is not None:
                 assert posted(ports.numbers[0], "0", connection)[0] == 200
@@ -108,9 +111,12 @@ def test_no_request_is_dropped_or_answered_from_mixed_weights(
 
 
 @pytest.mark.timeout(120)
-def test_a_function_answers_while_servers_are_away_and_says_what_is_wrong(
+def test_serve_reports_bad_requests_and_survives_outage(
     cluster: Cluster, client: paramserver.Client, tmp_path: Path
 ) -> None:
+    """Bad requests get a status and a cause. Predictions continue while the cluster is down, and the next version is
+    served after it returns.
+    """
     with ReservedPorts(1) as ports, paramserver.Publisher(client, "linear") as publisher:
         publisher.publish({"w": np.array([[1.0], [2.0]], np.float32)}, version=7)
         (port,) = ports.numbers
@@ -133,15 +139,17 @@ def test_a_function_answers_while_servers_are_away_and_says_what_is_wrong(
         cluster.restart(1)
         cluster.await_leaders(range(2))
         publisher.publish({"w": np.array([[2.0], [2.0]], np.float32)}, version=8, timeout=60)
-        wait_for(lambda: posted(port, "[1, 1]")[1]["version"] == 8, "the next version answers", 30)
+        wait_for(lambda: posted(port, "[1, 1]")[1]["version"] == 8, "the next version to be served", 30)
 
         def scraped() -> dict[str, str] | None:
-            """The lag is unknown while the servers are slow to answer."""
+            """Return the metrics, or None while the lag is unknown because the servers respond slowly."""
             with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
                 connection.request("GET", "/metrics")
-                told = dict(line.rsplit(" ", 1) for line in connection.getresponse().read().decode().splitlines())
+                metrics = dict(line.rsplit(" ", 1) for line in connection.getresponse().read().decode().splitlines())
             return (
-                None if np.isnan(float(told.get('paramserver_serving_lag_versions{model="linear"}', "nan"))) else told
+                None
+                if np.isnan(float(metrics.get('paramserver_serving_lag_versions{model="linear"}', "nan")))
+                else metrics
             )
 
         series = wait_for(scraped, "the lag to be known", 30)
@@ -151,8 +159,8 @@ def test_a_function_answers_while_servers_are_away_and_says_what_is_wrong(
 
 
 @pytest.mark.timeout(120)
-def test_the_bundled_networks_answer(cluster: Cluster, client: paramserver.Client, tmp_path: Path) -> None:
-    """As they were trained: on held-out images of the digits. Weights of something else are refused."""
+def test_serve_predicts_with_bundled_network(cluster: Cluster, client: paramserver.Client, tmp_path: Path) -> None:
+    """Served digit predictions match the local network's. Wrong image sizes and unrelated weights are rejected."""
     network = Mlp((64, 128, 64, 10))
     weights, data = network.initial(3), digits.load()
     with ReservedPorts(1) as ports, paramserver.Publisher(client, "net") as publisher:
@@ -173,8 +181,8 @@ def test_the_bundled_networks_answer(cluster: Cluster, client: paramserver.Clien
 
 
 @pytest.mark.timeout(120)
-def test_the_example_in_the_guide(cluster: Cluster, tmp_path: Path) -> None:
-    """As it is printed there, except for the addresses."""
+def test_guide_example_prints_documented_output(cluster: Cluster, tmp_path: Path) -> None:
+    """The serving guide's commands run with only the addresses and the model name replaced."""
     page = Path(__file__).parents[2] / "docs" / "guide" / "serving.md"
     module, commands, expected = re.findall(r"```[a-z]*\n(.*?)```", page.read_text(), re.DOTALL)[:3]
     (tmp_path / "my_model.py").write_text(module)
@@ -192,9 +200,10 @@ def test_the_example_in_the_guide(cluster: Cluster, tmp_path: Path) -> None:
     assert expected.strip() in shell.output()
 
 
-def test_an_export_of_a_trained_or_published_model_is_served_without_servers(
+def test_export_is_served_without_cluster(
     cluster: Cluster, client: paramserver.Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Published and trained models are exported. `serve --weights` predicts from the pruned int8 file alone."""
     path, initial = tmp_path / "small.safetensors", {"w": np.array([[128.0], [2.0], [-126.0], [0.5]], np.float32)}
 
     def export(name: str, *words: str) -> tuple[int, str]:
@@ -224,9 +233,10 @@ def test_an_export_of_a_trained_or_published_model_is_served_without_servers(
         assert posted(port, "[[2, 1, 1, 1]]") == (200, {"version": 1, "epoch": 1, "predictions": [[127.0]]})
 
 
-def test_an_export_keeps_buffers_whose_integers_are_stored_as_floats(
+def test_export_leaves_integer_buffers_unchanged(
     cluster: Cluster, client: paramserver.Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Quantization and pruning change the weights but not a buffer of IDs. Publishing that buffer as bf16 warns."""
     initial = {"w": np.linspace(1, 2, 600, dtype=np.float32).reshape(2, -1)}
     initial["ids"] = np.arange(600, dtype=np.float32).reshape(1, -1)
     options = {"optimizer": paramserver.sgd(1.0), "initial": initial, "param_groups": [], "buffers": ["ids"]}
@@ -246,6 +256,7 @@ def test_an_export_keeps_buffers_whose_integers_are_stored_as_floats(
 def test_an_export_keeps_all_names_of_a_tied_tensor(
     cluster: Cluster, client: paramserver.Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """A tensor with an alias is exempted from quantization. The export has its exact values under both names."""
     values = np.linspace(1, 2, 600, dtype=np.float32).reshape(2, -1)
     tensors = [
         paramserver.TensorSpec("wte", values.shape, aliases=("head",)),

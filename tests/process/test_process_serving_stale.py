@@ -40,6 +40,9 @@ def publish(cluster: Cluster, version: int) -> None:
 def test_serve_follows_a_restored_cluster_and_reports_a_revoked_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """After a restore, `serve` follows the new cluster and the mirror exits. After its token is revoked, `serve`
+    fails its readiness probe but still predicts.
+    """
     certificates.create(tmp_path, [HOST], days=1)
     for name, value in (environment(files(tmp_path, CLIENT)) | {ACCESS_TOKEN: ""}).items():
         monkeypatch.setenv(name, value)
@@ -68,7 +71,7 @@ def test_serve_follows_a_restored_cluster_and_reports_a_revoked_token(
         publish(cluster, 2)
         wait_for(lambda: posted(port, "0")[1]["version"] == 2, "a version of the restored cluster", 120)
         wait_for(lambda: get(port, "/readyz")[0] == 200, "readiness", 60)
-        assert mirror.wait(60) == codes.REFUSED, "it exits, so that its supervisor restarts it"
+        assert mirror.wait(60) == codes.REFUSED, "the mirror must exit so that its supervisor restarts it"
 
         Admin(addresses).revoke_token(reader.split("_")[1])
         wait_for(lambda: get(port, "/readyz")[0] == 503, "readiness to fail", 120, poll_s=0.2)

@@ -1,5 +1,4 @@
-"""One identity opens all the calls and connections that it can, and another trains on (bad input: thousands of idle
-connections, rapid resets)."""
+"""Per-identity limits keep one client from using all of a server's calls and connections."""
 
 from __future__ import annotations
 
@@ -25,10 +24,10 @@ from paramserver.v1 import paramserver_pb2_grpc as services
 from tests.process.small import SMALL
 from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags
 
-PLACES = ("--calls-max", "96", "--connections-max", "96", "--identity-percent", "50")
+LIMIT_FLAGS = ("--calls-max", "96", "--connections-max", "96", "--identity-percent", "50")
 SHARE = 64
 MORE = 16
-"""Tried beyond the share. As many again would find no room at all."""
+"""The number of calls attempted beyond the identity's share. Twice as many would fill the server."""
 IDLE = 100
 STEPS = 20
 ONES = {"w": np.ones(10, np.float32)}
@@ -36,19 +35,22 @@ ZEROS = {"w": np.zeros(10, np.float32)}
 
 
 @pytest.mark.slow
-def test_one_identity_takes_its_share_and_another_trains_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_greedy_identity_is_limited_while_another_trains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One token opens too many calls, and one address opens too many idle connections. The server rejects the
+    excess, and a client with another token trains normally.
+    """
     certificates.create(tmp_path, [HOST], days=2)
-    shown = files(tmp_path, CLIENT)
-    for name, value in environment(shown).items():
+    client_tls = files(tmp_path, CLIENT)
+    for name, value in environment(client_tls).items():
         monkeypatch.setenv(name, value)
     options = ServerOptions(
-        flags=(*SMALL.flags, *PLACES, *flags(files(tmp_path, HOST))), environment={ACCESS_TOKEN: ""}
+        flags=(*SMALL.flags, *LIMIT_FLAGS, *flags(files(tmp_path, HOST))), environment={ACCESS_TOKEN: ""}
     )
     with Cluster(1, folder=tmp_path / "cluster", options=options) as cluster, contextlib.ExitStack() as opened:
         cluster.await_leaders(range(2))
         admin = Admin([cluster.addresses[1]])
         monkeypatch.setenv(ACCESS_TOKEN, admin.create_token("admin")[0])
-        greedy, other = (replace(shown, access_token=admin.create_token("worker")[0]) for _ in range(2))
+        greedy, other = (replace(client_tls, access_token=admin.create_token("worker")[0]) for _ in range(2))
 
         channel = opened.enter_context(open_channel(cluster.addresses[1], (), certificates_of(greedy)))
 
@@ -57,9 +59,9 @@ def test_one_identity_takes_its_share_and_another_trains_on(tmp_path: Path, monk
 
         calls = [begin() for _ in range(SHARE + MORE)]
         cluster.wait_for(
-            lambda: counted(cluster, "refused_busy_identity") == MORE, "those beyond the share to end", 60, poll_s=0.2
+            lambda: counted(cluster, "refused_busy_identity") == MORE, "the excess calls to fail", 60, poll_s=0.2
         )
-        cluster.wait_for(lambda: sum(call.is_active() for call in calls) == SHARE, "their client to hear of it")
+        cluster.wait_for(lambda: sum(call.is_active() for call in calls) == SHARE, "the client to see the errors")
         refusals = [refusal_of(call) for call in calls if not call.is_active()]
         token = greedy.access_token.split("_")[1]
         assert all(one.message.endswith(f"for token {token} (worker)") for one in refusals)
@@ -82,7 +84,7 @@ def test_one_identity_takes_its_share_and_another_trains_on(tmp_path: Path, monk
                 poll_s=0.2,
             )
             assert model.push_pull(ONES).result()["w"][0] == -(STEPS + 1)
-        assert counted(cluster, "refused_busy") == 0, "the node always had room"
+        assert counted(cluster, "refused_busy") == 0, "the server reached its global limit"
 
 
 def counted(cluster: Cluster, name: str) -> int:

@@ -1,4 +1,4 @@
-"""Long round trips: to the servers, and between them."""
+"""High latency between a client and the servers, and among the servers."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from tests.process.small import SMALL
 
 ZEROS = {"w": np.zeros(50_000, np.float32)}
 FAR = 100
-"""The client's number among the links."""
+"""The client's endpoint number in `Links`."""
 
 
 class Detour(GrpcNetwork):
-    """Reaches servers over the links."""
+    """A network that routes the client's connections through the delaying proxies."""
 
     def __init__(self, way: Mapping[str, str]) -> None:
         super().__init__()
@@ -34,7 +34,8 @@ class Detour(GrpcNetwork):
 
 
 @pytest.mark.slow
-def test_a_client_far_away_trains_pulls_and_saves(tmp_path: Path) -> None:
+def test_high_latency_client_trains_pulls_and_saves(tmp_path: Path) -> None:
+    """The client's link has a 600 ms delay. Three steps, a pull and a save all succeed."""
     with Cluster(1, folder=tmp_path, options=SMALL) as cluster:
         cluster.start()
         links = Links(
@@ -55,8 +56,8 @@ def test_a_client_far_away_trains_pulls_and_saves(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_servers_far_from_each_other_elect_at_once(tmp_path: Path) -> None:
-    """With times that fit the round trip (docs/operate/start.md) the two that are left do not split the votes."""
+def test_high_latency_servers_fail_over_within_two_terms(tmp_path: Path) -> None:
+    """Links have a 200 ms delay, and timeouts follow docs/operate/start.md. A leader kill costs at most two terms."""
     times = ("--heartbeat-ms", "200", "--election-timeout-ms", "2000")
     options = ServerOptions(flags=(*SMALL.flags, *times, "--prefer-after-ms", "0"))
     with Cluster(folder=tmp_path, options=options, links=True) as cluster:
@@ -67,7 +68,7 @@ def test_servers_far_from_each_other_elect_at_once(tmp_path: Path) -> None:
         with paramserver.connect(cluster.endpoints, timeout=60) as client:
             model = client.model("wide", ZEROS, optimizer=paramserver.sgd(0.1), rank=0, initial=ZEROS)
             model.push_pull(ZEROS).result()
-            leader = cluster.leader_of(1)  # only now: elections before the kill do not count
+            leader = cluster.leader_of(1)  # Look it up now, so that earlier elections do not count.
             before = _term(cluster, leader)
             cluster.kill(leader)
             model.push_pull(ZEROS).result()

@@ -46,7 +46,8 @@ def strides(client, name):
     return {shard.stride for shard in client.describe(name).shards}
 
 
-def test_a_leader_killed_between_staging_and_release_changes_no_bit(cluster):
+def test_leader_kill_between_staging_and_release_is_bit_identical(cluster):
+    """Two ranks train with and without a leader kill during a held step. Both runs and both ranks get equal weights."""
     with paramserver.connect(cluster.endpoints, timeout=100) as client:
         results = []
         for name in ("calm", "killed"):
@@ -68,7 +69,8 @@ def test_a_leader_killed_between_staging_and_release_changes_no_bit(cluster):
         assert results[:6] == results[6:]
 
 
-def test_a_local_update_follows_a_changed_learning_rate_without_parameter_groups(cluster, caplog):
+def test_local_update_follows_scheduled_learning_rate(cluster, caplog):
+    """The rate of a model without parameter groups changes at step 1. Local and server updates give equal weights."""
     with paramserver.connect(cluster.endpoints, timeout=100) as client:
         models = [opened(client, f"rate {local}", max_grad_norm=None, local_update=local) for local in (False, True)]
         for model in models:
@@ -77,7 +79,8 @@ def test_a_local_update_follows_a_changed_learning_rate_without_parameter_groups
         assert "did not match" not in caplog.text
 
 
-def test_weights_from_a_follower_on_this_host_are_those_of_the_leader(cluster, monkeypatch):
+def test_weights_from_local_follower_are_correct(cluster, monkeypatch):
+    """One server counts as local. The client fetches weights from its followers, and they match a local update."""
     monkeypatch.setattr(Engine, "nearby_bytes_min", 0)
     monkeypatch.setattr("paramserver.worker.api.client.on_this_host", lambda addresses: frozenset([*addresses][:1]))
     groups, fetch = set(), Engine._fetch_nearby
@@ -92,7 +95,8 @@ def test_weights_from_a_follower_on_this_host_are_those_of_the_leader(cluster, m
         assert groups >= followed & {group for group, route in client.leaders().items() if route.address != here}
 
 
-def test_more_groups_than_servers_do_not_prevent_reads_from_this_host(monkeypatch):
+def test_local_reads_work_with_more_groups_than_servers(monkeypatch):
+    """The model just reaches the size threshold for local reads. All three of its groups are read locally."""
     monkeypatch.setattr(Engine, "nearby_bytes_min", sum(one.nbytes for one in INITIAL.values()))
     with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "3"))) as one:
         with paramserver.connect(one.endpoints, timeout=100) as client:
@@ -110,6 +114,9 @@ def test_only_addresses_of_this_machine_are_local():
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_stripes_begin_when_all_servers_of_652e0370_are_upgraded(tmp_path):
+    """Models are contiguous during a rolling upgrade, and new ones are striped after it. Both layouts train
+    identically, and an old client gets an upgrade hint for a striped model.
+    """
     with tarfile.open(COMPAT / "release-652e0370.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")
     older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}

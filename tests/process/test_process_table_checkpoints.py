@@ -61,7 +61,8 @@ def train(model, until):
 
 
 @pytest.mark.parametrize(("suffix", "dense"), [(".safetensors", DENSE), (".npz", {})])
-def test_a_checkpoint_has_one_step_and_resumes_with_another_number_of_groups(clients, tmp_path, suffix, dense):
+def test_checkpoint_is_consistent_and_resumes_with_other_group_count(clients, tmp_path, suffix, dense):
+    """Training continues during a save of step 5. A cluster with two groups instead of three resumes it exactly."""
     one, other = clients
     with create(one, "saved", dense) as model:
         at_five, ends = train(model, 5), []
@@ -87,22 +88,24 @@ def test_the_stored_checkpoint_resumes_like_a_new_run(clients):
 
 
 def test_a_backup_restores_tables_and_verifies_their_digests(clusters, clients, tmp_path):
+    """Three models with tables are restored, and a second restore is a no-op. The trained ones resume exactly."""
     one, other = clients
     with create(one, "mixed", max_grad_norm=1.0) as mixed, create(one, "only", {}) as only, create(one, "empty", {}):
         train(mixed, 4)
         train(only, 2)
-        made = clusters[0].command("backup", "create", str(tmp_path / "backup"), timeout_s=100)
-        assert made.returncode == 0, made.stderr
+        created = clusters[0].command("backup", "create", str(tmp_path / "backup"), timeout_s=100)
+        assert created.returncode == 0, created.stderr
         expected = {"mixed": train(mixed, 7), "only": train(only, 7)}
-    for said in ("equal digests on nodes 1", "already restored"):
+    for message in ("equal digests on nodes 1", "already restored"):
         restored = clusters[1].command("backup", "restore", str(tmp_path / "backup"), timeout_s=100)
-        assert (restored.returncode, (restored.stdout + restored.stderr).count(said)) == (0, 3), restored.stderr
+        assert (restored.returncode, (restored.stdout + restored.stderr).count(message)) == (0, 3), restored.stderr
     for name, options in (("mixed", {"max_grad_norm": 1.0}), ("only", {})):
         with other.model(name, rank=0, **options) as model:
             assert train(model, 7) == expected[name]
 
 
 def test_an_unfinished_step_is_saved_as_the_step_before(clusters, clients, tmp_path, monkeypatch):
+    """A worker exits after its sixth step reached all groups but one. The save has version 5 and resumes exactly."""
     one, other = clients
     with create(one, "reference") as model:
         expected = train(model, 5), train(model, 9)
@@ -121,6 +124,7 @@ def test_an_unfinished_step_is_saved_as_the_step_before(clusters, clients, tmp_p
 
 
 def test_an_export_has_keys_and_weights_and_can_be_imported(clusters, clients, tmp_path):
+    """A weights-only save works as `initial_rows` for a new table. A table with a different width rejects it."""
     one, other = clients
     wide = {"ids": paramserver.table(4096, paramserver.adagrad(0.1), max_rows=1000, buckets=2, admit_after=2)}
     keys, path = np.arange(-300, 300) * 2**50, tmp_path / "export.safetensors"
@@ -140,6 +144,7 @@ def test_an_export_has_keys_and_weights_and_can_be_imported(clusters, clients, t
 
 
 def test_a_save_continues_on_another_replica_when_its_server_dies(clusters, clients, tmp_path, monkeypatch):
+    """The server that streams the rows is killed midway. The file still has all 500 rows with correct values."""
     one, _ = clients
     wide = {"ids": paramserver.table(4096, paramserver.sgd(0.1), max_rows=1000)}
     rows = np.random.default_rng(0).standard_normal((500, 4096), np.float32)
@@ -161,6 +166,7 @@ def test_a_save_continues_on_another_replica_when_its_server_dies(clusters, clie
 
 @pytest.mark.parametrize("mode", [paramserver.bsp(), paramserver.asp()], ids=["bsp", "asp"])
 def test_small_tables_are_spread_over_the_groups_and_survive_a_backup(clusters, clients, tmp_path, mode):
+    """Six small tables start in different groups. Their rows are unchanged after a load and after a restore."""
     tables = {
         f"t{at}": paramserver.table(2, paramserver.adagrad(0.1), max_rows=500, buckets=1 + at % 2) for at in range(6)
     }

@@ -1,4 +1,4 @@
-"""Tables on real processes that are killed, wiped and upgraded."""
+"""Table training on real processes that are killed and wiped."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.process.step_gate import StepGate
 from tests.process.table_training import KEYS, NAME, STEPS, train
 from tests.process.timeouts import CALM
 
-OFTEN = ("--snapshot-log-bytes-min", "300000", "--snapshot-log-bytes-max", "300000")
+FREQUENT_SNAPSHOTS = ("--snapshot-log-bytes-min", "300000", "--snapshot-log-bytes-max", "300000")
 
 
 def result(client):
@@ -26,14 +26,15 @@ def result(client):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_faults_and_the_number_of_groups_change_no_bit(tmp_path):
+def test_tables_are_bit_identical_across_faults_and_group_counts(tmp_path):
+    """A three-group run suffers server kills, a worker kill and a wiped disk. It matches a fault-free one-group run."""
     alone = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "1"))
     with Cluster(1, options=alone) as cluster, paramserver.connect(cluster.endpoints, timeout=200) as client:
         with ThreadPoolExecutor(2) as pool:
             list(pool.map(train, [client] * 2, (0, 1)))
         expected = result(client)
 
-    options = ServerOptions(flags=(*SMALL.flags, *CALM, *OFTEN, "--groups", "3"))
+    options = ServerOptions(flags=(*SMALL.flags, *CALM, *FREQUENT_SNAPSHOTS, "--groups", "3"))
     with Cluster(folder=tmp_path, options=options) as cluster:
         gate = StepGate(tmp_path)
 
@@ -66,7 +67,7 @@ def test_faults_and_the_number_of_groups_change_no_bit(tmp_path):
             while_training(7, 12)
             workers[1].kill()
             workers[1] = start(1)
-            place = f"{leader}={cluster.join(leader)}"  # it has an empty disk
+            place = f"{leader}={cluster.join(leader)}"  # The node returns with an empty disk.
             while_training(13, 18)
             replaced = cluster.command("node", "replace", str(leader), place, timeout_s=200)
             assert replaced.returncode == 0, replaced.stdout + replaced.stderr
@@ -75,7 +76,7 @@ def test_faults_and_the_number_of_groups_change_no_bit(tmp_path):
             gate.allow(STEPS)
             assert [worker.wait(200) for worker in workers] == [0, 0]
             assert result(client) == expected
-            cluster.start_server(other)  # from its own snapshot and log
+            cluster.start_server(other)  # It recovers from its own snapshot and log.
             cluster.kill(next(node for node in cluster.servers if node not in (leader, other)))
             assert result(client) == expected
             for node in (leader, other):

@@ -44,7 +44,8 @@ def step(model, keys=KEYS, gradient=1.0, **options):
 
 
 @pytest.mark.parametrize("options", [{}, {"mode": paramserver.asp()}], ids=["synchronous", "asynchronous"])
-def test_a_full_table_warns_once_and_grows_when_it_is_opened_with_more_rows(client, caplog, options):
+def test_full_table_warns_once_and_grows_when_reopened_larger(client, caplog, options):
+    """A table keeps 100 of 300 keys. Reopening it with a higher `max_rows` admits the rest, and it never shrinks."""
     name = f"full-{len(options)}"
     with client.model(name, tables=tables(100), rank=0, **options) as model:
         step(model)
@@ -61,6 +62,7 @@ def test_a_full_table_warns_once_and_grows_when_it_is_opened_with_more_rows(clie
 
 
 def test_a_table_that_is_full_only_within_a_step_warns(client, caplog):
+    """New keys overflow the table in the step in which the old rows expire. The client still logs a warning."""
     with client.model("expiring", tables=tables(100, expire_after_steps=1), rank=0) as model:
         step(model, KEYS[:90])
         step(model, KEYS[100:200])
@@ -68,6 +70,7 @@ def test_a_table_that_is_full_only_within_a_step_warns(client, caplog):
 
 
 def test_a_table_grows_while_it_trains_and_when_it_is_loaded(cluster, client, tmp_path):
+    """`model grow` and the `max_rows` option of a load both raise the limit. Existing rows stay, and new keys fit."""
     twice = KEYS.repeat(2)
     with client.model("growing", tables=tables(100, admit_after=2), rank=0) as model:
         small = step(model, twice)
@@ -87,7 +90,8 @@ def test_a_table_grows_while_it_trains_and_when_it_is_loaded(cluster, client, tm
             assert np.array_equal(step(model, twice), large)
 
 
-def test_invalid_limits_and_a_save_that_is_overtaken_are_rejected(cluster, client, tmp_path):
+def test_invalid_max_rows_and_growth_during_save_are_rejected(cluster, client, tmp_path):
+    """`grow` rejects smaller, malformed and oversized limits. A save fails if the table grew after it began."""
     client.model("limits", tables={"ids": paramserver.table(4096, paramserver.sgd(1.0), max_rows=100)}).close()
     for max_rows, words in (
         ({"ids": 99}, "current limit, 100"),
@@ -106,7 +110,10 @@ def test_invalid_limits_and_a_save_that_is_overtaken_are_rejected(cluster, clien
         client._calls.start(saver.run_model(before, None, lambda *_: None), None, "save", saver.why).result()
 
 
-def test_initial_rows_that_lose_a_race_are_reported(client, caplog):
+def test_ignored_initial_rows_are_reported(client, caplog):
+    """A model already exists without the given initial rows. Opening it raises before the first step and warns after
+    it.
+    """
     spec, rows = tables(1000, init_scale=0.01), {"ids": (KEYS, np.ones((300, 1), np.float32))}
     with client.model("race", tables=spec, rank=0) as first:
         for given in (rows, {"ids": lambda: [rows["ids"]]}):
@@ -122,7 +129,8 @@ def test_initial_rows_that_lose_a_race_are_reported(client, caplog):
     assert "lacks initial_rows" in caplog.text
 
 
-def test_pretrained_rows_survive_ftrl_a_schedule_and_a_pause(client, caplog):
+def test_initial_rows_survive_idle_steps_and_ftrl_rate_changes(client, caplog):
+    """Steps without rows do not expire pretrained rows. Zero gradients at two FTRL rates leave their values intact."""
     spec, rows = tables(1000, paramserver.ftrl(0.5, l1=0.1), expire_after_steps=2), np.full((300, 1), 3, np.float32)
     with client.model("kept", tables=spec, rank=0, initial_rows={"ids": (KEYS, rows)}) as model:
         for _ in range(3):
@@ -134,7 +142,10 @@ def test_pretrained_rows_survive_ftrl_a_schedule_and_a_pause(client, caplog):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_tables_are_revised_once_all_servers_are_upgraded(tmp_path, caplog):
+def test_new_table_rules_apply_once_all_servers_are_upgraded(tmp_path, caplog):
+    """During a rolling upgrade, FTRL weights scale with the rate and tables cannot grow. Both limits end after the
+    upgrade, and replicas agree in both phases.
+    """
     with tarfile.open(RELEASE) as stored:
         stored.extractall(tmp_path / "release", filter="data")
     older = ServerOptions(flags=FLAGS, environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
@@ -149,7 +160,7 @@ def test_tables_are_revised_once_all_servers_are_upgraded(tmp_path, caplog):
         cluster.start_server(node)
 
     def halving(model):
-        """By how much the weights change when the rate is halved."""
+        """Return the factors by which the weights change when the learning rate is halved."""
         before = step(model, KEYS.repeat(2), table_rates={"ids": 1.0})
         return set((step(model, KEYS.repeat(2), 0.0, table_rates={"ids": 0.5}) / before).round(3).tolist())
 

@@ -51,12 +51,13 @@ def client(cluster):
         yield connected
 
 
-def test_a_copy_has_the_rows_and_weights_of_one_step_while_training_and_saves_continue(client, tmp_path):
+def test_table_copy_is_consistent_during_training_and_save(client, tmp_path):
+    """A subscriber copies a table during training and a save. Each copy's rows and dense weights are from one step."""
     model = opened(client, "copied", tables={"ids": table(expire_after_steps=3)})
-    expected, enough = {0: model.tables["ids"].lookup(KEYS)}, threading.Event()
+    expected, stop = {0: model.tables["ids"].lookup(KEYS)}, threading.Event()
 
     def train():
-        while not enough.is_set():
+        while not stop.is_set():
             model.push_pull(ONES, rows=ones(np.random.default_rng(model.step).choice(KEYS, 40))).result()
             expected[model.step] = model.tables["ids"].lookup(KEYS)
 
@@ -68,7 +69,7 @@ def test_a_copy_has_the_rows_and_weights_of_one_step_while_training_and_saves_co
             while len(seen) < 4 or seen[-1].version < 10 or not saving.done():
                 seen.append(next(versions))
         finally:
-            enough.set()
+            stop.set()
         training.result(), saving.result()
     for weights in seen:
         assert weights["w"][0] == 1 - weights.version
@@ -76,7 +77,8 @@ def test_a_copy_has_the_rows_and_weights_of_one_step_while_training_and_saves_co
         assert len(weights.tables["ids"].rows()[0]) <= 4 * 40
 
 
-def test_a_copy_receives_only_changes_and_starts_again_with_a_new_model(client):
+def test_table_copy_receives_only_changes_and_resets_for_new_model(client):
+    """Updating one row transfers one row, and expired rows disappear. A recreated model replaces the copy."""
     tables = {"ids": table(init_scale=0.0, expire_after_steps=3)}
     model = client.model("deltas", tables=tables, rank=0)
     subscriber = paramserver.Subscriber(client, "deltas", copy_tables=True, refresh_interval=0)
@@ -98,6 +100,7 @@ def test_a_copy_receives_only_changes_and_starts_again_with_a_new_model(client):
 
 
 def test_a_copy_follows_asynchronous_training(client):
+    """After each push in ASP mode, the copy's rows and dense weights both include that push."""
     model = opened(client, "asynchronous", mode=paramserver.asp(), ranks=2)
     subscriber = paramserver.Subscriber(client, "asynchronous", copy_tables=True, refresh_interval=0)
     for pushes in (1, 2):
@@ -106,7 +109,8 @@ def test_a_copy_follows_asynchronous_training(client):
         assert {weights["w"][0] - 1, *weights.tables["ids"].lookup(KEYS).flat} == {-pushes}
 
 
-def test_a_cache_is_as_stale_as_requested(client):
+def test_row_cache_honors_refresh_interval(client):
+    """With a long interval, a cached row stays stale. With zero, it is current. Invalid uses raise clear errors."""
     model = opened(client, "cached")
     slow, fresh = (paramserver.Subscriber(client, "cached", refresh_interval=one) for one in (1e6, 0))
     before = [one.pull().tables["ids"] for one in (slow, fresh)]
@@ -135,6 +139,7 @@ def port():
 
 @pytest.mark.parametrize("flags", [["--copy-tables"], ["--cache-rows", "10"]], ids=" ".join)
 def test_serve_follows_the_tables(cluster, client, tmp_path, port, flags):
+    """With either copied or cached tables, predictions reflect a new step's rows and dense weights."""
     name = f"served{len(flags)}"
     model = opened(client, name)
     (tmp_path / "rows.py").write_text(PREDICTOR)
@@ -150,7 +155,8 @@ def test_serve_follows_the_tables(cluster, client, tmp_path, port, flags):
     assert child.terminate(60) == 0
 
 
-def test_serve_is_not_ready_when_it_keeps_a_version_whose_rows_are_gone(cluster, client, tmp_path, port):
+def test_serve_is_not_ready_when_its_rows_are_gone(cluster, client, tmp_path, port):
+    """A load replaces the model, and the predictor rejects the new weights. Readiness and predictions return 503."""
     with opened(client, "replaced") as model:
         model.save(tmp_path / "rejected.npz")
         model.push_pull(ONES, rows=ones([1])).result()
@@ -172,7 +178,8 @@ def test_serve_is_not_ready_when_it_keeps_a_version_whose_rows_are_gone(cluster,
     assert child.terminate(60) == 0
 
 
-def test_a_timeout_of_a_copy_names_what_it_waits_for(cluster, client, tmp_path):
+def test_table_copy_timeout_names_its_cause(cluster, client, tmp_path):
+    """A pull times out because of the refresh interval or another client's save. The error states which."""
     model = opened(client, "waiting")
     rare = paramserver.Subscriber(client, "waiting", copy_tables=True, refresh_interval=1e6)
     rare.pull()
@@ -203,7 +210,10 @@ def test_commands_that_write_only_dense_weights_reject_tables(cluster, client, t
     assert not list(tmp_path.rglob("*.safetensors"))
 
 
-def test_status_metrics_and_the_page_count_each_row_once(cluster, client):
+def test_status_metrics_and_dashboard_count_each_row_once(cluster, client):
+    """Three steps admit, filter, evict and reject known keys. Every view reports the counts without adding up
+    replicas.
+    """
     tables = {"ids": table(max_rows=1000, admit_after=2, expire_after_steps=1), "few": table(max_rows=5, buckets=1)}
     model = opened(client, "counted", tables=tables)
     for keys in ([*range(100), *range(60)], [*range(100, 130)] * 2, [*range(100, 130)]):
@@ -229,5 +239,5 @@ def test_status_metrics_and_the_page_count_each_row_once(cluster, client):
         "few": [5, 5, 0, 0, 6, True, 0],
     }
     lines = [one.split() for one in cluster.command("status").stdout.splitlines()]
-    cells = [cell for line in lines if line[:2] == ["counted", "few"] for cell in line[2:]]  # it may be split in two
+    cells = [cell for line in lines if line[:2] == ["counted", "few"] for cell in line[2:]]  # The row may be split.
     assert cells[:2] + cells[4:] == ["5", "5", "5", "0", "0", "6", "FULL"]

@@ -38,6 +38,7 @@ def first_column(model, keys, **options):
 
 
 def test_two_ranks_train_several_tables_like_the_reference(client):
+    """Two ranks train two tables with admission and expiry. Every lookup is bit-identical to the reference."""
     tables = {
         "users": table(paramserver.adam(0.01), admit_after=2),
         "items": table(paramserver.adagrad(0.1), dim=33, expire_after_steps=2),
@@ -69,7 +70,10 @@ def test_two_ranks_train_several_tables_like_the_reference(client):
     assert references["users"].counts["keys filtered"]
 
 
-def test_a_model_may_have_only_tables_and_prefetches_the_next_step(client):
+def test_table_only_model_trains_and_prefetches(client):
+    """A model without dense tensors supports each way of pushing. `lookup_later` returns the rows after a pending
+    step.
+    """
     model = client.model("only", tables={"ids": table(init_scale=0.0)}, rank=0, max_grad_norm=100.0)
     assert (dict(model.pull()), list(model.tables), len(model.groups)) == ({}, ["ids"], 3)
     pushed = model.push_pull(rows=ones([1, 2, 2]))
@@ -83,7 +87,8 @@ def test_a_model_may_have_only_tables_and_prefetches_the_next_step(client):
     assert client.model("only", rank=0).step == 3
 
 
-def test_empty_repeated_negative_and_extreme_keys(client):
+def test_empty_repeated_negative_and_extreme_keys_work(client):
+    """Keys of any shape and integer type are accepted. Repeated keys add up, and uint64 keys wrap to int64."""
     model = opened(client, "keys")
     for keys in ([], np.empty((0, 5), np.int64), 7, [7, 7, -7, 0, LOWEST, HIGHEST], np.array([2**64 - 7], np.uint64)):
         assert model.tables["ids"].lookup(keys).shape == (*np.shape(keys), DIM)
@@ -94,7 +99,8 @@ def test_empty_repeated_negative_and_extreme_keys(client):
     assert first_column(model, [2**64 - 7, 7]) == [-2, -3]
 
 
-def test_a_step_of_many_log_entries_with_all_keys_in_one_group(client):
+def test_large_step_with_all_keys_in_one_group_is_applied(client):
+    """A push sends 10 MB of rows to one bucket, which takes many log entries. Every row is updated."""
     model = opened(client, "large", tables={"ids": table(dim=64, max_rows=400_000, init_scale=0.0)})
     keys = unhashed(np.arange(40_000, dtype=np.uint64) << np.uint64(30))  # all in bucket 0, 10 MB of rows
     gradients = np.random.default_rng(0).standard_normal((len(keys), 64), np.float32)
@@ -122,6 +128,7 @@ def test_a_step_of_many_log_entries_with_all_keys_in_one_group(client):
     ],
 )
 def test_bad_rows_are_rejected_before_anything_is_applied(client, monkeypatch, rows, words):
+    """A push with invalid rows raises InvalidArgument. The next valid push is the only one that takes effect."""
     monkeypatch.setattr(gradient, "STEP_BYTES_MAX", 2000)
     with opened(client, "bad") as model:
         step = model.step
@@ -132,6 +139,7 @@ def test_bad_rows_are_rejected_before_anything_is_applied(client, monkeypatch, r
 
 
 def test_bad_models_and_lookups_are_rejected(client):
+    """Invalid table definitions create no model. Mismatched specs, unknown tables and invalid lookups raise."""
     for options, words in (
         ({"tables": {"w": table()}}, "a name that no tensor or other table has"),
         ({"tables": {"ids": 32}}, "expected the result of paramserver.table"),
@@ -157,7 +165,8 @@ def test_bad_models_and_lookups_are_rejected(client):
         dense.push_pull(ONES, rows=ones([1]))
 
 
-def test_a_row_that_is_not_finite_can_skip_the_whole_step(client):
+def test_non_finite_value_skips_both_dense_and_row_updates(client):
+    """With `NonFinite.SKIP`, one rank sends a bad row and then a bad dense gradient. Neither step changes anything."""
     models = [opened(client, "skips", rank, ranks=2, non_finite=paramserver.NonFinite.SKIP) for rank in (0, 1)]
     for dense, value in ((ONES, np.inf), ({"w": np.nan * ONES["w"]}, 1.0)):
         other = models[1].push_pull(ONES, rows=ones([1]))
@@ -173,6 +182,7 @@ def test_a_sum_over_ranks_that_overflows_names_its_key(client):
 
 
 def test_partial_steps_leave_out_tables_or_tensors(client):
+    """With `partial=True`, a step may omit rows or dense gradients. Without it, missing rows raise an error."""
     model = opened(client, "partial")
     assert model.push_pull(ONES, partial=True).result()["w"][0] == 0
     assert model.push_pull(rows=ones([1]), partial=True).result()["w"][0] == 0
@@ -186,6 +196,7 @@ def test_partial_steps_leave_out_tables_or_tensors(client):
 
 
 def test_clipping_includes_the_rows(client):
+    """`max_grad_norm`, `clip_norm` and `reject_norm` all use the combined norm of dense and row gradients."""
     norm = math.sqrt(3 + 6 * DIM)
     for name, options in (("global", {"max_grad_norm": 1.0}), ("local", {"clip_norm": 1.0})):
         model = opened(client, name, **options)
@@ -195,7 +206,8 @@ def test_clipping_includes_the_rows(client):
         opened(client, "rejecting", reject_norm=2.0).push_pull(ONES, rows=ones(range(6)))
 
 
-def test_rates_of_tables_follow_the_model_unless_a_step_sets_them(client):
+def test_table_rate_scales_with_model_rate_unless_overridden(client):
+    """Halving the model's rate halves the table's. `table_rates` overrides it and must be equal on all ranks."""
     tables = {"ids": table(paramserver.sgd(4.0), init_scale=0.0)}
     model = opened(client, "rates", tables=tables)
     model.set_learning_rate(0.5, from_step=1)
@@ -213,7 +225,8 @@ def test_rates_of_tables_follow_the_model_unless_a_step_sets_them(client):
             future.result()
 
 
-def test_elastic_ranks_divide_by_those_that_contribute(client):
+def test_elastic_mean_divides_by_contributing_ranks(client):
+    """Row gradients are halved while two ranks train, and apply in full after one leaves."""
     first, second = (opened(client, "elastic", "any", mode=paramserver.bsp(elastic=True)) for _ in range(2))
     for future in (first.push(ONES, rows=ones([1, 2])), second.push(ONES, rows=ones([2, 3]))):
         future.result()
@@ -222,7 +235,8 @@ def test_elastic_ranks_divide_by_those_that_contribute(client):
     assert first_column(first, [1, 2, 3, 4]) == [-0.5, -1, -0.5, -1]
 
 
-def test_initial_rows_are_sent_once(client):
+def test_initial_rows_are_validated_and_loaded_once(client):
+    """Invalid or too many initial rows are rejected. Valid rows are stored, and reopening does not overwrite them."""
     keys = np.arange(-40_000, 40_000)
     rows = np.random.default_rng(0).standard_normal((len(keys), DIM), np.float32)
     tables = {"ids": table(paramserver.adagrad(0.1), max_rows=100_000, init_scale=0.0)}
@@ -246,6 +260,7 @@ def test_initial_rows_are_sent_once(client):
 
 
 def test_a_full_table_raises_an_alarm_and_keeps_training(cluster, client):
+    """A three-row table receives ten keys and trains three. `status` shows an alarm until the model is deleted."""
     model = opened(client, "full", tables={"ids": table(max_rows=3, buckets=1, init_scale=0.0)})
     keys = np.arange(10)
     for _ in range(2):
@@ -256,7 +271,7 @@ def test_a_full_table_raises_an_alarm_and_keeps_training(cluster, client):
     cluster.wait_for(lambda: "is full" not in cluster.command("status").stdout or None, "the alarm to end")
 
 
-def test_asyncio(cluster):
+def test_asyncio_client_pushes_and_looks_up_rows(cluster):
     async def train():
         async with aio.connect(cluster.endpoints, timeout=100) as client:
             model = await opened(client, "awaited")

@@ -1,4 +1,4 @@
-"""Servers, commands and workers under TLS: all connections, new certificates, and what is said of wrong ones."""
+"""Mutual TLS on real servers: every kind of connection, certificate renewal and errors for wrong certificates."""
 
 from __future__ import annotations
 
@@ -34,28 +34,28 @@ from tests.process.tls_helpers import CLIENT, HOST, await_said, environment, fil
 PAGE = Path(__file__).parents[2] / "docs" / "operate" / "security.md"
 ELEMENTS = 1_500_000
 ALERT = b"\x15"
-"""How a refusal begins on the wire of TLS."""
+"""The first byte of a TLS alert record."""
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    made = tmp_path_factory.mktemp("certificates")
-    certificates.create(made / "good", [HOST], days=2)
-    certificates.create(made / "foreign", [HOST], days=2)
-    (made / "expired").mkdir()
+    root = tmp_path_factory.mktemp("certificates")
+    certificates.create(root / "good", [HOST], days=2)
+    certificates.create(root / "foreign", [HOST], days=2)
+    (root / "expired").mkdir()
     for name in ("ca.crt", "ca.key"):
-        (made / "expired" / name).write_bytes((made / "good" / name).read_bytes())
-    certificates.create(made / "expired", [HOST], days=2, now=datetime(2020, 1, 1, tzinfo=UTC))
-    return made
+        (root / "expired" / name).write_bytes((root / "good" / name).read_bytes())
+    certificates.create(root / "expired", [HOST], days=2, now=datetime(2020, 1, 1, tzinfo=UTC))
+    return root
 
 
 @pytest.fixture(scope="module")
 def cluster(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes. What runs in this process and shows nothing else is a client."""
+    """Three servers that require TLS. This process uses the client certificate by default."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environment(files(folder / "good", CLIENT)).items():
             patch.setenv(name, value)
-        # No lane is given up because a server stood still for a second.
+        # A brief server stall must not close a lane.
         patch.setattr("paramserver.worker.transport.lanes.CONNECT_S", 30.0)
         options = ServerOptions(flags=(*SMALL.flags, "--require-tls", *flags(files(folder / "good", HOST))))
         with Cluster(folder=tmp_path_factory.mktemp("secured"), options=options) as running:
@@ -78,17 +78,18 @@ def gauge(cluster: Cluster, name: str) -> float:
     return sum({**each.counters, **each.gauges}.get(name, 0) for each in answers)
 
 
-def test_training_goes_over_secured_lanes_with_the_same_bits(cluster: Cluster, folder: Path) -> None:
+def test_training_over_tls_lanes_matches_grpc(cluster: Cluster, folder: Path) -> None:
     assert trained(cluster, "lanes") == trained(cluster, "grpc", transport="grpc", tls=files(folder / "good", CLIENT))
     assert gauge(cluster, "lanes_refused") == 0
     assert gauge(cluster, "peers_dropped_connection_not_secured") == 0
 
 
-def test_published_weights_come_over_secured_lanes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    came, real = [], PullLane.next
+def test_published_weights_are_pulled_over_tls_lanes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A subscriber pulls 6 MB from the TLS cluster. The weights are intact, and the pull uses a lane."""
+    used_lanes, real = [], PullLane.next
 
     async def following(lane: PullLane) -> BlockFrame | None:
-        came.append(lane)
+        used_lanes.append(lane)
         return await real(lane)
 
     monkeypatch.setattr(PullLane, "next", following)
@@ -96,21 +97,21 @@ def test_published_weights_come_over_secured_lanes(cluster: Cluster, monkeypatch
     with paramserver.connect(cluster.endpoints) as client, paramserver.Publisher(client, "published") as publisher:
         publisher.publish({"w": weights}, version=1)
         assert np.array_equal(paramserver.Subscriber(client, "published").pull()["w"], weights)
-    assert came
+    assert used_lanes
 
 
-def test_every_port_of_a_server_asks_for_a_certificate(cluster: Cluster, folder: Path) -> None:
-    """Also those that gRPC does not serve: for nodes among each other, and for lanes."""
+def test_every_server_port_requires_client_certificate(cluster: Cluster, folder: Path) -> None:
+    """The gRPC, peer and lane ports all reject plain text, and TLS without a client certificate."""
     ports = listening(cluster.servers[1].pid)
     assert len(ports) == 3
-    anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    anybody.load_verify_locations(folder / "good" / "ca.crt")
+    anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anonymous.load_verify_locations(folder / "good" / "ca.crt")
     for port in ports:
         with socket.create_connection((HOST, port), 60) as plain:
             plain.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(100))
             assert reply(plain)[:1] in (b"", ALERT)
         with socket.create_connection((HOST, port), 60) as connection:
-            with anybody.wrap_socket(connection, server_hostname=HOST) as secured:
+            with anonymous.wrap_socket(connection, server_hostname=HOST) as secured:
                 assert reply(secured) == b""
 
 
@@ -121,17 +122,17 @@ def reply(connection: socket.socket) -> bytes:
         return b""
 
 
-def test_others_are_served_with_a_certificate_alone(cluster: Cluster, folder: Path) -> None:
-    """Those that know nothing of gRPC: Python's own TLS, and a request written by hand."""
+def test_generic_tls_client_is_served_only_with_certificate(cluster: Cluster, folder: Path) -> None:
+    """Python's `ssl` module sends a handwritten HTTP/2 request. It gets a gRPC response only with a certificate."""
     shown = files(folder / "good", CLIENT)
     host, _, port = cluster.addresses[1].rpartition(":")
 
-    def told(context: ssl.SSLContext) -> bytes:
+    def response(context: ssl.SSLContext) -> bytes:
         context.set_alpn_protocols(["h2"])
         with socket.create_connection((host, int(port))) as connection:
             with context.wrap_socket(connection, server_hostname=host) as secured:
                 assert secured.selected_alpn_protocol() == "h2"
-                with contextlib.suppress(ConnectionError, ssl.SSLError):  # the refusal may be faster
+                with contextlib.suppress(ConnectionError, ssl.SSLError):  # The server may already have closed.
                     secured.sendall(http2_request("/paramserver.v1.Admin/Nothing", cluster.addresses[1]))
                 answer = b""
                 while b"grpc-status" not in answer and (more := reply(secured)):
@@ -139,24 +140,24 @@ def test_others_are_served_with_a_certificate_alone(cluster: Cluster, folder: Pa
                 return answer
 
     context = ssl.create_default_context(cafile=shown.ca)
-    assert told(context) == b""
+    assert response(context) == b""
     context.load_cert_chain(str(shown.cert), shown.key)
-    assert b"grpc-status\x0212" in told(context), "it was served: there is no such method"
+    assert b"grpc-status\x0212" in response(context), "expected UNIMPLEMENTED"
 
 
 def http2_request(path: str, authority: str) -> bytes:
-    """A connection's first bytes, and a call without a message."""
+    """Return an HTTP/2 connection preface, followed by a gRPC call without a message."""
     fields = {":method": "POST", ":scheme": "https", ":path": path, ":authority": authority}
     fields |= {"content-type": "application/grpc", "te": "trailers"}
     words = [(name.encode(), value.encode()) for name, value in fields.items()]
     headers = b"".join(b"\0%c%b%c%b" % (len(name), name, len(value), value) for name, value in words)
     settings = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
-    ends = 0x04 | 0x01  # of the headers, of the call
+    ends = 0x04 | 0x01  # END_HEADERS | END_STREAM
     return b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + settings + bytes((0, 0, len(headers), 1, ends, 0, 0, 0, 1)) + headers
 
 
 def listening(pid: int) -> list[int]:
-    """Ports on which that process takes connections."""
+    """Return the TCP ports on which the process listens."""
     sockets = set()
     for number in os.listdir(f"/proc/{pid}/fd"):
         try:
@@ -168,10 +169,11 @@ def listening(pid: int) -> list[int]:
     for words in map(str.split, lines):
         if words[3] == "0A" and f"socket:[{words[9]}]" in sockets:
             found.append(int(words[1].rpartition(":")[2], 16))
-    return sorted(set(found))  # a table that changes while it is read may show a line twice
+    return sorted(set(found))  # The table can repeat a line if it changes during the read.
 
 
-def test_new_certificates_are_taken_up_while_it_trains(cluster: Cluster, folder: Path) -> None:
+def test_renewed_certificates_are_reloaded_during_training(cluster: Cluster, folder: Path) -> None:
+    """A running server presents its renewed certificate. An existing client then trains through a rolling restart."""
     before = shown_by(cluster.addresses[1], folder / "good")
     with paramserver.connect(cluster.endpoints) as client:
         zeros = {"w": np.zeros(10, np.float32)}
@@ -185,23 +187,24 @@ def test_new_certificates_are_taken_up_while_it_trains(cluster: Cluster, folder:
             assert model.push_pull({"w": np.ones(10, np.float32)}).result()["w"][0] == -step
 
 
-def refused(cluster: Cluster, shown: Tls | None) -> str:
-    """What `paramserver status` says with these certificates. `connect()` says the same."""
+def connection_error(cluster: Cluster, shown: Tls | None) -> str:
+    """Check that `status` and `connect()` fail with the same cause for these certificates. Return the stderr."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environment(shown).items():
             patch.setenv(name, value)
-        told = cluster.command("status", "--timeout", "30")
+        report = cluster.command("status", "--timeout", "30")
         with pytest.raises(paramserver.errors.ParameterServerError) as problem:
             paramserver.connect(cluster.endpoints, timeout=60)
-    assert told.returncode in (2, 69)
-    assert "Handshake failed" not in told.stderr
-    assert problem.value.cause.partition(" (")[2][:60] in told.stderr
-    return told.stderr
+    assert report.returncode in (2, 69)
+    assert "Handshake failed" not in report.stderr
+    assert problem.value.cause.partition(" (")[2][:60] in report.stderr
+    return report.stderr
 
 
-def test_an_expired_certificate_is_refused_at_both_ends(cluster: Cluster, folder: Path) -> None:
+def test_expired_certificate_is_reported_by_client_and_server(cluster: Cluster, folder: Path) -> None:
+    """The client names the expired file. All three server ports reject the certificate and log the cause."""
     expired = files(folder / "expired", CLIENT)
-    assert f"{expired.cert} has expired" in refused(cluster, expired)
+    assert f"{expired.cert} has expired" in connection_error(cluster, expired)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(expired.ca)
     context.load_cert_chain(expired.cert, expired.key)
@@ -209,40 +212,43 @@ def test_an_expired_certificate_is_refused_at_both_ends(cluster: Cluster, folder
         with socket.create_connection((HOST, port), 60) as connection:
             with context.wrap_socket(connection, server_hostname=HOST) as secured:
                 assert reply(secured) == b""
-    told = "a gRPC client presented a certificate that has expired"
-    await_said(cluster, told)
+    report = "a gRPC client presented a certificate that has expired"
+    await_said(cluster, report)
     log = cluster.servers[1].output()
     assert "Handshake failed" not in log
-    assert log.count(told) == 1, "not one for each attempt"
+    assert log.count(report) == 1, "the cause must be logged only once"
     await_said(cluster, f"the peer at {HOST} presented a certificate that has expired")
     await_said(cluster, f"the client at {HOST} presented a certificate that has expired")
 
 
-def test_a_foreign_certificate_is_refused_at_both_ends(cluster: Cluster, folder: Path) -> None:
-    assert "presented a certificate that was issued by an untrusted CA" in refused(
+def test_untrusted_ca_is_reported_by_client_and_server(cluster: Cluster, folder: Path) -> None:
+    """The client trusts a different CA, or has a certificate from one. Each error identifies the untrusted
+    certificate.
+    """
+    assert "presented a certificate that was issued by an untrusted CA" in connection_error(
         cluster, files(folder / "foreign", CLIENT)
     )
-    told = "client does not trust the CA of our certificate"
-    await_said(cluster, told)
+    report = "client does not trust the CA of our certificate"
+    await_said(cluster, report)
     good, foreign = files(folder / "good", CLIENT), files(folder / "foreign", CLIENT)
     mixed = Tls(good.ca, foreign.cert, foreign.key)
-    assert f"{foreign.cert} was issued by an untrusted CA ({good.ca})" in refused(cluster, mixed)
+    assert f"{foreign.cert} was issued by an untrusted CA ({good.ca})" in connection_error(cluster, mixed)
 
 
-def test_plain_text_to_a_port_of_tls_is_said_at_both_ends(cluster: Cluster) -> None:
-    assert "uses TLS, but this process has no certificates" in refused(cluster, None)
-    told = "client uses plain text, but this process uses TLS"
-    await_said(cluster, told)
+def test_plain_client_to_tls_server_is_reported_by_both(cluster: Cluster) -> None:
+    assert "uses TLS, but this process has no certificates" in connection_error(cluster, None)
+    report = "client uses plain text, but this process uses TLS"
+    await_said(cluster, report)
 
 
-def test_a_client_is_no_node(cluster: Cluster, folder: Path, tmp_path: Path) -> None:
-    """It can neither serve nor speak consensus."""
+def test_client_certificate_cannot_act_as_node(cluster: Cluster, folder: Path, tmp_path: Path) -> None:
+    """A client certificate can neither start a server nor call the methods that are reserved for nodes."""
     command = [sys.executable, "-m", "paramserver", "server", "--node", "1", "--members", f"1={HOST}:1", "--data-dir"]
-    told = subprocess.run(
+    report = subprocess.run(
         [*command, str(tmp_path), *flags(files(folder / "good", CLIENT))], capture_output=True, text=True, check=False
     )
-    assert told.returncode == 2
-    assert "client.crt lacks the extended key usage serverAuth" in told.stderr
+    assert report.returncode == 2
+    assert "client.crt lacks the extended key usage serverAuth" in report.stderr
     with open_channel(cluster.addresses[1], (), certificates_of(files(folder / "good", CLIENT))) as channel:
         for method in ("/consensus.v1.Peer/Introduce", "/paramserver.v1.Internal/Execute", READ_CLOCK):
             call: Any = channel.unary_unary(method)
@@ -251,8 +257,8 @@ def test_a_client_is_no_node(cluster: Cluster, folder: Path, tmp_path: Path) -> 
             await_said(cluster, f"rejected {method} from {HOST}: {method} is for nodes")
 
 
-def test_the_first_commands_of_the_page_make_a_secured_cluster(tmp_path: Path) -> None:
-    """At most four, as they stand there, but for the ports."""
+def test_security_guide_commands_start_tls_cluster(tmp_path: Path) -> None:
+    """The guide's first shell block has at most four lines. With only the ports replaced, it starts three servers."""
     commands = re.findall(r"```sh\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
     assert len(commands.splitlines()) <= 4
     ports = ReservedPorts(3)
@@ -272,7 +278,8 @@ def test_the_first_commands_of_the_page_make_a_secured_cluster(tmp_path: Path) -
         ports.close()
 
 
-def test_a_file_of_settings_names_certificates(folder: Path, tmp_path: Path) -> None:
+def test_check_config_validates_certificates_in_config_file(folder: Path, tmp_path: Path) -> None:
+    """A config file with a matching certificate and key passes. With another key, the check exits with 2."""
     shown = files(folder / "good", HOST)
     settings = tmp_path / "node.toml"
     lines = ["node = 1", 'data-dir = "n"', "require-tls = true", f'tls-ca = "{shown.ca}"', f'tls-cert = "{shown.cert}"']
@@ -280,12 +287,13 @@ def test_a_file_of_settings_names_certificates(folder: Path, tmp_path: Path) -> 
     for key, code in ((shown.key, 0), (files(folder / "foreign", HOST).key, 2)):
         settings.write_text("\n".join([*lines, f'tls-key = "{key}"', "[members]", '1 = "10.0.0.1:7101"']))
         plain = os.environ | environment(None)
-        told = subprocess.run(command, env=plain, cwd=tmp_path, capture_output=True, text=True, check=False)
-        assert told.returncode == code, told.stderr
-    assert "the key does not match" in told.stderr
+        report = subprocess.run(command, env=plain, cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert report.returncode == code, report.stderr
+    assert "the key does not match" in report.stderr
 
 
-def test_tls_to_a_plain_server_is_said_at_both_ends(folder: Path, tmp_path: Path) -> None:
+def test_tls_client_to_plain_server_is_reported_by_both(folder: Path, tmp_path: Path) -> None:
+    """The client's error and the server's log explain the mismatch. The plain server also cannot create tokens."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ENVIRONMENT:
             patch.delenv(name, raising=False)
@@ -293,6 +301,6 @@ def test_tls_to_a_plain_server_is_said_at_both_ends(folder: Path, tmp_path: Path
             with pytest.raises(paramserver.errors.Unavailable, match="uses plain text, but this process uses TLS"):
                 paramserver.connect(plain.endpoints, tls=files(folder / "good", CLIENT), timeout=20)
             await_said(plain, "uses TLS, but this server has no certificates")
-            told = plain.command("token", "create", "--role", "admin")
-            assert (told.returncode, told.stdout) == (3, "")
-            assert "without certificates anyone could read the tokens" in told.stderr
+            report = plain.command("token", "create", "--role", "admin")
+            assert (report.returncode, report.stdout) == (3, "")
+            assert "without certificates anyone could read the tokens" in report.stderr

@@ -1,4 +1,4 @@
-"""Access tokens on real servers: who may call what, which models, and how a token ends."""
+"""Access tokens on real servers: roles, model patterns, revocation and expiry."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ STORED = (
     ("pst_fbc7aec3_458B20vH38_ubJ-qWYoVyi8dU1gmD1ZirnpEA6iqzlY", "/paramserver.v1.Admin/Reshape", True),
     ("pst_fbc7aec3_another", "/paramserver.v1.Admin/Status", True),
 )
-"""Tokens of the folder that is stored, what they call, and whether that is refused."""
+"""Test cases for the stored data directory: a token, a method and whether the call is rejected."""
 
 
 def secret_of(shown: Tls) -> str:
@@ -47,7 +47,7 @@ def secret_of(shown: Tls) -> str:
 
 
 def documented() -> dict[str, set[str]]:
-    """Method -> the columns that say yes."""
+    """Return the roles that the security guide allows for each method."""
     table = {}
     for line in PAGE.read_text().splitlines():
         cells = [cell.strip() for cell in line.strip("|").split("|")]
@@ -58,7 +58,7 @@ def documented() -> dict[str, set[str]]:
 
 
 def methods() -> dict[str, tuple[str, bool, bool]]:
-    """All that servers serve: path, whether the request and the answer are streams."""
+    """Return each served method's path, and whether its request and its response are streams."""
     found = {"Peer/Introduce": ("/consensus.v1.Peer/Introduce", False, False)}
     for service in pb.DESCRIPTOR.services_by_name.values():
         for method in service.methods:
@@ -67,7 +67,10 @@ def methods() -> dict[str, tuple[str, bool, bool]]:
     return found
 
 
-def test_every_method_is_open_to_the_roles_that_the_docs_say(cluster: Cluster, folder: Path) -> None:
+def test_method_permissions_match_documentation(cluster: Cluster, folder: Path) -> None:
+    """Every method is called with each role, no token and an unknown token. Access matches the guide's table, and
+    the audit log contains no secret.
+    """
     served = methods()
     assert documented().keys() == served.keys()
     assert set(gate.LEAST) <= {path for path, *_ in served.values()}
@@ -76,11 +79,11 @@ def test_every_method_is_open_to_the_roles_that_the_docs_say(cluster: Cluster, f
     callers["nobody"] = files(folder, CLIENT)
     callers["a stranger"] = replace(files(folder, CLIENT), access_token="pst_00000000_guessed")
     found: dict[str, set[str]] = {name: set() for name in served}
-    for who, shown in callers.items():
+    for caller, shown in callers.items():
         with open_channel(cluster.addresses[1], (), certificates_of(shown)) as channel:
             for name, method in served.items():
                 if not refused(channel, *method):
-                    found[name].add(who)
+                    found[name].add(caller)
     assert found == documented()
     await_said(cluster, "WARNING paramserver.audit: rejected /paramserver.v1.Catalogue/CreateModel")
     await_said(cluster, f"(admin) from {HOST} calls /paramserver.v1.Admin/Reshape")
@@ -89,7 +92,10 @@ def test_every_method_is_open_to_the_roles_that_the_docs_say(cluster: Cluster, f
         assert not shown.access_token or secret_of(shown) not in log
 
 
-def test_a_reader_pulls_and_a_worker_trains_the_models_it_names(cluster: Cluster, folder: Path) -> None:
+def test_tokens_are_limited_by_role_and_model_pattern(cluster: Cluster, folder: Path) -> None:
+    """A worker token trains and publishes only matching models. A reader token pulls matching models but creates
+    none.
+    """
     worker = made(cluster, folder, "worker", models="run1*")
     with paramserver.connect(cluster.endpoints, tls=worker) as client:
         model = client.model("run1_a", ZEROS, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=ZEROS)
@@ -111,6 +117,7 @@ def test_a_reader_pulls_and_a_worker_trains_the_models_it_names(cluster: Cluster
 
 
 def test_tables_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> None:
+    """Authorized tokens train and read a table. A token for other models cannot call Lookup or LoadRows."""
     keys, tables = np.arange(20_000), {"ids": paramserver.table(8, paramserver.sgd(1.0), max_rows=30_000)}
     rows = {"ids": (keys, np.ones((len(keys), 8), np.float32))}
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="rows*")) as client:
@@ -133,6 +140,7 @@ def test_tables_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> 
 def test_a_token_for_a_name_covers_its_internal_models_and_no_others(
     cluster: Cluster, folder: Path, tmp_path: Path
 ) -> None:
+    """A token for `llama-3` can use that run's fragments, buffers and parts, but not the separate model `llama-3.1`."""
     plain: dict[str, Any] = {"optimizer": paramserver.sgd(1.0), "initial": ZEROS}
     with paramserver.connect(cluster.endpoints) as client:
         client.model("llama-3.1", ZEROS, **plain).close()
@@ -158,6 +166,7 @@ def test_a_token_for_a_name_covers_its_internal_models_and_no_others(
 
 
 def test_locks_and_barriers_need_a_worker_whose_pattern_matches(cluster: Cluster, folder: Path) -> None:
+    """A worker token for `job1*` can use matching locks and barriers. Names that start with `job2` are rejected."""
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="job1*")) as client:
         with client.lock("job1-export"):
             assert client.barrier("job1-epoch", parties=1, step=0)
@@ -167,7 +176,8 @@ def test_locks_and_barriers_need_a_worker_whose_pattern_matches(cluster: Cluster
             client.barrier("job2-epoch", parties=1, step=0)
 
 
-def test_a_worker_removes_only_models_without_values(cluster: Cluster, folder: Path) -> None:
+def test_worker_token_deletes_only_models_without_values(cluster: Cluster, folder: Path) -> None:
+    """A worker can reuse an unpublished name and abandon a load. It cannot delete an initialized model."""
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="reused")) as client:
         catalogue = client._catalogue
 
@@ -186,7 +196,8 @@ def test_a_worker_removes_only_models_without_values(cluster: Cluster, folder: P
         assert client.model("reused").pull()["w"][0] == 1
 
 
-def test_a_reader_with_a_limited_token_learns_that_its_model_was_deleted(cluster: Cluster, folder: Path) -> None:
+def test_limited_reader_gets_not_found_for_deleted_model(cluster: Cluster, folder: Path) -> None:
+    """The only model that a token covers is deleted. Pulls raise NotFound instead of a permission error."""
     shown = made(cluster, folder, "reader", models="deleted")
     with paramserver.connect(cluster.endpoints) as owner, paramserver.connect(cluster.endpoints, tls=shown) as client:
         owner.model("deleted", ZEROS, optimizer=paramserver.sgd(1.0), initial=ZEROS).close()
@@ -196,15 +207,15 @@ def test_a_reader_with_a_limited_token_learns_that_its_model_was_deleted(cluster
             cluster.wait_for(lambda: model.pull() is None, "the pull to fail", 60)
 
 
-def test_the_path_of_gradients_and_weights_asks_for_the_model_too(cluster: Cluster, folder: Path) -> None:
-    """Whoever knows a model's number, and leaves group 0 out, gets no further."""
+def test_push_and_pull_enforce_model_pattern(cluster: Cluster, folder: Path) -> None:
+    """A token for other models calls the data groups directly with a model's ID. No replica serves it."""
     with paramserver.connect(cluster.endpoints) as client:
         client.model("mine", ZEROS, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=ZEROS)
         number = next(one.model for one in client.models() if one.name == "mine")
         cluster_id = bytes.fromhex(client.cluster)
     shown = certificates_of(made(cluster, folder, "worker", models="theirs*"))
     caught_up(cluster)  # a replica that is behind would not know the model
-    said = set()
+    status_codes = set()
     for address in cluster.addresses.values():
         with open_channel(address, (), shown) as channel:
             for group in (1, 2, 3):
@@ -216,13 +227,14 @@ def test_the_path_of_gradients_and_weights_asks_for_the_model_too(cluster: Clust
                 for call in (push(iter([frame]), timeout=60), read(pull, timeout=60)):
                     with pytest.raises(grpc.RpcError) as error:
                         next(call)
-                    said.add(error.value.code())
-    assert grpc.StatusCode.PERMISSION_DENIED in said
-    assert said <= {grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE}
+                    status_codes.add(error.value.code())
+    assert grpc.StatusCode.PERMISSION_DENIED in status_codes
+    assert status_codes <= {grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE}
 
 
-def test_a_revoked_token_ends_the_training_under_it(cluster: Cluster, folder: Path) -> None:
-    cluster.wait_for(lambda: admin(cluster).create_token("reader")[1].behind == (), "nobody to be behind", poll_s=1.0)
+def test_revoking_token_stops_training(cluster: Cluster, folder: Path) -> None:
+    """A worker's token is revoked after one step. Its next push and a new connection both fail."""
+    cluster.wait_for(lambda: admin(cluster).create_token("reader")[1].behind == (), "nodes to catch up", poll_s=1.0)
     shown = made(cluster, folder, "worker")
     with paramserver.connect(cluster.endpoints, tls=shown) as client:
         model = client.model("ended", ZEROS, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=ZEROS)
@@ -235,27 +247,29 @@ def test_a_revoked_token_ends_the_training_under_it(cluster: Cluster, folder: Pa
         paramserver.connect(cluster.endpoints, tls=shown, timeout=20)
 
 
-def test_a_token_ends_at_its_time(cluster: Cluster, folder: Path) -> None:
-    shown = made(cluster, folder, "reader", life_s=8)  # it has to be made and used in that time
+def test_token_expires_after_its_lifetime(cluster: Cluster, folder: Path) -> None:
+    shown = made(cluster, folder, "reader", life_s=8)  # Long enough to create and use the token.
     with paramserver.connect(cluster.endpoints, tls=shown) as client:
         assert client.cluster
     with open_channel(cluster.addresses[1], (), certificates_of(shown)) as channel:
-        cluster.wait_for(lambda: refused(channel, "/paramserver.v1.Admin/Status", False, False), "its end", poll_s=0.5)
+        cluster.wait_for(lambda: refused(channel, "/paramserver.v1.Admin/Status", False, False), "expiry", poll_s=0.5)
 
 
-def test_tokens_are_known_after_a_restart_and_bar_plain_servers(cluster: Cluster, folder: Path) -> None:
+def test_token_survives_restart_and_is_listed_without_secret(cluster: Cluster, folder: Path) -> None:
+    """A restarted server still enforces a reader token's role. `token list` prints the ID but not the secret."""
     shown = made(cluster, folder, "reader")
     cluster.restart(3)
     with open_channel(cluster.addresses[3], (), certificates_of(shown)) as channel:
         assert not refused(channel, "/paramserver.v1.Admin/Status", False, False)
         assert refused(channel, "/paramserver.v1.Admin/Reshape", False, False)
-    told = cluster.command("token", "list")
-    assert shown.access_token.split("_")[1] in told.stdout
-    assert secret_of(shown) not in told.stdout
+    listing = cluster.command("token", "list")
+    assert shown.access_token.split("_")[1] in listing.stdout
+    assert secret_of(shown) not in listing.stdout
     assert cluster.command("token", "revoke", "nothing").returncode == 2
 
 
-def test_a_stored_folder_with_tokens(folder: Path, tmp_path: Path) -> None:
+def test_stored_directory_with_tokens_requires_tls_and_enforces_them(folder: Path, tmp_path: Path) -> None:
+    """Without certificates, the server exits with 2. With them, it accepts each stored token according to its role."""
     ports = ReservedPorts(1)
     address = f"{ports.host}:{ports.numbers[0]}"
     with tarfile.open(PAGE.parents[2] / "tests/compat/folder-tokens.tar.xz") as stored:
@@ -280,8 +294,10 @@ def test_a_stored_folder_with_tokens(folder: Path, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-def test_a_server_that_is_cut_off_honours_tokens_for_a_while_only(folder: Path, tmp_path: Path) -> None:
-    """Nobody could tell it that one was revoked."""
+def test_isolated_server_accepts_tokens_for_limited_time(folder: Path, tmp_path: Path) -> None:
+    """A server without a quorum cannot learn of revocations. It rejects tokens after `--token-trust-ms`, until the
+    quorum returns.
+    """
     shown, path = files(folder, CLIENT), "/paramserver.v1.Admin/Status"
     trust = ("--token-trust-ms", str(TOKEN_TRUST_MS_MIN))
     options = ServerOptions(flags=(*SMALL.flags, *flags(files(folder, HOST)), *trust), environment={ACCESS_TOKEN: ""})
@@ -304,6 +320,6 @@ def test_a_server_that_is_cut_off_honours_tokens_for_a_while_only(folder: Path, 
                         return str(error.details())  # type: ignore[attr-defined]
                     return None
 
-                assert "cannot check the token" in cut.wait_for(cause, "its end", 120, poll_s=0.5)
+                assert "cannot check the token" in cut.wait_for(cause, "the token to be rejected", 120, poll_s=0.5)
                 cut.restart(2)
-                cut.wait_for(lambda: cause() is None, "word from the others", 60, poll_s=0.5)
+                cut.wait_for(lambda: cause() is None, "the token to be accepted again", 60, poll_s=0.5)

@@ -1,5 +1,4 @@
-"""Servers are restarted one after the other, and leadership goes back to each by a planned transfer, while workers
-train: they end with the bits of the faultless run (C6 planned-transfer)."""
+"""Leadership returns to each server after a rolling restart during training (C6 planned-transfer)."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +18,7 @@ RATE, MOMENTUM = 0.25, 0.5
 
 
 class Ranks:
-    """Two that train until they are told to stop: no number of steps is sure to outlast a transfer."""
+    """Two ranks that train until stopped, because no fixed number of steps is sure to outlast a transfer."""
 
     def __init__(self, *clients: paramserver.Client) -> None:
         optimizer = paramserver.momentum(RATE, MOMENTUM)
@@ -30,11 +29,11 @@ class Ranks:
         self.steps = 0
         self.stop = threading.Event()
         self.turn = threading.Event()
-        """Cleared while a server starts: steps then would only take the cores from it."""
+        """Cleared while a server starts, so that training does not compete with it for the CPU."""
         self.turn.set()
 
     def train(self) -> None:
-        """Each step gives both the bits of the same step in plain NumPy."""
+        """Train, and check that both ranks' weights match a NumPy reference after each step."""
         draw, weights, velocity = np.random.default_rng(3), ZEROS["w"], ZEROS["w"]
         while self.turn.wait() and not self.stop.is_set():
             gradients = draw.standard_normal((2, weights.size), dtype=np.float32)
@@ -48,6 +47,7 @@ class Ranks:
 
 @pytest.mark.timeout(240)
 def test_leadership_returns_to_restarted_servers_during_training(tmp_path: Path) -> None:
+    """Each server is stopped and restarted in turn. It regains its groups, and every step matches the reference."""
     options = ServerOptions(flags=(*SMALL.flags, "--prefer-after-ms", "300"))
     with (
         Cluster(folder=tmp_path, options=options) as cluster,
@@ -61,7 +61,7 @@ def test_leadership_returns_to_restarted_servers_during_training(tmp_path: Path)
         training = thread.submit(ranks.train)
 
         def await_steps() -> None:
-            enough = ranks.steps + 2  # one may have been under way
+            enough = ranks.steps + 2  # One step may already be in flight.
             cluster.wait_for(lambda: training.done() or ranks.steps >= enough, f"step {enough}", 100)
             assert not training.done(), training.result()
 
@@ -75,7 +75,7 @@ def test_leadership_returns_to_restarted_servers_during_training(tmp_path: Path)
             await_steps()
             for node in cluster.servers:
                 cluster.terminate(node)
-                await_steps()  # others took over before it comes back, so that what follows is a transfer
+                await_steps()  # Other nodes now lead, so the return requires a transfer.
                 ranks.turn.clear()
                 cluster.start_server(node)
                 ranks.turn.set()

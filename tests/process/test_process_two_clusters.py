@@ -1,4 +1,4 @@
-"""Commands whose `--servers` name two clusters, and one whose node's address another cluster has now."""
+"""Commands detect servers that belong to a different cluster."""
 
 from __future__ import annotations
 
@@ -31,19 +31,20 @@ def command(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("words", ["status", "model delete m", "node remove 1", "group show 1"])
-def test_servers_of_two_clusters_are_refused(clusters: dict[str, Cluster], words: str) -> None:
+def test_server_list_spanning_two_clusters_is_rejected(clusters: dict[str, Cluster], words: str) -> None:
+    """`--servers` lists one server from each cluster. The command exits with 2 and prints both cluster IDs."""
     first, second = clusters[A].addresses[1], clusters[B].addresses[1]
     done = command(*words.split(), "--servers", f"{first},{second}", "--timeout", "30")
     assert done.returncode == 2, done.stderr
     assert done.stdout == ""
-    said = dict(part.split(" to ") for part in done.stderr.splitlines()[0].partition("clusters: ")[2].split(", "))
+    printed = dict(part.split(" to ") for part in done.stderr.splitlines()[0].partition("clusters: ")[2].split(", "))
     answers = status.reached(status.ask_all((first, second), timeout_s=60))
-    assert {node.address: node.cluster[:12] for node in answers} == said
-    assert len(set(said.values())) == 2
+    assert {node.address: node.cluster[:12] for node in answers} == printed
+    assert len(set(printed.values())) == 2
 
 
-def test_a_server_of_another_cluster_is_noticed_also_when_it_is_far_away(clusters: dict[str, Cluster]) -> None:
-    """A first answer takes several round trips."""
+def test_slow_server_of_another_cluster_is_detected(clusters: dict[str, Cluster]) -> None:
+    """The foreign server responds after 1.5 s, as over a high-latency link. The admin client still rejects the list."""
     admin = Admin([clusters[A].addresses[1], clusters[B].addresses[1]], timeout_s=30)
     answering = threading.Timer(1.5, clusters[B].resume, [1])
     clusters[B].pause(1)
@@ -62,8 +63,8 @@ def test_a_server_of_another_cluster_is_not_added(clusters: dict[str, Cluster]) 
     assert f"the server at {foreign} belongs to cluster" in done.stderr
 
 
-def test_a_server_that_waits_to_be_admitted_is_of_no_other_cluster(clusters: dict[str, Cluster]) -> None:
-    """It has the cluster's id, and no folder in common with anybody yet."""
+def test_joining_server_is_not_mistaken_for_another_cluster(clusters: dict[str, Cluster]) -> None:
+    """A server that awaits admission has the cluster's ID but no known data directory. A client may still list it."""
     waiting = clusters[A].join(3)
     try:
         with paramserver.connect(f"{waiting},{clusters[A].addresses[1]}") as client:
@@ -72,8 +73,10 @@ def test_a_server_that_waits_to_be_admitted_is_of_no_other_cluster(clusters: dic
         clusters[A].retire(3)
 
 
-def test_a_node_whose_address_another_cluster_has_is_missed(clusters: dict[str, Cluster]) -> None:
-    """The others are shown, and do what they are asked."""
+def test_node_whose_address_another_cluster_took_is_unreachable(clusters: dict[str, Cluster]) -> None:
+    """A foreign server starts at dead node 2's address. `status` shows node 1 and explains why node 2 is
+    unreachable.
+    """
     first = clusters[A]
     lost = first.addresses[2]
     first.kill(2)
@@ -92,10 +95,10 @@ def test_a_node_whose_address_another_cluster_has_is_missed(clusters: dict[str, 
         first.start_server(2)
 
 
-def test_servers_that_answer_late_are_told_apart_too(
+def test_different_clusters_are_detected_after_late_start(
     clusters: dict[str, Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As when a script starts a command beside its servers."""
-    monkeypatch.setattr(requests, "cluster_of", lambda *_, **__: monkeypatch.undo())  # nobody answers at first
+    """The first identity check gets no response, as when servers are still starting. A later check rejects the list."""
+    monkeypatch.setattr(requests, "cluster_of", lambda *_, **__: monkeypatch.undo())  # The first check gets nothing.
     with pytest.raises(RequestRejected, match="the servers belong to different clusters"):
         Admin([clusters[A].addresses[1], clusters[B].addresses[1]]).members()

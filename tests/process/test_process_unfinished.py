@@ -1,5 +1,4 @@
-"""A model that was abandoned in the middle of a step is saved and backed up at its last complete step, and continues
-bit-identically wherever it is loaded (R4 pinned-step)."""
+"""A model abandoned in the middle of a step is saved at its last complete step (R4 pinned-step)."""
 
 from pathlib import Path
 
@@ -18,6 +17,9 @@ COMPAT = Path(__file__).parents[1] / "compat" / "checkpoint-3.npz"
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_an_abandoned_model_is_saved_backed_up_and_resumed(tmp_path: Path) -> None:
+    """A step reaches only three of four blocks. Training resumes bit-identically from a checkpoint and from a
+    backup.
+    """
     backup = str(tmp_path / "backup")
     with Cluster(3, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
         expected = {}
@@ -25,9 +27,9 @@ def test_an_abandoned_model_is_saved_backed_up_and_resumed(tmp_path: Path) -> No
             with create(client, f"{kind}-reference", kind) as model:
                 expected[kind] = train(model, COMPLETE), train(model, COMPLETE + 3)
             abandon(client, kind)
-        made = cluster.command("backup", "create", backup, timeout_s=100)
-        assert made.returncode == 0, made.stderr
-        assert f"plain: version {COMPLETE} (the last complete step" in made.stdout + made.stderr
+        created = cluster.command("backup", "create", backup, timeout_s=100)
+        assert created.returncode == 0, created.stderr
+        assert f"plain: version {COMPLETE} (the last complete step" in created.stdout + created.stderr
 
         saved = client.save("plain", tmp_path / "plain.npz", step=COMPLETE)
         assert saved.step == COMPLETE
@@ -44,7 +46,7 @@ def test_an_abandoned_model_is_saved_backed_up_and_resumed(tmp_path: Path) -> No
                 assert (train(model, COMPLETE), train(model, COMPLETE + 3)) == expected["plain"]
 
     with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
-        for _ in range(2):  # the second time it finds that everything is there
+        for _ in range(2):  # The second restore finds everything in place.
             restored = cluster.command("backup", "restore", backup, timeout_s=100)
             assert restored.returncode == 0, restored.stderr
         for kind in KINDS:

@@ -1,5 +1,4 @@
-"""The servers of a cluster are replaced by newer ones in turn, as the manual says, while workers of both releases train
-(fault: rolling upgrade, mixed versions)."""
+"""The documented rolling upgrade from release 344465b, while old and new workers train."""
 
 from __future__ import annotations
 
@@ -22,12 +21,12 @@ from tests.process.timeouts import CALM
 RELEASE = Path(__file__).resolve().parents[1] / "compat/release-344465b.tar.xz"
 STEPS = 28
 STAGE = 4
-"""Steps between two events."""
+"""The number of steps between a server's stop and start, and between its start and the next stop."""
 ELEMENTS = 1000
 RATE, MOMENTUM = 0.25, 0.5
 ZEROS = {"w": np.zeros(ELEMENTS, np.float32)}
 PUSHED = np.arange(ELEMENTS, dtype=np.float32)
-# Runs with both releases. A step that was lost or counted twice leaves other weights.
+# This script runs on both releases. A lost or duplicated step would change the final weights.
 WORKER = f"""
 import hashlib, sys
 import numpy as np
@@ -47,7 +46,8 @@ with paramserver.connect(servers) as client:
 
 
 @pytest.mark.timeout(300)
-def test_fault_33_servers_are_upgraded_in_turn_while_workers_of_both_releases_train(tmp_path: Path) -> None:
+def test_fault_33_rolling_upgrade_with_old_and_new_workers(tmp_path: Path) -> None:
+    """The servers are upgraded in turn while one old and one new worker train. Both match the NumPy reference."""
     with tarfile.open(RELEASE) as stored:
         stored.extractall(tmp_path / "release", filter="data")
     older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
@@ -68,10 +68,10 @@ def test_fault_33_servers_are_upgraded_in_turn_while_workers_of_both_releases_tr
                 cluster.start_server(node)
                 train(model, STAGE)
             assert model.step == STEPS
-            assert digest(model.pull()["w"]) == undisturbed()
-        assert ended(worker) == undisturbed()
-        # A worker that nobody has upgraded yet.
-        assert ended(start_worker(cluster, "afterwards", 1, older)) == undisturbed()
+            assert digest(model.pull()["w"]) == reference_digest()
+        assert final_digest(worker) == reference_digest()
+        # An old worker can also train a new model on the upgraded cluster.
+        assert final_digest(start_worker(cluster, "afterwards", 1, older)) == reference_digest()
         assert {server.code for server in cluster.servers.values()} == {None}
 
 
@@ -85,16 +85,16 @@ def start_worker(cluster: Cluster, model: str, ranks: int, environment: Mapping[
     return cluster.start_child(f"worker of {model}", command, environment)
 
 
-def ended(worker: Child) -> str:
-    """The digest with which the worker, of the older release, has ended."""
+def final_digest(worker: Child) -> str:
+    """Wait for a worker, check that it ran the old release, and return its final digest."""
     assert worker.wait(60) == 0, worker.last_words()
-    release, told = worker.output().splitlines()[-2:]
+    release, last_line = worker.output().splitlines()[-2:]
     assert "/release/paramserver/" in release
-    return told.removeprefix("digest ")
+    return last_line.removeprefix("digest ")
 
 
-def undisturbed() -> str:
-    """Of the same steps in plain NumPy. Both ranks push the same, and the mean of it counts."""
+def reference_digest() -> str:
+    """Return the digest of the same training in NumPy. Both ranks push the same gradient, so it is also the mean."""
     weights, velocity = ZEROS["w"], ZEROS["w"]
     for step in range(STEPS):
         velocity = velocity * np.float32(MOMENTUM) + PUSHED * (step + 1)

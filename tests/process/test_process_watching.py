@@ -1,4 +1,4 @@
-"""A cluster that somebody watches over HTTP: series, probes, the exit code for scripts."""
+"""Monitoring a real cluster: metrics, HTTP probes, the dashboard and the exit codes of `paramserver health`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STEPS = 10
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    # A step that is sent again to a new leader would count twice.
+    # Keep the leaders in place, because the metrics would count a resent step twice.
     with Cluster(3, options=replace(SMALL, flags=(*SMALL.flags, *STEADY), metrics=True)) as running:
         caught_up(running)
         Training(running, STEPS)
@@ -36,17 +36,17 @@ def cluster() -> Iterator[Cluster]:
 
 
 def await_readiness(cluster: Cluster, status: int, text: str) -> None:
-    """Of node 1, which gives the others only a second to answer."""
+    """Poll node 1's /readyz until it matches. One attempt can fail, as the node waits only a second for its peers."""
 
-    def said() -> bool:
-        found, told = get(cluster, 1, "/readyz")
-        return found == status and bool(re.search(text, told))
+    def matches() -> bool:
+        found, body = get(cluster, 1, "/readyz")
+        return found == status and bool(re.search(text, body))
 
-    cluster.wait_for(said, f"/readyz to say {status} {text!r}", 60, poll_s=0.2)
+    cluster.wait_for(matches, f"/readyz to return {status} {text!r}", 60, poll_s=0.2)
 
 
 def await_state(cluster: Cluster, node: int, states: list[str]) -> Any:
-    """A node that stands still for a second is shown as silent for a moment."""
+    """Poll /state until the nodes have the given states. A briefly stalled node can appear as silent."""
 
     def shown() -> Any:
         status, text = get(cluster, node, "/state")
@@ -57,7 +57,8 @@ def await_state(cluster: Cluster, node: int, states: list[str]) -> Any:
     return cluster.wait_for(shown, f"nodes to be shown as {states}", poll_s=0.2)
 
 
-def test_what_people_ask_for_is_there(cluster: Cluster) -> None:
+def test_metrics_report_training_and_cluster_state(cluster: Cluster) -> None:
+    """After ten steps, the nodes export step counts, traffic, stragglers, disk use and one leader per group."""
     nodes = [samples(cluster, node) for node in cluster.addresses]
 
     def total(name: str, **labels: str) -> float:
@@ -82,13 +83,14 @@ def test_what_people_ask_for_is_there(cluster: Cluster) -> None:
     assert total("paramserver_replica_lag_entries") >= 0
 
 
-def test_probes_of_a_healthy_node(cluster: Cluster) -> None:
+def test_healthy_node_passes_liveness_and_readiness_probes(cluster: Cluster) -> None:
     assert get(cluster, 1, "/healthz") == (200, "alive\n")
     await_readiness(cluster, 200, "^ready\n$")
     assert get(cluster, 1, "/healthz", "HEAD") == (200, "")
 
 
-def test_the_page_and_what_it_asks_for(cluster: Cluster) -> None:
+def test_dashboard_shows_nodes_groups_models_and_elections(cluster: Cluster) -> None:
+    """`/` serves the HTML page, and `/state` describes the trained cluster."""
     status, page = get(cluster, 2, "/")
     assert (status, page.startswith("<!doctype html>")) == (200, True)
     state = await_state(cluster, 2, ["", "", ""])
@@ -104,7 +106,8 @@ def test_the_page_and_what_it_asks_for(cluster: Cluster) -> None:
     cluster.wait_for(has_election, "the page to show the election in group 1", poll_s=0.2)
 
 
-def test_published_weights_and_fragments_show_their_own_numbers(cluster: Cluster) -> None:
+def test_dashboard_combines_published_parts_and_fragments(cluster: Cluster) -> None:
+    """Weights in two parts and a run with two fragments each appear as one entry, with their combined size."""
     with paramserver.connect(cluster.endpoints, timeout=60) as client:
 
         def publish(part: int) -> None:
@@ -131,14 +134,15 @@ def test_published_weights_and_fragments_show_their_own_numbers(cluster: Cluster
     assert list(models).index("run") < list(models).index("sweep.1"), "active models come first"
     (version,) = models["sharded"]["versions"]
     assert (version["version"], models["sharded"]["parameters"]) == (7, None)
-    assert 8000 <= version["bytes"] < 9000, "both parts, each with a header"
+    assert 8000 <= version["bytes"] < 9000, "the size must include both parts and their headers"
 
 
-def test_a_node_that_waits_for_the_others_lives_and_is_not_ready() -> None:
+def test_node_waiting_for_peers_is_alive_but_not_ready() -> None:
+    """Only one of three servers starts. /healthz returns 200, and /readyz returns 503 with the reason."""
     waiting = Cluster(3, options=replace(SMALL, metrics=True))
     try:
         waiting.start_server(1, wait=False)
-        waiting.wait_for(lambda: answers(waiting, 1), "node 1 to answer")
+        waiting.wait_for(lambda: responds(waiting, 1), "node 1 to respond")
         assert get(waiting, 1, "/healthz") == (200, "alive\n")
         await_readiness(waiting, 503, "^node 1 is starting: it waits for the other members\n$")
         await_state(waiting, 1, ["", "silent", "silent"])
@@ -146,14 +150,17 @@ def test_a_node_that_waits_for_the_others_lives_and_is_not_ready() -> None:
         waiting.close()
 
 
-def answers(cluster: Cluster, node: int) -> bool:
+def responds(cluster: Cluster, node: int) -> bool:
     try:
         return get(cluster, node, "/healthz")[0] == 200
     except ConnectionError:
         return False
 
 
-def test_bad_requests_get_a_quick_refusal(cluster: Cluster) -> None:
+def test_bad_http_requests_are_rejected(cluster: Cluster) -> None:
+    """Wrong methods, unknown paths and malformed requests get 4xx. The dashboard also rejects a foreign Host or
+    Origin.
+    """
     assert get(cluster, 1, "/metrics", "POST")[0] == 405
     assert get(cluster, 1, "/nowhere") == (404, "unknown path; the paths are /, /state, /metrics, /healthz, /readyz\n")
     host, _, port = cluster.metrics_addresses[1].rpartition(":")
@@ -175,15 +182,18 @@ def health(cluster: Cluster, *flags: str) -> tuple[int, str]:
 
 @pytest.mark.slow
 def test_health_and_readiness_follow_the_quorum(cluster: Cluster) -> None:
-    """The last test: it takes the cluster down."""
-    code, said = health(cluster, "--wait", "60")
-    assert (code, said.count("served by node")) == (0, 4)
+    """The servers are killed one by one, and `health` exits with 0, 1 and then 69. Readiness fails with the quorum.
+
+    This test must run last, because it stops the shared cluster.
+    """
+    code, output = health(cluster, "--wait", "60")
+    assert (code, output.count("served by node")) == (0, 4)
     cluster.kill(3)
     await_readiness(cluster, 200, "^ready\n$")
-    cluster.wait_for(lambda: "node 3 is disconnected" in get(cluster, 1, "/state")[1], "the page to tell of node 3")
+    cluster.wait_for(lambda: "node 3 is disconnected" in get(cluster, 1, "/state")[1], "the page to report node 3")
     await_state(cluster, 1, ["", "", "silent"])
-    code, said = health(cluster, "--wait", "60")
-    assert (code, "no response from" in said) == (0, True), said
+    code, output = health(cluster, "--wait", "60")
+    assert (code, "no response from" in output) == (0, True), output
     cluster.kill(2)
     await_readiness(cluster, 503, r"group \d has no active leader")
     assert get(cluster, 1, "/healthz") == (200, "alive\n")

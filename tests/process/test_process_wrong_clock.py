@@ -20,7 +20,10 @@ DAY_S = 86_400
 
 
 @pytest.mark.timeout(240)
-def test_a_leader_whose_clock_is_days_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_with_wrong_clock_does_not_affect_token_expiry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A leader whose clock is days ahead raises an alarm, but accepts and issues one-day tokens correctly. With its
+    clock days behind, tokens still expire.
+    """
     certificates.create(tmp_path, [HOST], days=30)
     for name, value in (environment(files(tmp_path, CLIENT)) | {ACCESS_TOKEN: ""}).items():
         monkeypatch.setenv(name, value)
@@ -37,8 +40,8 @@ def test_a_leader_whose_clock_is_days_off(tmp_path: Path, monkeypatch: pytest.Mo
         made(cluster, tmp_path, "reader", life_s=DAY_S)
         ends_s = [token.ends_s for token in admin(cluster).tokens().tokens if token.ends_s]
         assert max(ends_s) - min(ends_s) < DAY_S
-        (told,) = status.reached([cluster.status(wrong, timeout_s=60)])
-        assert any("ahead of the other nodes" in alarm for alarm in told.alarms)
+        (node_status,) = status.reached([cluster.status(wrong, timeout_s=60)])
+        assert any("ahead of the other nodes" in alarm for alarm in node_status.alarms)
 
         token = admin(cluster).create_token("reader", life_s=1)[0]
         cluster.faults(wrong).clock(jump_s=-6 * DAY_S)

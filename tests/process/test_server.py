@@ -1,4 +1,4 @@
-"""Three server processes, spoken to with nothing but the generated stubs: what is promised on the wire holds."""
+"""Tests of the wire protocol and of server restarts, using real servers and only the generated gRPC stubs."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ from tests.process.raw_client import (
 BLOCKS = 6
 RATE = np.float32(0.5)
 SMALL = ServerOptions(flags=("--segment-bytes", str(1 << 20), *LONG_LEASE))
-"""Small segments: nine of 64 MiB would be zeroed at each start."""
+"""Small log segments, which avoid zeroing nine 64 MiB files at each start."""
 CALM = ServerOptions(flags=(*SMALL.flags, *STEADY))
-"""Where streams are held: a change of leader would end them."""
+"""Options that keep leaders in place, because a leader change would end the tests' open streams."""
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +65,7 @@ class Ranks:
     def __init__(self, model: pb.ModelDescription, clients: list[Client]) -> None:
         self.model = model
         self.claims = [client.claim_rank(model, rank) for rank, client in enumerate(clients)]
-        # The view of the last claim holds both.
+        # Only the view of the last claim includes both ranks.
         self.claims[0].view.CopyFrom(self.claims[1].view)
         self.streams = [
             {shard.group: client.ranked(model, shard.group, rank, self.claims[rank]) for shard in model.shards}
@@ -73,7 +73,7 @@ class Ranks:
         ]
 
     def step(self, step: int, gradients: list[np.ndarray]) -> list[np.ndarray]:
-        """Both push all blocks; the new weights as each saw them."""
+        """Push all blocks from both ranks, and return the new weights that each rank received."""
         for rank, gradient in enumerate(gradients):
             for group, block in blocks_of(self.model):
                 self.streams[rank][group].push(block, step, block_of(gradient, block))
@@ -97,7 +97,8 @@ def expected(weights: np.ndarray, gradients: list[np.ndarray]) -> np.ndarray:
     return weights - RATE * ((gradients[0] + gradients[1]) / np.float32(2))
 
 
-def test_a_step_of_two_ranks_from_create_to_pull(cluster: Cluster, anna: Client, bert: Client) -> None:
+def test_two_ranks_create_train_and_pull_model(cluster: Cluster, anna: Client, bert: Client) -> None:
+    """Two ranks complete three SGD steps. Both receive the expected weights, and every replica serves them."""
     model = anna.create(spec("step"))
     assert bert.create(spec("step")).model == model.model
     weights = numbers(0)
@@ -111,13 +112,14 @@ def test_a_step_of_two_ranks_from_create_to_pull(cluster: Cluster, anna: Client,
         for seen in ranks.step(step, gradients):
             np.testing.assert_array_equal(seen, weights)
     caught_up(cluster)
-    for node in cluster.addresses:  # any replica serves exactly this version, and then a minimum too
+    for node in cluster.addresses:  # Every replica serves both exact and minimum versions.
         np.testing.assert_array_equal(anna.pull(opened, node=node, version=3), weights)
         np.testing.assert_array_equal(anna.pull(opened, node=node, min_version=1), weights)
     ranks.close()
 
 
-def test_a_step_sent_again_answers_duplicate_and_changes_nothing(anna: Client, bert: Client) -> None:
+def test_resent_step_gets_duplicate_and_changes_nothing(anna: Client, bert: Client) -> None:
+    """Rank 0 pushes step 0 again. Each block responds with DUPLICATE and the unchanged weights of version 1."""
     model = anna.create(spec("again"))
     weights = numbers(1)
     opened = anna.initialise(model, weights)
@@ -132,7 +134,8 @@ def test_a_step_sent_again_answers_duplicate_and_changes_nothing(anna: Client, b
     ranks.close()
 
 
-def test_a_rank_taken_back_ends_the_streams_of_the_old_view(anna: Client, bert: Client) -> None:
+def test_reclaiming_rank_ends_streams_of_old_view(anna: Client, bert: Client) -> None:
+    """Rank 1 is claimed again. The raw streams of both ranks fail with VIEW_CHANGED and the new view number."""
     model = anna.create(spec("view"))
     opened = anna.initialise(model, numbers(1))
     ranks = Ranks(opened, [anna, bert])
@@ -147,19 +150,20 @@ def test_a_rank_taken_back_ends_the_streams_of_the_old_view(anna: Client, bert: 
     ranks.close()
 
 
-def test_a_rank_held_by_another_names_holder_and_end_of_lease(anna: Client, bert: Client) -> None:
+def test_claim_of_held_rank_reports_holder_and_lease_expiry(anna: Client, bert: Client) -> None:
     model = anna.create(spec("held"))
     anna.claim_rank(model, 0)
     with pytest.raises(grpc.RpcError) as caught:
         bert.claim_rank(model, 0)
     assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-    told = detail(caught.value)
-    assert told.reason == "RANK_TAKEN"
-    assert "anna" in told.holder
-    assert 0 < told.lease_ends_ms <= LONG_LEASE_MS
+    error_detail = detail(caught.value)
+    assert error_detail.reason == "RANK_TAKEN"
+    assert "anna" in error_detail.holder
+    assert 0 < error_detail.lease_ends_ms <= LONG_LEASE_MS
 
 
-def test_a_lease_that_is_not_renewed_ends(tmp_path: Path) -> None:
+def test_unrenewed_lease_expires(tmp_path: Path) -> None:
+    """A client does not renew its 2 s lease. Another client then claims the rank with lease epoch 2."""
     options = ServerOptions(flags=("--segment-bytes", str(1 << 20), "--lease-ms", "2000"))
     with (
         Cluster(1, folder=tmp_path, options=options) as cluster,
@@ -178,7 +182,8 @@ def test_a_lease_that_is_not_renewed_ends(tmp_path: Path) -> None:
         assert cluster.wait_for(taken, "the end of the lease", 10, poll_s=0.2).lease_epoch == 2
 
 
-def test_a_renewed_lease_goes_on(cluster: Cluster, anna: Client) -> None:
+def test_lease_renewal_requires_current_epoch(cluster: Cluster, anna: Client) -> None:
+    """Renewing with the current epoch returns a full lease. A different epoch gets STALE_LEASE."""
     model = anna.create(spec("renews"))
     claim = anna.claim_rank(model, 0)
     fields = {"session": anna.session, "secret": anna.secret, "model": model.model, "rank": 0}
@@ -190,6 +195,7 @@ def test_a_renewed_lease_goes_on(cluster: Cluster, anna: Client) -> None:
 
 
 def test_every_leader_is_announced(cluster: Cluster, anna: Client) -> None:
+    """Each node's announcement stream lists the groups that it leads, with its own address."""
     leaders = cluster.await_leaders(range(4))
     for node, address in cluster.addresses.items():
         stub = services.WatchStub(anna.channel(address))
@@ -202,7 +208,8 @@ def test_every_leader_is_announced(cluster: Cluster, anna: Client) -> None:
         stream.cancel()
 
 
-def test_followers_send_to_the_leader(cluster: Cluster, anna: Client) -> None:
+def test_follower_redirects_push_to_leader(cluster: Cluster, anna: Client) -> None:
+    """A push stream to a follower fails with NOT_LEADER and the leader's address."""
     model = anna.create(spec("redirect"))
     group = model.shards[0].group
     leader = cluster.leader_of(group)
@@ -210,22 +217,25 @@ def test_followers_send_to_the_leader(cluster: Cluster, anna: Client) -> None:
     stream = anna.stream(model, group, node=follower, rank=0, lease_epoch=1, view=2)
     with pytest.raises(grpc.RpcError) as caught:
         stream.receive()
-    told = detail(caught.value)
+    error_detail = detail(caught.value)
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert (told.reason, told.group, told.leader_address) == ("NOT_LEADER", group, cluster.addresses[leader])
+    assert (error_detail.reason, error_detail.group, error_detail.leader_address) == (
+        "NOT_LEADER",
+        group,
+        cluster.addresses[leader],
+    )
     stream.cancel()
 
 
-def test_a_wiped_node_is_refused_under_its_old_number(tmp_path: Path) -> None:
+def test_wiped_node_cannot_rejoin_under_old_id(tmp_path: Path) -> None:
+    """Node 2 starts with an empty directory. It suggests `node replace` and does not become ready, even on restart."""
     with Cluster(3, folder=tmp_path, options=SMALL) as cluster:
         cluster.kill(2)
         shutil.rmtree(cluster.data_folder(2))
         cluster.servers[2].start()
         server = cluster.servers[2]
         command = f"paramserver node replace 2 2={cluster.addresses[2]}"
-        cluster.wait_for(
-            lambda: f"admitted to the cluster; run: {command}" in server.output(), "the command that repairs it", 30
-        )
+        cluster.wait_for(lambda: f"admitted to the cluster; run: {command}" in server.output(), "the repair hint", 30)
         assert "it was wiped or replaced" in server.output()
         assert "ready" not in server.output()
         assert "Traceback" not in server.output(), server.output()
@@ -233,21 +243,23 @@ def test_a_wiped_node_is_refused_under_its_old_number(tmp_path: Path) -> None:
         answers = status.named(
             status.ask_all(list(cluster.addresses.values()), timeout_s=TIMEOUT_S), timeout_s=TIMEOUT_S
         )
-        assert [one.node for one in answers] == [1, 2, 3], "those that answer name the one that does not"
-        # Written down: nothing in the folder can make it vote again, not even the next start.
+        assert [one.node for one in answers] == [1, 2, 3], "the running nodes must identify the stopped node"
+        # The rejection is persisted, so a restart does not let the node vote again.
         server.start()
-        cluster.wait_for(lambda: command in server.output(), "the same after a restart", 30)
+        cluster.wait_for(lambda: command in server.output(), "the repair hint after a restart", 30)
         assert "ready" not in server.output()
 
 
-def test_a_node_whose_folder_was_put_back_to_an_older_copy_ends_and_names_the_repair(tmp_path: Path) -> None:
-    """The copy is of the life before the last one: what the node acknowledged in that is not in it."""
+def test_node_with_outdated_directory_copy_exits_with_repair_hint(tmp_path: Path) -> None:
+    """Node 2's directory is replaced with a copy from before its last run, which may lack acknowledged entries. The
+    server exits with 2 and suggests `node replace`.
+    """
     with Cluster(3, folder=tmp_path, options=SMALL) as cluster:
         server, data = cluster.servers[2], cluster.data_folder(2)
         cluster.kill(2)
         shutil.copytree(data, tmp_path / "copy")
         cluster.start_server(2)
-        caught_up(cluster)  # the others have heard from it in this life
+        caught_up(cluster)  # The other nodes have now seen this incarnation.
         cluster.kill(2)
         shutil.rmtree(data)
         shutil.copytree(tmp_path / "copy", data)
@@ -258,12 +270,13 @@ def test_a_node_whose_folder_was_put_back_to_an_older_copy_ends_and_names_the_re
         assert "Traceback" not in server.output()
 
 
-def test_a_new_folder_waits_for_all_members_and_can_be_stopped_meanwhile(tmp_path: Path) -> None:
+def test_new_node_waits_for_all_members_and_stops_cleanly(tmp_path: Path) -> None:
+    """Only one of three new servers starts. It logs which node it waits for, and exits with 0 on SIGTERM."""
     cluster = Cluster(3, folder=tmp_path, options=SMALL)
     try:
         server = cluster.servers[1]
         server.start()
-        cluster.wait_for(lambda: "waiting for node 2" in server.output(), "a word about who is missing")
+        cluster.wait_for(lambda: "waiting for node 2" in server.output(), "a log line about the missing node")
         assert server.terminate() == 0
         assert "ready" not in server.output()
     finally:
@@ -271,7 +284,7 @@ def test_a_new_folder_waits_for_all_members_and_can_be_stopped_meanwhile(tmp_pat
 
 
 def digests(cluster: Cluster) -> dict[tuple[int, int, int], set[tuple[int, str]]]:
-    """(group, model, block) -> the (version, digest) pairs of its replicas."""
+    """Return the replicas' distinct (version, digest) pairs for each (group, model, block)."""
     found: dict[tuple[int, int, int], set[tuple[int, str]]] = {}
     for node in status.reached(cluster.statuses(blocks=True, timeout_s=TIMEOUT_S)):
         for group in node.groups:
@@ -282,8 +295,8 @@ def digests(cluster: Cluster) -> dict[tuple[int, int, int], set[tuple[int, str]]
 
 
 def settled(cluster: Cluster) -> dict[tuple[int, int, int], tuple[int, str]]:
-    """One (version, digest) a block, once all replicas agree."""
-    caught_up(cluster)  # replicas that have all applied half of their logs agree, too
+    """Wait until all replicas agree, and return the (version, digest) of each block."""
+    caught_up(cluster)  # Otherwise, replicas could agree while they are still replaying their logs.
 
     def agreed() -> dict[tuple[int, int, int], tuple[int, str]] | None:
         found = digests(cluster)
@@ -296,6 +309,7 @@ def settled(cluster: Cluster) -> dict[tuple[int, int, int], tuple[int, str]]:
 
 @pytest.mark.slow
 def test_stopped_and_killed_servers_come_back_with_the_same_state(tmp_path: Path) -> None:
+    """All servers restart after SIGTERM and again after SIGKILL. Every block keeps its version and digest."""
     with Cluster(3, folder=tmp_path, options=CALM) as cluster:
         caught_up(cluster)
         with Client(cluster, "anna") as anna, Client(cluster, "bert") as bert:

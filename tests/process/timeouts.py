@@ -1,6 +1,6 @@
-"""Helpers shared with test_process_upgrade.py."""
+"""Server timeouts for tests that stop servers on a busy machine."""
 
 from __future__ import annotations
 
 CALM = ("--election-timeout-ms", "1500", "--heartbeat-ms", "100", "--lease-ms", "60000")
-"""With one of three servers away, a busy machine would have the other two elect again and again, and end leases."""
+"""Long timeouts that prevent repeated elections and expired leases while one of three servers is down."""

@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_tls.py."""
+"""Helpers that pass certificates to servers and clients, and observe a server's TLS behavior."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def flags(shown: Tls) -> tuple[str, ...]:
 
 
 def environment(shown: Tls | None) -> dict[str, str]:
-    """As commands and servers read it."""
+    """Return the environment variables that select these certificates. None disables TLS."""
     values = ("", "", "") if shown is None else (str(shown.ca), str(shown.cert), str(shown.key))
     return dict(zip(ENVIRONMENT, values, strict=True))
 
 
 def shown_by(address: str, folder: Path) -> int:
-    """The serial number of the certificate that a server shows."""
+    """Return the serial number of the certificate that a server presents."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(folder / "ca.crt")
     context.load_cert_chain(folder / "client.crt", folder / "client.key")
@@ -41,6 +41,6 @@ def shown_by(address: str, folder: Path) -> int:
             return int(str(found["serialNumber"]), 16)
 
 
-def await_said(cluster: Cluster, told: str) -> None:
-    """A client may know of a refusal before the server has written it down."""
-    cluster.wait_for(lambda: told in cluster.servers[1].output(), f"the server to say {told!r}")
+def await_said(cluster: Cluster, text: str) -> None:
+    """Wait until node 1 logs the text. A client can see a rejection before the server logs it."""
+    cluster.wait_for(lambda: text in cluster.servers[1].output(), f"the server to log {text!r}")

@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_tokens.py."""
+"""Fixtures and helpers for a cluster that requires TLS and access tokens."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """What runs in this process shows an admin's token, unless it says otherwise."""
+    """A cluster with access tokens. Clients in this process use an admin token by default."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environment(files(folder, CLIENT)).items():
             patch.setenv(name, value)
@@ -54,6 +54,7 @@ def admin(cluster: Cluster) -> Admin:
 
 
 def made(cluster: Cluster, folder: Path, role: str, **options: Any) -> Tls:
+    """Create a token, wait until every node accepts it, and return client credentials that include it."""
     token, known = admin(cluster).create_token(role, **options)
     shown = replace(files(folder, CLIENT), access_token=token)
     await_known(cluster, shown, known.behind, holds=True)
@@ -61,7 +62,11 @@ def made(cluster: Cluster, folder: Path, role: str, **options: Any) -> Tls:
 
 
 def await_known(cluster: Cluster, shown: Tls, behind: tuple[int, ...], *, holds: bool) -> None:
-    """The leader waits a second for the others, and names those that took longer. All others know at once."""
+    """Wait until every node accepts the token, or rejects it if `holds` is false.
+
+    `behind` lists the nodes that did not confirm the change to the leader within a second. All other nodes must know of
+    it already.
+    """
 
     def knows(node: int) -> bool:
         with open_channel(cluster.addresses[node], (), certificates_of(shown)) as channel:
@@ -72,7 +77,7 @@ def await_known(cluster: Cluster, shown: Tls, behind: tuple[int, ...], *, holds:
 
 
 def refused(channel: grpc.Channel, path: str, *streams: bool) -> bool:
-    """Whether the caller may not, whatever else is wrong with an empty request."""
+    """Send an empty request and return whether access is denied. Ignore other errors."""
     call: Any
     try:
         if streams == (False, False):

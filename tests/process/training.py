@@ -1,7 +1,7 @@
-"""Ranks that train the bundled digits on a cluster, and the bits they must end with.
+"""Trains the bundled digits model on a cluster and compares the result with a fault-free run.
 
-Owns the workers' progress, read as they write it, and the comparison with the faultless run in plain NumPy, which
-shares no code with servers. Must not know: what is done to the cluster meanwhile.
+This module tracks the workers' progress, and the tests inject the faults. The reference run uses plain NumPy and shares
+no code with the servers.
 """
 
 from __future__ import annotations
@@ -22,25 +22,27 @@ SEED = 3
 MODEL = "digits"
 RUN_TIMEOUT_S = 100.0
 PATIENT_S = 600.0
-"""For calls that should succeed. A client's timeout does not stretch on a busy machine; the test's own limit does."""
+"""The timeout of calls that should succeed. It is long because, unlike the test's limit, it does not grow with load."""
 AHEAD = 3
-"""Gated workers may go so far beyond the step that is awaited, so that a fault meets steps that are under way."""
+"""How many steps gated workers may run past the awaited step, so that a fault hits steps in flight."""
 CALM = ServerOptions(flags=(*SMALL.flags, "--election-timeout-ms=5000", "--heartbeat-ms=250", "--prefer-after-ms=0"))
-"""Leaders stay though a process or a disk stalls for seconds. A killed one is noticed by its closed connections."""
+"""Options that keep leaders in place through stalls of seconds. Closed connections still reveal a killed leader."""
 
 faultless_digest = cache(reference.whole_digest)
 
 
 def start_gated(cluster: Cluster, gate: StepGate, options: WorkerOptions) -> None:
-    """As `cluster.start_worker`."""
+    """Start a worker like `cluster.start_worker`, but behind the gate."""
     command = gate.command(cluster._worker_command(options))
     cluster.workers[options.rank] = WorkerProcess(options, command, cluster.folder, options.environment)
     cluster.workers[options.rank].start()
 
 
 class Training:
-    """Starts the workers; they train until the model has made `steps` steps. `gated`: only as far as `until`, `going`
-    and `release` let them, so that it is never over too soon."""
+    """Starts workers that train for `steps` steps.
+
+    If `gated` is true, they advance only as far as `until`, `going` and `release` allow, so they cannot finish early.
+    """
 
     def __init__(
         self, cluster: Cluster, steps: int, *, network: str = "mlp", model: str = MODEL, gated: bool = False
@@ -77,15 +79,18 @@ class Training:
         self._cluster.wait_for(lambda: self.completed() >= step, f"step {step}", RUN_TIMEOUT_S)
 
     def lose(self, node: int) -> None:
-        """Kill that server while steps are under way, and make one more without it."""
+        """Kill a server while steps are in flight, then complete another step without it."""
         self.until(self._gate.allowed + 1)
         self._cluster.kill(node)
         self.until(self._gate.allowed + 1)
 
     @contextmanager
     def going(self) -> Iterator[None]:
-        """Gated workers make steps meanwhile, but never the last ones. The pauses grow, so that few steps fill a short
-        action as well as a long one: 25 in the first two seconds, 60 in a minute."""
+        """Let gated workers advance during the `with` block, but hold back their last steps.
+
+        The pauses between steps grow, so that few steps cover both short and long actions: 25 steps in the first two
+        seconds, and 60 in a minute.
+        """
         over = threading.Event()
 
         def pace() -> None:
@@ -103,11 +108,11 @@ class Training:
             pacing.join()
 
     def release(self) -> None:
-        """Gated workers may go to the end."""
+        """Allow all remaining steps."""
         self._gate.allow(self.steps)
 
     def finish(self) -> None:
-        """All workers end well, with the bits of the faultless run."""
+        """Wait for all workers to finish, and check that their weights are bit-identical to the fault-free run."""
         self.release()
         self._cluster.await_workers(RUN_TIMEOUT_S)
         ends = [records.read(worker.record, rank).end for rank, worker in self._cluster.workers.items()]

@@ -1,4 +1,4 @@
-"""Helpers shared with test_process_unfinished.py."""
+"""Helpers that train a four-block model and abandon it in the middle of a step."""
 
 import numpy as np
 
