@@ -1,4 +1,4 @@
-"""Helpers shared with test_data_folder_files.py."""
+"""Helpers that run an inspection command on a data directory and check that it changes no file."""
 
 import json
 import os
@@ -17,17 +17,20 @@ CONFIGURATION = Configuration((1, 2, 3), next_replica=4)
 
 
 def files(folder: str) -> dict[str, bytes]:
+    """Return the contents of all files in the directory, by path."""
     return {str(path): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
 
 
 def call(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
+    """Run a command whose third argument is a data directory. Return its exit code, stdout and stderr."""
     before = files(words[2]) if os.path.isdir(words[2]) else {}
     code = run(words)
-    assert not before or files(words[2]) == before, "looking changes nothing"
+    assert not before or files(words[2]) == before, "the inspection changed the directory"
     shown = capsys.readouterr()
     return code, shown.out, shown.err
 
 
 def called(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, Any]:
+    """Run the command with `--json`. Return its exit code and parsed output."""
     code, out, _ = call(capsys, *words, "--json")
     return code, json.loads(out)

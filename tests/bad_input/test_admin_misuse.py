@@ -1,5 +1,8 @@
-"""Admin misuse (bad input: misuse by an administrator): FAILED_PRECONDITION with the arithmetic of the quorum, and
-nothing changes; on the command line exit code 3, the cause and a hint, each in one line."""
+"""Unsafe or invalid admin requests are rejected and change nothing.
+
+An unsafe request fails with FAILED_PRECONDITION and an explanation of the quorum. The command line then exits with 3
+and prints one line for the cause and one for a hint.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ from tests.unit.server.catalogue.shape import FakeCluster
 
 PRECONDITION = "FAILED_PRECONDITION"
 
-# --- the admin service's rules, on a cluster of plain values
+# --- The admin service's rules, on a mock cluster
 
 
 def healthy() -> FakeCluster:
@@ -51,7 +54,7 @@ def third_is_dead() -> FakeCluster:
 
 
 def majority_of_a_group_is_dead() -> FakeCluster:
-    """Five nodes: group 0 goes on with three of five, group 2 (on 2, 3, 4) is left with one of three."""
+    """Two of five nodes are down. Group 0 keeps three of five voters, but group 2 keeps only one of three."""
     cluster = FakeCluster(5)
     cluster.down = {3, 4}
     return cluster
@@ -89,7 +92,7 @@ def one_is_being_drained() -> FakeCluster:
 def one_was_drained() -> FakeCluster:
     cluster = one_is_being_drained()
 
-    async def carried_out() -> None:
+    async def finish_moves() -> None:
         mover = cluster.mover()
         mover.poke()
         for _ in range(20_000):
@@ -98,7 +101,7 @@ def one_was_drained() -> FakeCluster:
             await asyncio.sleep(0.001)
         mover.end()
 
-    skipping.run(asyncio.wait_for(carried_out(), 20))
+    skipping.run(asyncio.wait_for(finish_moves(), 20))
     return cluster
 
 
@@ -124,14 +127,17 @@ def administration(cluster: FakeCluster) -> Administration:
         (majority_of_a_group_is_dead, DrainNode(2), ("up: 1, 2, 5;", "leaves 2 nodes for 5 replicas")),
         (one_is_being_drained, DrainNode(2), ("group 0 is already being moved, to node 4",)),
         (one_is_being_drained, MoveReplica(1, 3, 4), ("group 1 is already being moved, to node 4",)),
-        # What is on its way to the node would stay there, and the node would never be empty (simulation, seed 840271).
+        # A replica that is moving to the node would stay there, so the drain would never finish (seed 840271).
         (one_is_being_drained, DrainNode(4), ("group 0 is already being moved, to node 4",)),
         (one_is_being_drained, ReplaceNode(4, 2), ("group 0 is already being moved, to node 4",)),
     ],
 )
-def test_misuse_is_refused_with_the_arithmetic(
+def test_unsafe_request_is_rejected_with_quorum_explanation(
     make: Callable[[], FakeCluster], wish: AdminRequest, words: tuple[str, ...]
 ) -> None:
+    """Each request is unsafe or impossible in the cluster's state. The error explains why, and the placement does
+    not change.
+    """
     cluster = make()
     before = cluster.placement
     with pytest.raises(Refusal) as caught:
@@ -154,13 +160,14 @@ def test_misuse_is_refused_with_the_arithmetic(
         (CancelMove(1), "no replica of group 1 is being moved"),
     ],
 )
-def test_what_does_not_exist_is_said_to_be_unknown(wish: AdminRequest, words: str) -> None:
+def test_unknown_node_group_or_move_is_not_found(wish: AdminRequest, words: str) -> None:
     with pytest.raises(Refusal, match=words) as caught:
         asyncio.run(administration(healthy()).plan(wish))
     assert caught.value.code == "NOT_FOUND"
 
 
-def test_what_is_so_already_is_no_error() -> None:
+def test_request_for_current_state_is_a_no_op() -> None:
+    """A request that is already satisfied, such as adding an existing node, produces an empty plan."""
     cluster = healthy()
     admin = administration(cluster)
     for wish in (TransferTo(1, 1), AddNode(1, "h:1"), ReplaceNode(3, 3, "h:3"), DrainNode(2, undo=True)):
@@ -170,13 +177,13 @@ def test_what_is_so_already_is_no_error() -> None:
         assert plan.steps[0].startswith("nothing: ")
 
 
-# --- the same at running servers
+# --- The same rules on running servers
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes, the third one dead."""
-    # Leaders stay where they are, also if one of the two stands still for a while: tests ask the one they found.
+    """Three nodes, of which the third is down."""
+    # Long timeouts keep the leaders in place during a stall, because each test looks up the leader only once.
     options = ServerOptions(flags=(*SMALL.flags, "--election-timeout-ms", "3000", "--prefer-after-ms", "600000"))
     with Cluster(folder=tmp_path_factory.mktemp("misuse"), options=options) as running:
         running.await_leaders(range(4))
@@ -203,7 +210,8 @@ def stub(cluster: Cluster) -> Iterator[Any]:
     ],
     ids=["transfer to a dead node", "drain", "remove"],
 )
-def test_running_servers_refuse(stub: Any, wish: pb.ReshapeRequest, words: str) -> None:
+def test_running_servers_reject_unsafe_request(stub: Any, wish: pb.ReshapeRequest, words: str) -> None:
+    """With node 3 down, dry runs of a transfer to it and of draining or removing node 1 all fail."""
     before = stub.Members(pb.MembersRequest(), timeout=30)
     wish.dry_run = True
     with pytest.raises(grpc.RpcError) as caught:
@@ -228,21 +236,23 @@ def test_running_servers_refuse(stub: Any, wish: pb.ReshapeRequest, words: str) 
     ],
     ids=["no wish", "no address", "node 0", "nobody there", "no folder", "to itself", "unknown"],
 )
-def test_wishes_that_can_not_be_are_refused(stub: Any, wish: pb.ReshapeRequest, code: str, field: str) -> None:
+def test_invalid_reshape_request_is_rejected(stub: Any, wish: pb.ReshapeRequest, code: str, field: str) -> None:
+    """A request with a missing or impossible field fails with the expected status code and names the problem."""
     wish.dry_run = True
     with pytest.raises(grpc.RpcError) as caught:
         stub.Reshape(wish, timeout=30)
     assert (caught.value.code().name, field in caught.value.details()) == (code, True), caught.value.details()
 
 
-def test_wish_without_a_session_changes_nothing(stub: Any) -> None:
+def test_reshape_request_without_session_is_rejected(stub: Any) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         stub.Reshape(pb.ReshapeRequest(remove=pb.RemoveNode(node=3)), timeout=30)
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert "secret" in caught.value.details()
 
 
-def test_the_command_line_says_it_in_two_lines_with_the_documented_code(cluster: Cluster) -> None:
+def test_cli_prints_cause_and_hint_for_rejected_request(cluster: Cluster) -> None:
+    """A transfer to a dead node exits with 3 and prints two lines. Removing an unknown node exits with 2."""
     refused = cluster.command("group", "transfer", "1", "--to", "3")
     assert refused.returncode == 3
     assert refused.stdout == ""

@@ -1,4 +1,4 @@
-"""Calls for another cluster, or for an earlier life of this one: every method of every service refuses them."""
+"""Every RPC method rejects calls that are meant for another cluster or for an earlier incarnation of this one."""
 
 from __future__ import annotations
 
@@ -43,6 +43,7 @@ def channel(cluster: Cluster) -> Iterator[grpc.Channel]:
 
 @pytest.fixture(scope="module")
 def here(channel: grpc.Channel) -> pb.ClusterDescription:
+    """The description of the running cluster."""
     ask: Any = channel.unary_unary(
         "/paramserver.v1.Catalogue/DescribeCluster", response_deserializer=pb.ClusterDescription.FromString
     )
@@ -50,7 +51,7 @@ def here(channel: grpc.Channel) -> pb.ClusterDescription:
 
 
 def refusal(channel: grpc.Channel, service: str, method: str, metadata: Metadata) -> Refusal | None:
-    """What an empty request comes to; None: it is served."""
+    """Send an empty request. Return the rejection, or None if the server accepts it."""
     path = f"/{service}/{method}"
     call: Any
     if method in STREAMS:
@@ -67,7 +68,7 @@ def refusal(channel: grpc.Channel, service: str, method: str, metadata: Metadata
 
 
 @pytest.mark.parametrize(("service", "method"), METHODS)
-def test_every_method_refuses_calls_for_another_cluster(channel: grpc.Channel, service: str, method: str) -> None:
+def test_every_method_rejects_calls_for_another_cluster(channel: grpc.Channel, service: str, method: str) -> None:
     found = refusal(channel, service, method, ClusterIdentity(b"another cluster.").metadata())
     assert found is not None
     assert (found.reason, found.code) == (Reason.WRONG_CLUSTER, "FAILED_PRECONDITION")
@@ -75,10 +76,10 @@ def test_every_method_refuses_calls_for_another_cluster(channel: grpc.Channel, s
 
 
 @pytest.mark.parametrize("method", ["DescribeCluster", "ListModels"])
-def test_who_names_its_cluster_or_none_is_served(
+def test_call_with_matching_or_no_cluster_identity_is_served(
     channel: grpc.Channel, here: pb.ClusterDescription, method: str
 ) -> None:
-    """Clients of the release before name none."""
+    """The server accepts calls with its own cluster identity, and calls without one, which older clients send."""
     folders = frozenset(node.node_uuid for node in here.nodes)
     assert b"" not in folders
     for metadata in ((), ClusterIdentity(here.cluster).metadata(), ClusterIdentity(here.cluster, folders).metadata()):
@@ -86,7 +87,7 @@ def test_who_names_its_cluster_or_none_is_served(
 
 
 @pytest.mark.parametrize("name", [b"", b"short", bytes(16 * 300)])
-def test_a_name_that_is_none_is_refused(channel: grpc.Channel, name: bytes) -> None:
+def test_malformed_cluster_identity_is_rejected(channel: grpc.Channel, name: bytes) -> None:
     metadata = (("paramserver-cluster-bin", name),)
     found = refusal(channel, "paramserver.v1.Catalogue", "ListModels", metadata)
     assert found is not None
@@ -94,8 +95,10 @@ def test_a_name_that_is_none_is_refused(channel: grpc.Channel, name: bytes) -> N
 
 
 @pytest.mark.slow
-def test_a_client_notices_that_its_cluster_was_begun_anew() -> None:
-    """The same member, address and token: the id is the same, and nothing else is."""
+def test_client_detects_recreated_cluster() -> None:
+    """The server is wiped and restarted with the same configuration, so the cluster ID stays the same. Calls from
+    old clients fail and leave the new cluster's model untouched.
+    """
     with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=20) as old:
         zeros = {"w": np.zeros(8, np.float32)}
         how: Any = {"optimizer": paramserver.sgd(1.0), "ranks": 1, "rank": 0, "initial": zeros}

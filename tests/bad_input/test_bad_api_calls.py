@@ -1,5 +1,7 @@
-"""Bad input 5 to 8, 12 and 13 as a user of the Python API meets it: what test_worker_arrays.py does not show. Each
-message says what was wrong, by the name that the caller knows it by, what was expected, and what came."""
+"""Invalid arguments to the Python API, in addition to the cases in test_worker_arrays.py.
+
+Each error uses the caller's name for the argument and states the expected and the received value.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +35,12 @@ def model(client: Client) -> Model:
     return model_of(client)
 
 
-# --- 5 and 6: numbers
+# --- Gradient values
 
 
 @pytest.mark.parametrize("partial", [False, True])
-def test_row_5_what_float32_cannot_hold_is_an_error_and_no_warning(model: Model, partial: bool) -> None:
+def test_float32_overflow_raises_without_warning(model: Model, partial: bool) -> None:
+    """A gradient contains 1e300. The client raises NonFinite with the tensor and element, and emits no warning."""
     large = np.ones(3000)
     large[5] = 1e300
     given = {"b": large} if partial else {**gradients(0), "b": large}
@@ -51,7 +54,8 @@ def test_row_5_what_float32_cannot_hold_is_an_error_and_no_warning(model: Model,
 
 
 @pytest.mark.parametrize("partial", [False, True])
-def test_row_6_an_absurd_norm_says_which_tensor_it_comes_from(client: Client, partial: bool) -> None:
+def test_norm_error_names_tensor_with_largest_norm(client: Client, partial: bool) -> None:
+    """A gradient exceeds `reject_norm`. The error names the tensor that contributes most to the norm."""
     model = model_of(client, reject_norm=10.0)
     given: dict[str, Any] = {"b": np.full(3000, 1e3), "c": np.full(1, 3e30)}
     if not partial:
@@ -61,7 +65,7 @@ def test_row_6_an_absurd_norm_says_which_tensor_it_comes_from(client: Client, pa
         model.push_pull(given, partial=partial)
 
 
-# --- 7: initial values, and what exists already
+# --- Initial values and existing models
 
 
 @pytest.mark.parametrize(
@@ -75,7 +79,8 @@ def test_row_6_an_absurd_norm_says_which_tensor_it_comes_from(client: Client, pa
         ("nothing", "initial: NoneType; expected a mapping of tensor names to arrays"),
     ],
 )
-def test_row_7_initial_values_that_are_none(client: Client, change: Any, words: str) -> None:
+def test_invalid_initial_values_are_rejected(client: Client, change: Any, words: str) -> None:
+    """Initial values with a wrong shape, type or name raise InvalidArgument. A valid retry creates the model."""
     values: Any = {"ndarray": np.zeros(3), "nothing": lambda: None}.get(change) if isinstance(change, str) else None
     with pytest.raises(errors.InvalidArgument, match=words):
         model_of(client, initial={**initial(), **change} if values is None else values)
@@ -104,12 +109,12 @@ def spec(tensors: dict[str, tuple[int, ...]]) -> ModelSpec:
         ),
     ],
 )
-def test_row_7_another_spec_names_the_tensor(asked: dict[str, tuple[int, ...]], words: str) -> None:
+def test_spec_mismatch_names_differing_tensor(asked: dict[str, tuple[int, ...]], words: str) -> None:
     refusal = mismatch(spec({"w": (3,), "b": (1,)}), spec(asked))
     assert words in refusal.message
 
 
-# --- 7 and 8: a tensor by its name, not by its place
+# --- Errors identify a tensor by name, not by index
 
 
 @pytest.mark.parametrize(
@@ -122,13 +127,13 @@ def test_row_7_another_spec_names_the_tensor(asked: dict[str, tuple[int, ...]], 
         ([TensorSpec("w", (2,)), TensorSpec("w", (3,))], "tensor 'w': name: expected a name of its own"),
     ],
 )
-def test_rows_7_and_8_a_tensor_of_a_spec_by_its_name(tensors: Any, words: str) -> None:
+def test_invalid_tensor_in_spec_is_reported_by_name(tensors: Any, words: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=words) as caught:
         paramserver.Spec(tensors, paramserver.sgd(0.1))
     assert str(caught.value).isprintable()
 
 
-# --- 12: steps
+# --- Steps
 
 
 @pytest.mark.parametrize(
@@ -143,13 +148,13 @@ def test_rows_7_and_8_a_tensor_of_a_spec_by_its_name(tensors: Any, words: str) -
         (lambda model: model.save("x.npz", step=-1), "step -1; expected 0 to"),
     ],
 )
-def test_row_12_steps_of_other_calls(model: Model, call: Callable[[Model], Any], words: str) -> None:
+def test_invalid_step_or_learning_rate_is_rejected(model: Model, call: Callable[[Model], Any], words: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=words):
         call(model)
 
 
-def test_rows_13_and_15_a_step_that_others_have_not_pushed_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The servers are up; it is another rank that is missing."""
+def test_step_timeout_points_to_absent_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The servers are up, but only one of two ranks pushes. The timeout error suggests that a rank is missing."""
     skip_client_waits(monkeypatch)
     with client_of(FakeCluster()) as client:
         model = model_of(client, ranks=2)

@@ -1,4 +1,4 @@
-"""Folders that are no backups, damaged ones, and folders that cannot take one: each is refused with its cause."""
+"""Corrupt backups, unsuitable directories and other backup failures are reported with their cause."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def changed(name: str, change: Callable[[bytes], bytes]) -> Callable[[Path], object]:
+    """Return a function that applies `change` to one file of a backup."""
     return lambda folder: (folder / name).write_bytes(change((folder / name).read_bytes()))
 
 
@@ -39,7 +40,7 @@ def flipped(raw: bytes) -> bytes:
     return raw[:100] + bytes([raw[100] ^ 1]) + raw[101:]
 
 
-WRONG: dict[str, tuple[Callable[[Path], object], int, str]] = {
+DEFECTS: dict[str, tuple[Callable[[Path], object], int, str]] = {
     "missing": (shutil.rmtree, 2, "does not exist"),
     "a file": (lambda folder: (shutil.rmtree(folder), folder.write_text("")), 2, "is not a directory"),
     "no manifest": (lambda folder: (folder / "manifest.json").unlink(), 2, "is not a backup: it has no manifest.json"),
@@ -56,23 +57,25 @@ WRONG: dict[str, tuple[Callable[[Path], object], int, str]] = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("how", WRONG)
-def test_what_is_no_whole_backup_is_refused(how: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    spoil, expected, cause = WRONG[how]
-    spoil(folder)
+@pytest.mark.parametrize("how", DEFECTS)
+def test_verify_rejects_missing_or_corrupt_backup(how: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """For each defect, `backup verify` exits with the expected code and prints the cause."""
+    corrupt, expected, cause = DEFECTS[how]
+    corrupt(folder)
     with patch.dict(os.environ):
         code = entry.run(["backup", "verify", str(folder)])
     assert (code, cause in capsys.readouterr().err) == (expected, True)
 
 
-def test_a_stored_backup_is_whole(capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_accepts_stored_backup(capsys: pytest.CaptureFixture[str]) -> None:
     with patch.dict(os.environ):
         assert entry.run(["backup", "verify", str(STORED), "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)
     assert [(one["name"], one["step"]) for one in shown["models"]] == [("kept", 2), ("rounds", 2)]
 
 
-def test_a_backup_needs_a_folder_of_its_own(folder: Path, tmp_path: Path) -> None:
+def test_new_backup_rejects_unsuitable_directory(folder: Path, tmp_path: Path) -> None:
+    """The destination cannot be a finished backup, a non-empty directory, a file or a path without a parent."""
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "notes.txt").write_text("")
     (tmp_path / "file").write_text("")
@@ -87,11 +90,14 @@ def test_a_backup_needs_a_folder_of_its_own(folder: Path, tmp_path: Path) -> Non
             backup_folder.open_new(place)
 
 
-def test_a_backup_that_was_begun_is_gone_on_with(tmp_path: Path) -> None:
+def test_unfinished_backup_is_resumed(tmp_path: Path) -> None:
+    """An unfinished backup is reopened for the same cluster, and its partial file is removed. A concurrent writer
+    and a different cluster are rejected.
+    """
     place = tmp_path / "new"
     with backup_folder.open_new(place):
         assert place.is_dir()
-    assert not place.exists(), "nothing was begun"
+    assert not place.exists(), "an unused directory must be removed"
     with backup_folder.open_new(place) as to:
         with pytest.raises(WrongFolder, match="another process is writing a backup"):
             backup_folder.open_new(place)
@@ -108,7 +114,8 @@ def test_a_backup_that_was_begun_is_gone_on_with(tmp_path: Path) -> None:
         assert to.finish() == backup_folder.read(place)
 
 
-def test_a_full_disk_is_said_and_nothing_is_lost(tmp_path: Path) -> None:
+def test_full_disk_is_reported_and_manifest_is_kept(tmp_path: Path) -> None:
+    """A manifest update fails with ENOSPC. The error gives the cause, and the previous manifest is still readable."""
     with backup_folder.open_new(tmp_path / "new") as to:
         to.begin("aa", ["f1"])
         with patch.object(os, "fsync", side_effect=OSError(28, "No space left on device")):
@@ -118,18 +125,18 @@ def test_a_full_disk_is_said_and_nothing_is_lost(tmp_path: Path) -> None:
         assert to.manifest.cluster == "aa"
 
 
-def test_files_are_named_by_the_manifest_and_lie_beside_it(folder: Path) -> None:
-    """A manifest from elsewhere has no other file read."""
-    said = json.loads((folder / "manifest.json").read_text())["backup"]
-    said["models"][0]["stored"]["file"] = "../secret"
-    text = {"kind": backup_folder.KIND, "version": 1, "sha256": backup_folder._named(said), "backup": said}
+def test_manifest_cannot_name_file_outside_backup(folder: Path) -> None:
+    """A manifest with a valid checksum refers to `../secret`. It is rejected as corrupt."""
+    manifest = json.loads((folder / "manifest.json").read_text())["backup"]
+    manifest["models"][0]["stored"]["file"] = "../secret"
+    text = {"kind": backup_folder.KIND, "version": 1, "sha256": backup_folder._named(manifest), "backup": manifest}
     (folder / "manifest.json").write_text(json.dumps(text))
     with pytest.raises(Damaged):
         backup_folder.read(folder)
 
 
-def test_a_group_without_a_leader_ends_the_command() -> None:
-    """It is waited for, as long as an election may take."""
+def test_backup_waits_for_leaders_then_times_out() -> None:
+    """The backup polls until every group has a leader. After its timeout, it names the leaderless group."""
     groups = [GroupView(group, leader, 1, ()) for group, leader in ((0, 1), (1, 0), (2, 3))]
     views = [ClusterView(1, (), tuple(groups[:led]), (), ()) for led in (2, 2, 1)]
     admin: Any = Mock(members=Mock(side_effect=[*views, views[0]]))
@@ -139,7 +146,8 @@ def test_a_group_without_a_leader_ends_the_command() -> None:
         backup._led(admin)
 
 
-def test_who_is_in_the_way_is_waited_for_and_named() -> None:
+def test_backup_retries_while_another_save_is_running() -> None:
+    """The backup reports a conflicting save once and retries until its timeout. It does not retry other errors."""
     report, busy = Mock(), FailedPrecondition("version 3 of model 'm' is being saved by another")
     with patch.object(backup, "RETRY_S", 0):
         assert backup._patiently("m", Mock(side_effect=[busy, busy, 7]), report) == 7

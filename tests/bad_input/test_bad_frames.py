@@ -1,5 +1,4 @@
-"""bad input: random bytes, messages over the limit, on the frames of the hot path: refused in words, never a traceback,
-nothing allocated."""
+"""The push and block decoders reject malformed and oversized frames without crashing or allocating much memory."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ DECODERS = [decode_push, decode_block]
 
 
 def refusal_of(decode: Callable[[bytes], Any], data: bytes) -> Refusal | None:
-    """None: by chance it was a frame. Any other exception fails the test."""
+    """Return the rejection, or None if the data is a valid frame. Any other exception fails the test."""
     try:
         decode(data)
     except Refusal as refusal:
@@ -31,7 +30,7 @@ def refusal_of(decode: Callable[[bytes], Any], data: bytes) -> Refusal | None:
 @pytest.mark.parametrize("decode", DECODERS)
 @settings(SEEDED)
 @given(data=st.binary(max_size=200))
-def test_random_bytes(decode: Callable[[bytes], Any], data: bytes) -> None:
+def test_random_bytes_decode_or_are_rejected_cleanly(decode: Callable[[bytes], Any], data: bytes) -> None:
     refusal = refusal_of(decode, data)
     if refusal is not None:
         assert refusal.code in ("INVALID_ARGUMENT", "RESOURCE_EXHAUSTED")
@@ -41,29 +40,32 @@ def test_random_bytes(decode: Callable[[bytes], Any], data: bytes) -> None:
 @pytest.mark.parametrize("decode", DECODERS)
 @settings(SEEDED)
 @given(header=st.binary(max_size=60), payload=st.binary(max_size=60))
-def test_random_headers(decode: Callable[[bytes], Any], header: bytes, payload: bytes) -> None:
+def test_random_headers_decode_or_are_rejected_cleanly(
+    decode: Callable[[bytes], Any], header: bytes, payload: bytes
+) -> None:
     refusal = refusal_of(decode, join_frame(header, payload))
     assert refusal is None or refusal.code == "INVALID_ARGUMENT"
 
 
-def test_truncated_messages() -> None:
+def test_truncated_frame_is_rejected() -> None:
+    """A frame is truncated at every offset. Each prefix is invalid, except the one that ends after the header."""
     data = encode_push(PushFrame(step=5, payload=b"x" * 300))
     header_end = data.index(b"\x7a")
     for end in range(len(data)):
         if end == header_end:
-            continue  # a whole frame without payload: its size is checked against the block's later
+            continue  # This is a valid frame without a payload. Its size is checked later.
         with pytest.raises(Refusal) as caught:
             decode_push(data[:end])
         assert caught.value.code == "INVALID_ARGUMENT"
 
 
-def test_a_length_that_lies() -> None:
+def test_payload_length_beyond_end_of_frame_is_rejected() -> None:
     for length in (b"\xff\xff\xff\xff\x0f", b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"):
         with pytest.raises(Refusal):
             decode_push(b"\x0a\x02\x18\x05\x7a" + length + b"xx")
 
 
-def test_a_payload_over_the_limit() -> None:
+def test_payload_over_size_limit_is_rejected() -> None:
     with pytest.raises(Refusal) as caught:
         decode_push(encode_push(PushFrame(payload=bytes(PAYLOAD_BYTES_MAX + 1))))
     assert (caught.value.reason, caught.value.code) == (Reason.TOO_LARGE, "RESOURCE_EXHAUSTED")
@@ -71,8 +73,8 @@ def test_a_payload_over_the_limit() -> None:
 
 
 @pytest.mark.parametrize("codec", [pb.BF16, pb.FP16])
-def test_a_payload_that_would_decode_to_more_than_any_block(codec: Any) -> None:
-    """Within the limit as bytes, twice as much as floats."""
+def test_payload_that_decodes_beyond_size_limit_is_rejected(codec: Any) -> None:
+    """A 16-bit payload is within the limit but would exceed it as float32. It is rejected before it is expanded."""
     for decode, header in (
         (decode_push, pb.PushHeader(kind=pb.GRADIENT, codec=codec)),
         (decode_block, pb.BlockHeader(status=pb.APPLIED, codec=codec)),
@@ -113,14 +115,14 @@ def test_a_payload_that_would_decode_to_more_than_any_block(codec: Any) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_fields_out_of_range(header: Any, field: str) -> None:
+def test_out_of_range_header_field_is_rejected_by_name(header: Any, field: str) -> None:
     with pytest.raises(Refusal) as caught:
         decode_push(join_frame(header.SerializeToString(), b""))
     assert (caught.value.field, caught.value.code) == (field, "INVALID_ARGUMENT")
     assert caught.value.expected
 
 
-def test_a_first_frame_carries_no_payload() -> None:
+def test_hello_frame_with_payload_is_rejected() -> None:
     header = pb.PushHeader(hello=pb.PushHello(protocol=1, cluster=bytes(16)))
     with pytest.raises(Refusal) as caught:
         decode_push(join_frame(header.SerializeToString(), b"x"))

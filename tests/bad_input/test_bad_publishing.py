@@ -1,5 +1,4 @@
-"""Weights that cannot be published, or not as they are: each is refused at once with its cause, or said openly. Readers
-keep what they had."""
+"""Invalid publishing calls and name conflicts are reported with their cause, and published versions stay readable."""
 
 from __future__ import annotations
 
@@ -54,9 +53,10 @@ def publisher(client: paramserver.Client) -> Iterator[paramserver.Publisher]:
         (FIRST, True, errors.InvalidArgument, "version"),
     ],
 )
-def test_a_version_that_is_refused(
+def test_invalid_publish_keeps_previous_version(
     client: paramserver.Client, publisher: paramserver.Publisher, weights: Any, version: int, error: type, said: str
 ) -> None:
+    """Publishing invalid weights or an invalid version number raises. Subscribers still read version 10."""
     with pytest.raises(error, match=said):
         publisher.publish(weights, version=version)
     assert paramserver.Subscriber(client, "policy").pull().version == 10
@@ -72,20 +72,21 @@ def test_a_version_that_is_refused(
     ],
     ids=["nan", "type", "name", "empty"],
 )
-def test_a_file_that_is_refused_leaves_no_name(
+def test_publishing_invalid_file_creates_no_model(
     client: paramserver.Client,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     tensors: dict[str, np.ndarray],
     said: str,
 ) -> None:
+    """`weights publish` fails on a file with invalid tensors, prints the cause and does not register the name."""
     np.savez(tmp_path / "refused.npz", **tensors)
     assert entry.run(["weights", "publish", str(tmp_path / "refused.npz"), "--servers", client.nodes[1]]) != 0
     assert said in capsys.readouterr().err
     assert "refused" not in [model.name for model in client.models()]
 
 
-def test_nan_is_published_by_who_wants_it(client: paramserver.Client) -> None:
+def test_nan_is_published_when_allowed(client: paramserver.Client) -> None:
     with paramserver.Publisher(client, "diverged", non_finite=paramserver.NonFinite.ALLOW) as publisher:
         publisher.publish({"w": np.array([np.nan, 1])}, version=1)
         assert np.isnan(paramserver.Subscriber(client, "diverged").pull()["w"][0])
@@ -101,9 +102,10 @@ def test_nan_is_published_by_who_wants_it(client: paramserver.Client) -> None:
     ],
     ids=["missing", "new", "other shape", "other type"],
 )
-def test_other_tensors_than_last_time_are_a_new_epoch(
+def test_changed_tensor_layout_starts_new_epoch(
     client: paramserver.Client, request: pytest.FixtureRequest, later: dict[str, Any]
 ) -> None:
+    """Version 2 adds, removes or changes a tensor, which starts epoch 2. Version 3 keeps that layout."""
     name = f"layout {request.node.callspec.id}"
     with paramserver.Publisher(client, name) as publisher:
         publisher.publish(FIRST, version=1)
@@ -127,12 +129,15 @@ def test_other_tensors_than_last_time_are_a_new_epoch(
         ({"part": (2, 2)}, r"part \(2, 2\); expected \(index, count\)"),
     ],
 )
-def test_options_that_are_none(client: paramserver.Client, options: dict[str, Any], said: str) -> None:
+def test_invalid_publisher_options_are_rejected(client: paramserver.Client, options: dict[str, Any], said: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=said):
         paramserver.Publisher(client, "options", **options)
 
 
-def test_two_trainers(client: paramserver.Client, publisher: paramserver.Publisher) -> None:
+def test_second_publisher_and_unknown_version_are_rejected(
+    client: paramserver.Client, publisher: paramserver.Publisher
+) -> None:
+    """A second publisher of a name gets RankTaken. Pulling or rolling back to a missing version raises Gone."""
     with (
         paramserver.connect(client.nodes[1], name="second") as other,
         pytest.raises(errors.RankTaken, match=r"'policy' is published by .*its lease expires in"),
@@ -144,46 +149,51 @@ def test_two_trainers(client: paramserver.Client, publisher: paramserver.Publish
         paramserver.Subscriber(client, "policy").pull(version=7)
 
 
-def trained(client: paramserver.Client, name: str, initial: Any = FIRST) -> paramserver.Model:
+def open_model(client: paramserver.Client, name: str, initial: Any = FIRST) -> paramserver.Model:
     return client.model(name, {"w": (2, 3), "b": (3,)}, optimizer=paramserver.sgd(0.1), initial=initial)
 
 
-def follow(hint: str) -> int:
-    """Run the command with which a hint ends, and confirm it."""
+def run_delete_hint(hint: str) -> int:
+    """Run the `model delete` command that a hint suggests, with `--yes`."""
     return entry.run(["model", "delete", "--yes", *shlex.split(hint.partition(": paramserver model delete ")[2])])
 
 
-def test_a_model_that_never_got_values_leaves_its_name_to_a_publisher(client: paramserver.Client) -> None:
+def test_publisher_takes_over_name_of_uninitialized_model(client: paramserver.Client) -> None:
     with pytest.raises(ZeroDivisionError):
-        trained(client, "empty", lambda: 1 / 0)
+        open_model(client, "empty", lambda: 1 / 0)
     with paramserver.Publisher(client, "empty") as publisher:
         publisher.publish(FIRST, version=1)
     assert paramserver.Subscriber(client, "empty").pull().version == 1
 
 
-def test_a_model_is_told_that_its_name_belongs_to_published_weights(client: paramserver.Client) -> None:
+def test_model_cannot_take_name_of_published_weights(client: paramserver.Client) -> None:
+    """Creating a model under a published name raises SpecMismatch. It succeeds after the hint's delete command."""
     with paramserver.Publisher(client, "taken") as publisher:
         with pytest.raises(errors.SpecMismatch, match="'taken' belongs to published weights"):
-            trained(client, "taken")
+            open_model(client, "taken")
         publisher.publish(FIRST, version=1)
     with pytest.raises(errors.SpecMismatch, match="'taken' belongs to published weights") as caught:
-        trained(client, "taken")
+        open_model(client, "taken")
     assert "Sgd" not in str(caught.value)
-    assert follow(caught.value.hint) == 0
-    assert trained(client, "taken").step == 0
+    assert run_delete_hint(caught.value.hint) == 0
+    assert open_model(client, "taken").step == 0
 
 
-def test_a_publisher_that_left_without_a_version_leaves_its_name(client: paramserver.Client, tmp_path: Path) -> None:
+def test_name_is_free_after_publisher_closes_without_version(client: paramserver.Client, tmp_path: Path) -> None:
+    """A publisher closes before its first version. A new model or a loaded checkpoint can then use the name."""
     for name in ("for a model", "for a file"):
         with paramserver.Publisher(client, name) as publisher, pytest.raises(errors.InvalidArgument):
             publisher.publish({}, version=1)
-    trained(client, "for a model").save(tmp_path / "saved.npz")
+    open_model(client, "for a model").save(tmp_path / "saved.npz")
     assert client.load(tmp_path / "saved.npz", name="for a file").step == 0
 
 
-def test_a_first_version_that_comes_while_the_name_is_freed_stays(
+def test_version_published_during_name_takeover_is_kept(
     client: paramserver.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A first version is published just before a new model deletes the unused name. The model's creation fails, and
+    the version stays readable.
+    """
     paramserver.Publisher(client, "late").close()
     delete = Catalogue.delete
 
@@ -198,33 +208,32 @@ def test_a_first_version_that_comes_while_the_name_is_freed_stays(
 
     monkeypatch.setattr(Catalogue, "delete", delete_late)
     with pytest.raises(errors.SpecMismatch, match="'late' belongs to published weights"):
-        trained(client, "late")
+        open_model(client, "late")
     assert paramserver.Subscriber(client, "late").pull().version == 1
 
 
-def test_a_name_with_parts_is_not_taken_from_them(client: paramserver.Client) -> None:
+def test_model_cannot_take_name_of_multipart_publisher(client: paramserver.Client) -> None:
     paramserver.Publisher(client, "in parts", part=(0, 2)).close()
     with pytest.raises(errors.SpecMismatch, match="'in parts' belongs to published weights"):
-        trained(client, "in parts")
+        open_model(client, "in parts")
 
 
-def test_a_rank_in_rounds_is_refused_before_the_name_is_taken(client: paramserver.Client) -> None:
+def test_explicit_rank_in_rounds_mode_creates_no_model(client: paramserver.Client) -> None:
     with pytest.raises(errors.InvalidArgument, match="rank 0 of a model that is trained in rounds"):
         client.model("rank", FIRST, optimizer=paramserver.sgd(1), mode=paramserver.rounds(), rank=0, initial=FIRST)
     assert "rank" not in [model.name for model in client.models()]
 
 
 @pytest.mark.usefixtures("publisher")
-def test_a_published_name_is_neither_saved_nor_opened_as_a_model(client: paramserver.Client, tmp_path: Path) -> None:
+def test_published_weights_cannot_be_saved_or_opened_as_model(client: paramserver.Client, tmp_path: Path) -> None:
     for call in (lambda: client.save("policy", tmp_path / "policy.npz"), lambda: client.model("policy")):
         with pytest.raises(errors.InvalidArgument, match=r"'policy' names published weights.*weights mirror"):
             call()
     assert not list(tmp_path.iterdir())
 
 
-def test_a_file_that_was_saved_of_a_published_name_replaces_no_versions(
-    client: paramserver.Client, tmp_path: Path
-) -> None:
+def test_placeholder_checkpoint_does_not_replace_published_weights(client: paramserver.Client, tmp_path: Path) -> None:
+    """A checkpoint holds only the placeholder model of a published name. Loading it fails, and version 3 remains."""
     with paramserver.Publisher(client, "kept") as publisher:
         publisher.publish(FIRST, version=3)
     placeholder = Checkpoint(
@@ -242,8 +251,11 @@ def test_a_file_that_was_saved_of_a_published_name_replaces_no_versions(
     assert paramserver.Subscriber(client, "kept").pull().version == 3
 
 
-def test_the_names_of_versions_are_explained(client: paramserver.Client) -> None:
-    trained(client, "named@1")
+def test_conflicts_with_internal_version_names_are_explained(client: paramserver.Client) -> None:
+    """Versions are stored as `NAME@VERSION`. Publishing fails if a user's model has that name, and subscribing to an
+    internal name fails with a hint.
+    """
+    open_model(client, "named@1")
     with paramserver.Publisher(client, "named") as publisher:
         with pytest.raises(errors.SpecMismatch, match="version 1 needs the name 'named@1', which another model has"):
             publisher.publish(FIRST, version=1)
@@ -254,24 +266,24 @@ def test_the_names_of_versions_are_explained(client: paramserver.Client) -> None
 
 
 @pytest.mark.parametrize("name", ["-x", "--help"])
-def test_the_command_to_start_over_works_for_a_name_like_a_flag(client: paramserver.Client, name: str) -> None:
-    trained(client, name)
+def test_delete_hint_works_for_name_that_looks_like_flag(client: paramserver.Client, name: str) -> None:
+    open_model(client, name)
     with pytest.raises(errors.SpecMismatch) as caught:
         client.model(name, {"w": (1,)}, optimizer=paramserver.sgd(0.1))
-    assert follow(caught.value.hint) == 0
+    assert run_delete_hint(caught.value.hint) == 0
     assert name not in [model.name for model in client.models()]
 
 
 @pytest.mark.parametrize("name", ["a\udce9", "a\n", "missing"], ids=ascii)
-def test_a_name_that_no_model_has_is_not_found(client: paramserver.Client, name: str) -> None:
+def test_unknown_model_name_raises_not_found(client: paramserver.Client, name: str) -> None:
     for call in (client.describe, client.delete, client.rounds):
         with pytest.raises(errors.NotFound) as caught:
             call(name)
         assert f"no model {name!r}" in str(caught.value)
 
 
-def test_a_follower_goes_on_with_a_model_that_is_trained_anew(client: paramserver.Client) -> None:
-    """As after the command that starts a finished training over."""
+def test_subscriber_follows_recreated_model(client: paramserver.Client) -> None:
+    """A model is repeatedly deleted and recreated with a lower version. The subscriber receives each version."""
 
     def train(steps: int) -> None:
         with client.model("anew", FIRST, optimizer=paramserver.sgd(1), rank=0, initial=FIRST) as model:

@@ -1,5 +1,7 @@
-"""Pulls and epochs that can't be (bad input: repeated and unsorted blocks, epochs of another time, versions that never
-come): each gets the status and the field, nothing waits for ever, and what waits is bounded."""
+"""Pulls with too many blocks, a wrong placement epoch or a version that never arrives.
+
+The server rejects invalid pulls. It limits how many pulls can wait, and for how long.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +66,8 @@ def still_up(cluster: Cluster) -> Iterator[None]:
     assert "Traceback" not in cluster.servers[1].output()
 
 
-def wanted(anna: Client, model: pb.ModelDescription, **fields: Any) -> pb.PullRequest:
+def pull_request(anna: Client, model: pb.ModelDescription, **fields: Any) -> pb.PullRequest:
+    """Return a valid pull request, with `fields` overridden."""
     usual = {
         "cluster": anna.cluster_id,
         "group": 1,
@@ -76,7 +79,7 @@ def wanted(anna: Client, model: pb.ModelDescription, **fields: Any) -> pb.PullRe
     return pb.PullRequest(**{**usual, **fields})
 
 
-def refused(call: Callable[[], Any]) -> grpc.RpcError:
+def expect_rpc_error(call: Callable[[], Any]) -> grpc.RpcError:
     with pytest.raises(grpc.RpcError) as caught:
         call()
     return caught.value
@@ -86,53 +89,55 @@ def counter(cluster: Cluster, name: str) -> int:
     return dict(cluster.status(1).counters).get(name, 0)  # type: ignore[union-attr]
 
 
-# --- 9
+# --- Oversized requests
 
 
 @pytest.mark.parametrize("count", [Limits().pull_blocks_max + 1, 1_000_000])
-def test_a_million_tiny_keys_in_one_pull(
+def test_pull_of_too_many_blocks_is_rejected(
     cluster: Cluster, anna: Client, model: pb.ModelDescription, data: Any, count: int
 ) -> None:
+    """A pull lists more than `pull_blocks_max` blocks. The error states the limit, and the server counts it."""
     before = counter(cluster, "refused_invalid")
-    error = refused(lambda: list(data.Pull(wanted(anna, model, blocks=range(count)), timeout=30)))
+    error = expect_rpc_error(lambda: list(data.Pull(pull_request(anna, model, blocks=range(count)), timeout=30)))
     assert error.code() is Code.INVALID_ARGUMENT
     assert (detail(error).field, detail(error).expected) == ("blocks", f"at most {Limits().pull_blocks_max}")
     assert counter(cluster, "refused_invalid") == before + 1
 
 
-def test_as_many_keys_as_may_be_are_read(anna: Client, model: pb.ModelDescription, data: Any) -> None:
-    """Refused for what they name, not for how many they are."""
-    request = wanted(anna, model, blocks=range(Limits().pull_blocks_max))
-    assert refused(lambda: list(data.Pull(request, timeout=30))).code() is Code.NOT_FOUND
+def test_pull_at_block_limit_passes_size_check(anna: Client, model: pb.ModelDescription, data: Any) -> None:
+    """A pull lists exactly `pull_blocks_max` blocks. It fails only because those blocks do not exist."""
+    request = pull_request(anna, model, blocks=range(Limits().pull_blocks_max))
+    assert expect_rpc_error(lambda: list(data.Pull(request, timeout=30))).code() is Code.NOT_FOUND
 
 
-def test_a_million_tiny_keys_anywhere_else_are_not_even_parsed(cluster: Cluster, anna: Client) -> None:
+def test_oversized_unary_request_is_rejected(cluster: Cluster, anna: Client) -> None:
+    """A request to create a model with 600,000 tensors is rejected for its size in bytes."""
     many = spec("many")
     del many.tensors[:]
     many.tensors.extend([pb.TensorSpec(name="t")] * 600_000)
-    error = refused(lambda: anna.create(many))
+    error = expect_rpc_error(lambda: anna.create(many))
     assert many.ByteSize() > UNARY_BYTES_MAX
     assert (error.code(), detail(error).field) == (Code.RESOURCE_EXHAUSTED, "request")
     assert detail(error).expected == f"at most {UNARY_BYTES_MAX} bytes"
 
 
-# --- 14
+# --- Placement epochs
 
 
 @pytest.mark.parametrize("epoch", [0, 2, 2**61])
-def test_a_placement_epoch_from_the_past_or_the_future(
-    anna: Client, model: pb.ModelDescription, data: Any, epoch: int
-) -> None:
-    pulled = refused(lambda: list(data.Pull(wanted(anna, model, placement_epoch=epoch), timeout=30)))
-    pushed = refused(anna.stream(model, 1, placement_epoch=epoch).receive)
-    for error in (pulled, pushed):
+def test_wrong_placement_epoch_is_rejected(anna: Client, model: pb.ModelDescription, data: Any, epoch: int) -> None:
+    """Pulls and pushes with a past or future epoch fail with STALE_EPOCH, which includes the current epoch."""
+    scenario = expect_rpc_error(lambda: list(data.Pull(pull_request(anna, model, placement_epoch=epoch), timeout=30)))
+    pushed = expect_rpc_error(anna.stream(model, 1, placement_epoch=epoch).receive)
+    for error in (scenario, pushed):
         assert error.code() is Code.FAILED_PRECONDITION
         assert (detail(error).reason, detail(error).field) == ("STALE_EPOCH", "placement_epoch")
-        assert detail(error).epoch == model.placement_epoch, "the current one"
+        assert detail(error).epoch == model.placement_epoch, "the error must include the current epoch"
         assert (detail(error).expected, detail(error).received) == (str(model.placement_epoch), str(epoch))
 
 
-def test_a_follower_waits_for_a_placement_it_may_be_behind_and_then_names_its_own() -> None:
+def test_replica_waits_for_future_placement_epoch_then_rejects() -> None:
+    """A replica may be lagging, so it waits for a future epoch. At the deadline, it reports its own epoch."""
     node, _ = started()
 
     def read(epoch: int) -> Refusal:
@@ -144,57 +149,60 @@ def test_a_follower_waits_for_a_placement_it_may_be_behind_and_then_names_its_ow
     assert read(PLACEMENT - 1).reason is Reason.STALE_EPOCH
     assert read(PLACEMENT + 1).reason is Reason.NOT_READY
 
-    async def pulled() -> None:
+    async def scenario() -> None:
         world = World()
         world.replica.read = lambda want, wake: (_ for _ in ()).throw(read(PLACEMENT + 1))  # type: ignore[method-assign]
         refusal = await world.refusal(time_left_s=0.1)
         assert (refusal.reason, refusal.code) == (Reason.STALE_EPOCH, "FAILED_PRECONDITION")
         assert (refusal.epoch, refusal.received) == (PLACEMENT, str(PLACEMENT + 1))
 
-    asyncio.run(pulled())
+    asyncio.run(scenario())
 
 
-# --- 15
+# --- Versions that never arrive
 
 
 @pytest.mark.parametrize("deadline_s", [None, TEN_YEARS_S])
-def test_without_a_deadline_or_with_one_of_ten_years_the_servers_own_cap_ends_a_pull(
-    monkeypatch: pytest.MonkeyPatch, deadline_s: float | None
-) -> None:
+def test_server_deadline_limits_waiting_pull(monkeypatch: pytest.MonkeyPatch, deadline_s: float | None) -> None:
+    """A pull has no deadline, or a deadline of ten years. The server ends it at its own deadline."""
     monkeypatch.setattr(pull_module, "SERVER_DEADLINE_MS", 50)
 
-    async def pulled() -> None:
+    async def scenario() -> None:
         world = World()
         refusal = await world.refusal(version=6, time_left_s=deadline_s)
         assert (refusal.reason, refusal.code) == (Reason.DEADLINE, "DEADLINE_EXCEEDED")
         assert world.puller.pulls == 0
 
-    asyncio.run(asyncio.wait_for(pulled(), 30))
+    asyncio.run(asyncio.wait_for(scenario(), 30))
 
 
-def test_pulls_that_wait_are_bounded_and_make_room_when_they_end(
+def test_number_of_waiting_pulls_is_limited(
     cluster: Cluster, anna: Client, model: pb.ModelDescription, data: Any
 ) -> None:
-    """A version that never comes, no deadline: so many wait, one more is refused with a time to retry, others go on."""
-    never = wanted(anna, model, version=10**9)
+    """With `--pulls-max` pulls waiting, the next pull gets BUSY and a retry delay. After the waiting pulls are
+    cancelled, a new pull succeeds.
+    """
+    never = pull_request(anna, model, version=10**9)
     waiting = [data.Pull(never) for _ in range(PULLS_MAX)]
     cluster.wait_for(lambda: cluster.status(1).gauges["pulls"] == PULLS_MAX, "the pulls to wait")  # type: ignore[union-attr]
-    error = refused(lambda: list(data.Pull(never, timeout=30)))
+    error = expect_rpc_error(lambda: list(data.Pull(never, timeout=30)))
     assert (error.code(), detail(error).reason) == (Code.RESOURCE_EXHAUSTED, "BUSY")
     assert detail(error).retry_after_ms > 0
     for call in waiting:
         call.cancel()
     cluster.wait_for(lambda: cluster.status(1).gauges["pulls"] == 0, "room")  # type: ignore[union-attr]
-    assert len(list(data.Pull(wanted(anna, model), timeout=30))) == BLOCKS
+    assert len(list(data.Pull(pull_request(anna, model), timeout=30))) == BLOCKS
 
 
-def test_a_version_that_never_comes_ends_at_the_deadline(anna: Client, model: pb.ModelDescription, data: Any) -> None:
-    error = refused(lambda: list(data.Pull(wanted(anna, model, version=10**9), timeout=0.3)))
+def test_pull_of_future_version_fails_at_deadline(anna: Client, model: pb.ModelDescription, data: Any) -> None:
+    error = expect_rpc_error(lambda: list(data.Pull(pull_request(anna, model, version=10**9), timeout=0.3)))
     assert error.code() is Code.DEADLINE_EXCEEDED
 
 
-def test_a_puller_without_room_says_so_at_once() -> None:
-    async def pulled() -> None:
+def test_full_pull_service_rejects_immediately() -> None:
+    """With `pulls_max=1` and one pull waiting, a second pull gets BUSY and the default retry delay."""
+
+    async def scenario() -> None:
         world = World()
         world.puller = PullService(world.groups, world.puller._leaders, world.freshness, Limits(pulls_max=1))
         first = asyncio.create_task(world.frame(version=6))
@@ -203,4 +211,4 @@ def test_a_puller_without_room_says_so_at_once() -> None:
         assert (refusal.reason, refusal.retry_after_ms) == (Reason.BUSY, Limits().retry_after_ms)
         first.cancel()
 
-    asyncio.run(pulled())
+    asyncio.run(scenario())

@@ -1,6 +1,4 @@
-"""bad input: payloads of another size, gradients that are not finite, unknown models and other specs, repeated and
-unsorted blocks, steps behind and far ahead, epochs of another time, at a group's leader: the stream ends with words,
-training goes on."""
+"""A group's leader ends a push stream with a clear error when it receives an invalid frame, and training continues."""
 
 from __future__ import annotations
 
@@ -18,8 +16,8 @@ from paramserver.wire.frames import PushFrame, PushKind
 from tests.unit.server.shard.kit import PLACEMENT, Node, Rank, expected_weights, hello, same_bits, started
 
 
-def goes_on(node: Node, spec: Any) -> None:
-    """Nothing that was acknowledged changed, and the same leader serves the step."""
+def assert_training_continues(node: Node, spec: Any) -> None:
+    """Check that the same leader can still complete step 0 with the correct weights."""
     for rank in range(spec.ranks):
         Rank(node, spec, rank).push(0, 0, 1, 2)
     node.settle()
@@ -28,20 +26,21 @@ def goes_on(node: Node, spec: Any) -> None:
     assert node.alarms == []
 
 
-def refused(node: Node, spec: Any, **frame: Any) -> Refusal:
+def rejected_push(node: Node, spec: Any, **frame: Any) -> Refusal:
+    """Push an invalid frame, check that training continues, and return the rejection."""
     rank = Rank(node, spec)
     rank.send(rank.frame(frame.pop("step", 0), frame.pop("block", 0), **frame))
     assert rank.replies.refusal is not None
     assert not rank.held
-    goes_on(node, spec)
+    assert_training_continues(node, spec)
     return rank.replies.refusal
 
 
 @pytest.mark.parametrize("codec", [Codec.BF16, Codec.FP16])
 @pytest.mark.parametrize("size", [0, 1, 2047, 2049, 4096])
-def test_an_encoded_payload_of_another_size_is_refused_with_both_numbers(codec: Codec, size: int) -> None:
-    """Also one that fits another codec: of BF16, 4096 bytes would be twice the block."""
-    refusal = refused(*started(), codec=codec, payload=bytes(size))
+def test_encoded_payload_of_wrong_size_is_rejected(codec: Codec, size: int) -> None:
+    """The error states the codec and both sizes. A payload of 4096 bytes is rejected too, although it fits fp32."""
+    refusal = rejected_push(*started(), codec=codec, payload=bytes(size))
     assert (refusal.code, refusal.field) == ("INVALID_ARGUMENT", "payload")
     for part in ("2048 bytes", f"{size} bytes", codec.name):
         assert part in refusal.message
@@ -50,7 +49,8 @@ def test_an_encoded_payload_of_another_size_is_refused_with_both_numbers(codec: 
 @pytest.mark.parametrize("codec", [Codec.BF16, Codec.FP16])
 @pytest.mark.parametrize("log_codec", tuple(Codec))
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-def test_what_is_not_finite_is_refused_in_every_codec(codec: Codec, log_codec: Codec, bad: float) -> None:
+def test_non_finite_gradient_is_rejected_in_16_bit_codecs(codec: Codec, log_codec: Codec, bad: float) -> None:
+    """A bf16 or fp16 gradient contains NaN or infinity. The error names the element, and a valid retry is applied."""
     node, spec = started(log_codec=log_codec)
     values = np.zeros(1024, np.float32)
     values[7] = bad
@@ -70,41 +70,42 @@ def test_what_is_not_finite_is_refused_in_every_codec(codec: Codec, log_codec: C
     assert node.versions() == [1, 0, 0]
 
 
-def test_a_damaged_payload_in_a_codec() -> None:
-    refusal = refused(*started(), codec=Codec.BF16, payload=bytes(2048), crc=123)
+def test_encoded_payload_with_bad_checksum_gets_retryable_error() -> None:
+    refusal = rejected_push(*started(), codec=Codec.BF16, payload=bytes(2048), crc=123)
     assert (refusal.reason, refusal.retryable) == (Reason.CHECKSUM, True)
 
 
 @pytest.mark.parametrize("size", [0, 1, 4095, 4097, 8192])
-def test_a_payload_of_another_size_is_refused_with_both_numbers(size: int) -> None:
-    refusal = refused(*started(), payload=bytes(size))
+def test_wrong_payload_size_error_states_both_sizes(size: int) -> None:
+    refusal = rejected_push(*started(), payload=bytes(size))
     assert (refusal.code, refusal.field) == ("INVALID_ARGUMENT", "payload")
     assert "4096 bytes" in refusal.message
     assert f"{size} bytes" in refusal.message
 
 
-def test_the_shorter_last_block_has_its_own_size() -> None:
-    refusal = refused(*started(), block=2, payload=bytes(4096))
+def test_shorter_last_block_rejects_full_size_payload() -> None:
+    refusal = rejected_push(*started(), block=2, payload=bytes(4096))
     assert "3696 bytes" in refusal.message
 
 
-def test_a_damaged_payload() -> None:
-    refusal = refused(*started(), crc=123)
+def test_payload_with_bad_checksum_gets_retryable_error() -> None:
+    refusal = rejected_push(*started(), crc=123)
     assert (refusal.reason, refusal.retryable) == (Reason.CHECKSUM, True)
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("policy", [NonFinite.REJECT, NonFinite.SKIP])
-def test_a_gradient_that_is_not_finite_is_refused_naming_rank_tensor_and_step(bad: float, policy: NonFinite) -> None:
+def test_non_finite_gradient_error_names_rank_tensor_and_step(bad: float, policy: NonFinite) -> None:
     node, spec = started(non_finite=policy)
-    refusal = refused(node, spec, block=0, values=np.where(np.arange(1024) == 7, bad, 0).astype(np.float32))
+    refusal = rejected_push(node, spec, block=0, values=np.where(np.arange(1024) == 7, bad, 0).astype(np.float32))
     assert (refusal.reason, refusal.field, refusal.rank) == (Reason.NON_FINITE, "weights", 0)
     for part in ("rank 0", "'weights' element 7", "step 0"):
         assert part in refusal.message
     assert node.leader.counters["rejected_model_7_rank_0"] == 1
 
 
-def test_a_sum_that_overflows_is_refused_to_all() -> None:
+def test_overflowing_sum_is_rejected_for_all_ranks() -> None:
+    """Two finite gradients overflow float32 when summed. Both ranks get NON_FINITE, and the step can be repeated."""
     node, spec = started()
     ranks = [Rank(node, spec, rank) for rank in (0, 1)]
     for rank in ranks:
@@ -113,10 +114,10 @@ def test_a_sum_that_overflows_is_refused_to_all() -> None:
         assert rank.replies.refusal is not None
         assert rank.replies.refusal.reason is Reason.NON_FINITE
         assert "the sum" in rank.replies.refusal.message
-    goes_on(node, spec)
+    assert_training_continues(node, spec)
 
 
-def test_a_model_may_allow_what_is_not_finite() -> None:
+def test_non_finite_gradient_is_applied_when_allowed() -> None:
     node, spec = started(ranks=1, non_finite=NonFinite.ALLOW)
     rank = Rank(node, spec)
     rank.push(0, 0, values=np.full(1024, np.nan, np.float32))
@@ -125,16 +126,17 @@ def test_a_model_may_allow_what_is_not_finite() -> None:
 
 
 @pytest.mark.parametrize("block", [3, 99, 2**32 - 1])
-def test_a_block_that_is_not_here(block: int) -> None:
+def test_push_to_unknown_block_is_not_found(block: int) -> None:
     node, spec = started()
     rank = Rank(node, spec)
     rank.send(PushFrame(block=block, step=0, payload=bytes(4096)))
     assert rank.replies.refusal is not None
     assert (rank.replies.refusal.code, rank.replies.refusal.expected) == ("NOT_FOUND", "0 to 2 in this group")
-    goes_on(node, spec)
+    assert_training_continues(node, spec)
 
 
-def test_a_step_behind_is_a_duplicate_with_the_current_version() -> None:
+def test_old_step_gets_duplicate_with_current_version() -> None:
+    """A rank pushes step 0 again after three steps. The response is DUPLICATE with version 3, and nothing changes."""
     node, spec = started(ranks=1)
     for step in range(3):
         Rank(node, spec).push(step, 0, 1, 2)
@@ -147,35 +149,36 @@ def test_a_step_behind_is_a_duplicate_with_the_current_version() -> None:
 
 
 @pytest.mark.parametrize("step", [2, 100, 2**62 - 1])
-def test_a_step_far_ahead(step: int) -> None:
+def test_step_far_ahead_is_rejected(step: int) -> None:
+    """A rank pushes step 2 or later to a block at version 0. It gets FAR_AHEAD with the block's version."""
     node, spec = started()
     rank = Rank(node, spec)
     rank.push(step, 0, values=np.zeros(1024, np.float32))
     refusal = rank.replies.refusal
     assert refusal is not None
     assert (refusal.reason, refusal.code, refusal.version) == (Reason.FAR_AHEAD, "FAILED_PRECONDITION", 0)
-    goes_on(node, spec)
+    assert_training_continues(node, spec)
 
 
-def test_another_hello_in_the_middle_and_initial_values_on_a_push_stream() -> None:
+def test_push_stream_rejects_second_hello_and_initial_values() -> None:
     for frame in (PushFrame(hello=hello()), PushFrame(kind=PushKind.INITIAL, payload=bytes(4096))):
         node, spec = started()
         rank = Rank(node, spec)
         rank.send(frame)
         assert rank.replies.refusal is not None
         assert rank.replies.refusal.code == "INVALID_ARGUMENT"
-        goes_on(node, spec)
+        assert_training_continues(node, spec)
 
 
-def test_a_skip_or_an_empty_one_with_a_payload() -> None:
+def test_skip_or_empty_frame_with_payload_is_rejected() -> None:
     for kind in (PushKind.SKIP, PushKind.EMPTY):
-        refusal = refused(*started(), kind=kind, payload=b"1234")
+        refusal = rejected_push(*started(), kind=kind, payload=b"1234")
         assert refusal.field == "payload"
 
 
 @pytest.mark.parametrize("proposed", [False, True])
-def test_a_block_again_on_its_own_stream(proposed: bool) -> None:
-    """It was answered once, and a client that had sent its last frame waited for the second answer for ever."""
+def test_block_repeated_on_same_stream_is_rejected(proposed: bool) -> None:
+    """A rank sends a pending block twice and gets an error. Otherwise it would wait forever for a second response."""
     node, spec = started()
     rank = Rank(node, spec)
     rank.push(0, 0)
@@ -186,16 +189,16 @@ def test_a_block_again_on_its_own_stream(proposed: bool) -> None:
     assert refusal is not None
     assert (refusal.code, refusal.field) == ("INVALID_ARGUMENT", "block")
     assert "block 0 again" in refusal.message
-    goes_on(node, spec)
+    assert_training_continues(node, spec)
 
 
-def test_blocks_out_of_order() -> None:
+def test_out_of_order_block_is_rejected() -> None:
     node, spec = started()
     rank = Rank(node, spec)
     rank.push(0, 1)
     assert rank.replies.refusal is not None
     assert rank.replies.refusal.reason is Reason.OUT_OF_ORDER
-    goes_on(node, spec)
+    assert_training_continues(node, spec)
 
 
 @pytest.mark.parametrize(
@@ -211,7 +214,8 @@ def test_blocks_out_of_order() -> None:
         ({"lease_epoch": 0}, Reason.STALE_LEASE, "FAILED_PRECONDITION", "hello.lease_epoch"),
     ],
 )
-def test_a_hello_that_does_not_fit(fields: dict[str, Any], reason: Reason, code: str, field: str) -> None:
+def test_mismatched_hello_is_rejected(fields: dict[str, Any], reason: Reason, code: str, field: str) -> None:
+    """A hello has the wrong model, generation, group, rank or epoch. The error names the field."""
     node, spec = started()
     with pytest.raises(Refusal) as caught:
         Rank(node, spec, **fields)
@@ -219,14 +223,16 @@ def test_a_hello_that_does_not_fit(fields: dict[str, Any], reason: Reason, code:
     assert (refusal.reason, refusal.code, refusal.field) == (reason, code, field)
     if reason is Reason.STALE_EPOCH:
         assert refusal.epoch == PLACEMENT
-    goes_on(node, spec)
+    assert_training_continues(node, spec)
 
 
 @pytest.mark.parametrize("confirmed", [True, False])
 @pytest.mark.parametrize("bad", ["far ahead", "out of order"])
-def test_only_a_leader_that_still_leads_blames_a_rank(bad: str, confirmed: bool) -> None:
-    """One that was deposed and does not know it is behind, and a rank that went on with its successor looks wrong to
-    it: it was refused for good (seed 700323)."""
+def test_leader_confirms_leadership_before_blaming_rank(bad: str, confirmed: bool) -> None:
+    """A push looks invalid, so the leader first confirms its leadership. If that fails, it returns NOT_LEADER.
+
+    A deposed leader has stale state, so a valid push can look invalid to it (seed 700323).
+    """
     node, spec = started()
     node.asked = []
     rank = Rank(node, spec)
@@ -245,4 +251,4 @@ def test_only_a_leader_that_still_leads_blames_a_rank(bad: str, confirmed: bool)
     assert refusal.reason is (wrong if confirmed else Reason.NOT_LEADER)
     assert refusal.leader_address == ""
     node.asked = None
-    goes_on(node, spec)
+    assert_training_continues(node, spec)

@@ -1,4 +1,4 @@
-"""Bad input where training goes in rounds: each is refused at once, says what was wrong, and changes nothing."""
+"""Invalid calls and arguments for training in rounds are rejected with their cause."""
 
 from __future__ import annotations
 
@@ -33,21 +33,22 @@ def client(servers: str) -> Iterator[paramserver.Client]:
         yield connected
 
 
-def opened(client: paramserver.Client, name: str = "m", grace: float = 0, **more: Any) -> paramserver.Model:
+def open_model(client: paramserver.Client, name: str = "m", grace: float = 0, **more: Any) -> paramserver.Model:
     mode = paramserver.rounds(grace=grace)
     return client.model(name, ZEROS, optimizer=paramserver.sgd(1.0), mode=mode, initial=ZEROS, **more)
 
 
 @pytest.mark.parametrize("weight", [0, -1, float("nan"), 1.5, True, 2**24 + 1, "3"])
-def test_a_weight_that_is_none(client: paramserver.Client, weight: Any) -> None:
-    with opened(client) as model:
+def test_invalid_contribution_weight_is_rejected(client: paramserver.Client, weight: Any) -> None:
+    with open_model(client) as model:
         model.join()
         with pytest.raises(errors.InvalidArgument, match=r"weight .*expected a whole number from 1 to 16777216"):
             model.contribute(ZEROS, weight=weight)
 
 
-def test_rounds_that_are_over_or_have_not_begun(client: paramserver.Client) -> None:
-    with opened(client, "rounds") as model:
+def test_contribution_to_past_or_future_round_is_rejected(client: paramserver.Client) -> None:
+    """During round 1, contributions to rounds 0 and 7 raise FailedPrecondition."""
+    with open_model(client, "rounds") as model:
         model.join()
         model.contribute(ZEROS).result()
         with pytest.raises(
@@ -58,8 +59,9 @@ def test_rounds_that_are_over_or_have_not_begun(client: paramserver.Client) -> N
             model.contribute(ZEROS, of_round=7)
 
 
-def test_who_is_no_member_and_who_is_one_already(client: paramserver.Client) -> None:
-    with opened(client) as model:
+def test_calls_in_wrong_membership_state_are_rejected(client: paramserver.Client) -> None:
+    """Contributing before `join`, joining twice and calling `push_pull` each raise FailedPrecondition."""
+    with open_model(client) as model:
         with pytest.raises(errors.FailedPrecondition, match="not a member of model 'm'; join"):
             model.contribute(ZEROS)
         model.join()
@@ -69,32 +71,32 @@ def test_who_is_no_member_and_who_is_one_already(client: paramserver.Client) -> 
             model.push_pull(ZEROS)
 
 
-def test_a_delta_of_other_shapes(client: paramserver.Client) -> None:
-    with opened(client) as model:
+def test_contribution_with_wrong_shape_is_rejected(client: paramserver.Client) -> None:
+    with open_model(client) as model:
         model.join()
         with pytest.raises(errors.InvalidArgument, match=r"tensor 'w': expected shape \(9,\)"):
             model.contribute({"w": np.zeros(8, np.float32)})
 
 
-def test_a_model_of_other_shapes(client: paramserver.Client) -> None:
-    """The script was changed, and the run is still there."""
-    opened(client).close()
+def test_reopening_model_with_different_shape_is_rejected(client: paramserver.Client) -> None:
+    """A modified script opens an existing run with a different tensor shape and gets SpecMismatch."""
+    open_model(client).close()
     changed = {"w": np.zeros(8, np.float32)}
     with pytest.raises(errors.SpecMismatch, match=r"'m'"):
         client.model("m", changed, optimizer=paramserver.sgd(1.0), mode=paramserver.rounds(grace=0), initial=changed)
 
 
-def test_two_processes_with_one_session(servers: str, tmp_path: Path) -> None:
-    """A file is locked. A copy of it gives a member of its own: neither counts for the other."""
+def test_session_file_is_locked_and_copy_is_separate_member(servers: str, tmp_path: Path) -> None:
+    """A second client cannot open a session file that is in use. With a copy, it joins as a separate member."""
     file, copy = tmp_path / "session", tmp_path / "copy"
     with paramserver.connect(servers, session_file=file) as one:
-        first = opened(one, "shared", grace=20)
+        first = open_model(one, "shared", grace=20)
         first.join()
         with pytest.raises(errors.SessionFileError, match="in use by another client"):
             paramserver.connect(servers, session_file=file)
         shutil.copy(file, copy)
         with paramserver.connect(servers, session_file=copy) as other:
-            second = opened(other, "shared", grace=20)
+            second = open_model(other, "shared", grace=20)
             second.join()
             assert (first.rank, second.rank) == (0, 1)
             both = [model.contribute(ZEROS, weight=weight) for model, weight in ((first, 2), (second, 5))]
@@ -105,13 +107,14 @@ def test_two_processes_with_one_session(servers: str, tmp_path: Path) -> None:
         assert not any(one.held for one in after.describe("shared").ranks)
 
 
-def test_a_model_of_steps_has_no_members_and_one_of_rounds_no_ranks(client: paramserver.Client) -> None:
+def test_step_and_round_apis_cannot_be_mixed(client: paramserver.Client) -> None:
+    """A model trained in steps rejects `join`, `leave` and `contribute`. A model trained in rounds rejects `rank`."""
     with client.model("steps", ZEROS, optimizer=paramserver.sgd(1.0), initial=ZEROS) as steps:
         for call in (steps.join, steps.leave, lambda: steps.contribute(ZEROS)):
             with pytest.raises(errors.FailedPrecondition, match="trained in steps, not in rounds"):
                 call()  # type: ignore[operator]
     with pytest.raises(errors.InvalidArgument, match=r"rank 0 of a model that is trained in rounds; join\(\)"):
-        opened(client, rank=0)
+        open_model(client, rank=0)
 
 
 @pytest.mark.parametrize(
@@ -124,12 +127,12 @@ def test_a_model_of_steps_has_no_members_and_one_of_rounds_no_ranks(client: para
         (lambda: paramserver.bsp(elastic=1), "elastic 1; expected True or False"),  # type: ignore[arg-type]
     ],
 )
-def test_modes_that_are_none(make: Callable[[], object], words: str) -> None:
+def test_invalid_mode_options_are_rejected(make: Callable[[], object], words: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=words):
         make()
 
 
-def test_more_workers_at_least_than_there_can_be() -> None:
+def test_min_workers_above_rank_count_is_rejected() -> None:
     mode = paramserver.rounds(min_workers=5)
     with pytest.raises(errors.InvalidArgument, match="min_workers: expected 1 to 4, the ranks, received 5"):
         paramserver.Spec(ZEROS, paramserver.sgd(1.0), ranks=4, mode=mode)
@@ -144,14 +147,14 @@ def test_more_workers_at_least_than_there_can_be() -> None:
         ({"lease_epoch": 9}, "does not hold the lease"),
     ],
 )
-def test_what_no_client_of_ours_says(client: paramserver.Client, change: dict[str, int], words: str) -> None:
-    """The server checks it all again."""
-    with opened(client, "checked") as model:
+def test_server_validates_ready_request(client: paramserver.Client, change: dict[str, int], words: str) -> None:
+    """A request bypasses the client's validation. The server rejects its invalid round, weight, rank or lease."""
+    with open_model(client, "checked") as model:
         model.join()
         engine: Any = model._engine
         assert isinstance(engine, MemberEngine)
         catalogue: Catalogue = engine._catalogue
-        said = {"rank": 0, "lease_epoch": engine._lease.lease_epoch, "round_": 0, "weight": 1, "size_bytes": 0}
-        ready = catalogue.ready(engine.model, wait_ms=0, **{**said, **change})
+        valid_fields = {"rank": 0, "lease_epoch": engine._lease.lease_epoch, "round_": 0, "weight": 1, "size_bytes": 0}
+        ready = catalogue.ready(engine.model, wait_ms=0, **{**valid_fields, **change})
         with pytest.raises(errors.ParameterServerError, match=words):
             model._calls.result(model._calls.start(ready, 5.0, "ready"))

@@ -1,5 +1,4 @@
-"""bad input: impossible shapes, bad names, bad optimizers and codecs: specs are refused before anything is allocated,
-naming field and expectation."""
+"""Invalid model specs are rejected before memory is allocated. The error names the field and the expected value."""
 
 from __future__ import annotations
 
@@ -16,6 +15,7 @@ from paramserver.wire.protos import spec_to_proto, valid_spec_from_proto
 
 
 def message(**change: Any) -> Any:
+    """Return a valid spec message with the given fields replaced."""
     spec = ModelSpec("m", (TensorSpec("w", (2, 2)),), sgd(0.1), 1)
     made = spec_to_proto(spec)
     for field, value in change.items():
@@ -29,7 +29,8 @@ def message(**change: Any) -> Any:
     return made
 
 
-def refused(made: Any) -> Refusal:
+def rejection_of(made: Any) -> Refusal:
+    """Return the error for an invalid spec message, and check that validation allocates less than 64 MiB."""
     tracemalloc.start()
     try:
         with pytest.raises(Refusal) as caught:
@@ -48,25 +49,25 @@ def refused(made: Any) -> Refusal:
     [(-1,), (0,), (3, 0, 2), (2**62,), (2**31, 2**31, 2**31), (2**63 - 1, 2**63 - 1), (1,) * 33, (2**40, 1)],
     ids=str,
 )
-def test_shapes(shape: tuple[int, ...]) -> None:
-    refusal = refused(message(tensors=[pb.TensorSpec(name="w", shape=shape, dtype=1)]))
+def test_invalid_shape_is_rejected(shape: tuple[int, ...]) -> None:
+    refusal = rejection_of(message(tensors=[pb.TensorSpec(name="w", shape=shape, dtype=1)]))
     assert refusal.field == "tensors[0].shape"
 
 
-def test_tensors_that_are_too_large_together() -> None:
+def test_excessive_total_tensor_size_is_rejected() -> None:
     shape = (2**35,)
     tensors = [pb.TensorSpec(name=f"w{number}", shape=shape, dtype=1) for number in range(3)]
-    assert refused(message(tensors=tensors)).field == "tensors"
+    assert rejection_of(message(tensors=tensors)).field == "tensors"
 
 
-def test_too_many_blocks() -> None:
+def test_too_many_blocks_are_rejected() -> None:
     tensors = [pb.TensorSpec(name="w", shape=(2**32,), dtype=1)]
-    assert refused(message(tensors=tensors, block_bytes=4096)).field == "block_bytes"
+    assert rejection_of(message(tensors=tensors, block_bytes=4096)).field == "block_bytes"
 
 
 @pytest.mark.parametrize("dtype", [0, 2, 99, -1])
-def test_dtypes(dtype: int) -> None:
-    assert refused(message(tensors=[pb.TensorSpec(name="w", shape=(1,), dtype=dtype)])).field == "tensors[0].dtype"
+def test_unsupported_dtype_is_rejected(dtype: int) -> None:
+    assert rejection_of(message(tensors=[pb.TensorSpec(name="w", shape=(1,), dtype=dtype)])).field == "tensors[0].dtype"
 
 
 @pytest.mark.parametrize(
@@ -74,40 +75,42 @@ def test_dtypes(dtype: int) -> None:
     ["", "a" * 201, "a\nb", "\x1b[2J", "../etc/passwd", "a/b", "a\\b", ".hidden", "~root", " a", "a ", "\u202eevil"],
     ids=ascii,
 )
-def test_names(name: str) -> None:
+def test_invalid_model_or_tensor_name_is_rejected(name: str) -> None:
+    """Empty, long, padded, unprintable and path-like names fail with a short, printable message."""
     for made, field in (
         (message(name=name), "name"),
         (message(tensors=[pb.TensorSpec(name=name, shape=(1,), dtype=1)]), "tensors[0].name"),
     ):
-        refusal = refused(made)
+        refusal = rejection_of(made)
         assert refusal.field == field
         assert refusal.message.isprintable()
         assert len(refusal.message) <= 400
 
 
-def test_none_or_too_many_tensors_or_the_same_twice() -> None:
-    assert refused(message(tensors=[])).field == "tensors"
+def test_empty_oversized_or_duplicate_tensor_list_is_rejected() -> None:
+    assert rejection_of(message(tensors=[])).field == "tensors"
     one = pb.TensorSpec(name="w", shape=(1,), dtype=1)
-    assert refused(message(tensors=[one] * 65_537)).field == "tensors"
-    assert refused(message(tensors=[one, one])).field == "tensors[1].name"
+    assert rejection_of(message(tensors=[one] * 65_537)).field == "tensors"
+    assert rejection_of(message(tensors=[one, one])).field == "tensors[1].name"
 
 
 @pytest.mark.parametrize("ranks", [0, 1025, 2**32 - 1])
-def test_ranks(ranks: int) -> None:
-    assert refused(message(ranks=ranks)).field == "ranks"
+def test_out_of_range_rank_count_is_rejected(ranks: int) -> None:
+    assert rejection_of(message(ranks=ranks)).field == "ranks"
 
 
 @pytest.mark.parametrize("block_bytes", [1, 4095, 4097, 2**21 + 4096, 2**32 - 4096])
-def test_block_sizes(block_bytes: int) -> None:
-    assert refused(message(block_bytes=block_bytes)).field == "block_bytes"
+def test_invalid_block_size_is_rejected(block_bytes: int) -> None:
+    assert rejection_of(message(block_bytes=block_bytes)).field == "block_bytes"
 
 
 @pytest.mark.parametrize(("field", "value"), [("reduction", 3), ("non_finite", 9), ("log_codec", 4), ("log_codec", -1)])
-def test_enums(field: str, value: int) -> None:
-    assert refused(message(**{field: value})).field == field
+def test_unsupported_enum_value_is_rejected(field: str, value: int) -> None:
+    assert rejection_of(message(**{field: value})).field == field
 
 
-def test_optimizers_that_are_called_by_name() -> None:
+def test_invalid_named_optimizer_is_rejected() -> None:
+    """An unknown optimizer or a wrong parameter list fails with a short message that lists the valid names."""
     rate = pb.Parameter(name="learning_rate", value=0.1)
     for kind, parameters, expected in (
         ("lion", [rate], "one of sgd, momentum, adam, adamw, adagrad, rmsprop"),
@@ -117,7 +120,7 @@ def test_optimizers_that_are_called_by_name() -> None:
         ("adamw", [rate, pb.Parameter(name="__class__")], "adamw with learning_rate"),
     ):
         named = pb.NamedOptimizer(kind=kind, parameters=parameters)
-        refusal = refused(message(optimizer=pb.OptimizerSpec(named=named)))
+        refusal = rejection_of(message(optimizer=pb.OptimizerSpec(named=named)))
         assert refusal.field == "optimizer"
         assert refusal.expected.startswith(expected)
         assert len(refusal.message) < 1000
@@ -142,10 +145,11 @@ NAN, INF = float("nan"), float("inf")
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_optimizers(optimizer: Any, field: str) -> None:
-    assert refused(message(optimizer=optimizer)).field == field
+def test_missing_optimizer_or_invalid_hyperparameter_is_rejected(optimizer: Any, field: str) -> None:
+    assert rejection_of(message(optimizer=optimizer)).field == field
 
 
-def test_numbers_beyond_float32_are_found_before_they_travel() -> None:
+def test_hyperparameters_are_validated_as_float32() -> None:
+    """Values that overflow float32 or round to 1.0 fail validation before they are sent."""
     for optimizer in (sgd(1e39), momentum(0.1, 1.0 - 1e-12), adam(beta2=0.99999999)):
         assert ModelSpec("m", (TensorSpec("w", (1,)),), optimizer, 1).validate()

@@ -1,4 +1,4 @@
-"""bad input: bad configuration (flags) and 23: a wrong command line starts nothing, and says all that is wrong."""
+"""The command line handles invalid arguments, unreachable servers, signals and unusable output streams."""
 
 import os
 import pty
@@ -18,35 +18,38 @@ from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 
 PARAMSERVER = (sys.executable, "-m", "paramserver")
-NOBODY = "127.0.0.1:1"
+UNREACHABLE = "127.0.0.1:1"
 
 
 def run(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*PARAMSERVER, *words], capture_output=True, text=True, check=False)
 
 
-def lines(done: subprocess.CompletedProcess[str]) -> list[str]:
+def stderr_lines(done: subprocess.CompletedProcess[str]) -> list[str]:
+    """Return the lines of stderr, which must contain no traceback."""
     assert "Traceback" not in done.stderr
     return done.stderr.splitlines()
 
 
 def test_server_reports_all_problems_at_once(tmp_path: Path) -> None:
+    """A command line has four mistakes. The server reports all four, exits with 2 and creates no data directory."""
     folder = tmp_path / "data"
     done = run(
         *("server", "--node", "9", "--members", "1=127.0.0.1:7001,2=127.0.0.1:7002", "--data-dir", str(folder)),
         *("--heartbeat-ms", "500", "--election-timeout-ms", "300", "--tokn", "x", "--lease-ms", "soon"),
     )
     assert done.returncode == 2
-    said = lines(done)
-    assert any("unknown flag --tokn; did you mean --token?" in line for line in said), said
-    assert any("--lease-ms 'soon'" in line for line in said), said
-    assert any("heartbeat" in line and "election" in line for line in said), said
-    assert any("9" in line and "member" in line for line in said), said
-    assert said[-1].startswith("hint: ")
-    assert not folder.exists(), "half-started: the data folder was made"
+    stderr_output = stderr_lines(done)
+    assert any("unknown flag --tokn; did you mean --token?" in line for line in stderr_output), stderr_output
+    assert any("--lease-ms 'soon'" in line for line in stderr_output), stderr_output
+    assert any("heartbeat" in line and "election" in line for line in stderr_output), stderr_output
+    assert any("9" in line and "member" in line for line in stderr_output), stderr_output
+    assert stderr_output[-1].startswith("hint: ")
+    assert not folder.exists(), "the server created its data directory despite the errors"
 
 
-def test_server_with_a_port_that_is_taken(tmp_path: Path) -> None:
+def test_server_reports_port_in_use(tmp_path: Path) -> None:
+    """Another socket holds the port. The server exits with 2 and prints a single error line."""
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
@@ -62,7 +65,7 @@ def test_server_with_a_port_that_is_taken(tmp_path: Path) -> None:
             *SMALL.flags,
         )
     assert done.returncode == 2
-    *others, told = lines(done)
+    *others, told = stderr_lines(done)
     assert f"cannot bind 127.0.0.1:{port}: Address already in use" in told
     assert all(" INFO " in line for line in others), others
 
@@ -78,14 +81,20 @@ def test_server_with_a_port_that_is_taken(tmp_path: Path) -> None:
         (("status", "--servers", "localhost"), "expected host:port"),
         (("status", "--servers", "a:1,b:99999"), "b:99999"),
         (("status", "--servers", "\x1b[2J:1"), "\\x1b[2J:1"),
-        (("worker", "--servers", NOBODY, "--rank", "2", "--ranks", "2"), "--rank 2"),
-        (("worker", "--servers", NOBODY, "--optimizer", "adm"), "did you mean adam?"),
+        (("worker", "--servers", UNREACHABLE, "--rank", "2", "--ranks", "2"), "--rank 2"),
+        (("worker", "--servers", UNREACHABLE, "--optimizer", "adm"), "did you mean adam?"),
         (("worker", "--rank", "-1"), "--rank '-1'"),
-        (("worker", "--servers", NOBODY, "--model", "cn"), "did you mean cnn?"),
-        (("worker", "--servers", NOBODY, "--data", "/nowhere\x1b"), "data /nowhere\\x1b: no such file or directory"),
-        (("worker", "--servers", NOBODY, "--data", "/etc"), "no data set; found: "),
-        (("worker", "--servers", NOBODY, "--augment", "spin:10\x1b"), "--augment 'spin:10\\x1b': expected none, or"),
-        (("worker", "--servers", NOBODY, "--log-codec", "bf6"), "did you mean bf16?"),
+        (("worker", "--servers", UNREACHABLE, "--model", "cn"), "did you mean cnn?"),
+        (
+            ("worker", "--servers", UNREACHABLE, "--data", "/nowhere\x1b"),
+            "data /nowhere\\x1b: no such file or directory",
+        ),
+        (("worker", "--servers", UNREACHABLE, "--data", "/etc"), "no data set; found: "),
+        (
+            ("worker", "--servers", UNREACHABLE, "--augment", "spin:10\x1b"),
+            "--augment 'spin:10\\x1b': expected none, or",
+        ),
+        (("worker", "--servers", UNREACHABLE, "--log-codec", "bf6"), "did you mean bf16?"),
         (("demo", "--codec", "int8"), "expected one of fp32, bf16, fp16"),
         (("demo", "--steps", "100"), "--steps 100"),
         (("demo", "--sead", "1"), "did you mean --seed?"),
@@ -101,39 +110,41 @@ def test_server_with_a_port_that_is_taken(tmp_path: Path) -> None:
         (("sim", "replay", "x\x1b"), "SEED 'x\\x1b'"),
     ],
 )
-def test_wrong_command_lines(words: tuple[str, ...], told: str, capfd: pytest.CaptureFixture[str]) -> None:
-    """In this process, since they start nothing; the tests around show that a process ends with what `main` returns."""
-    with mock.patch.dict(os.environ):  # commands set variables for what they would start
+def test_invalid_command_line_returns_2_with_cause(
+    words: tuple[str, ...], told: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """Each error is printed without a traceback or escape codes. The commands start nothing, so they run in-process."""
+    with mock.patch.dict(os.environ):  # Commands set environment variables for their child processes.
         assert main(list(words)) == 2
-    said = capfd.readouterr().err
-    assert told in said
-    assert "Traceback" not in said
-    assert "\x1b" not in said
+    stderr_output = capfd.readouterr().err
+    assert told in stderr_output
+    assert "Traceback" not in stderr_output
+    assert "\x1b" not in stderr_output
 
 
-def test_status_of_an_unreachable_cluster() -> None:
-    done = run("status", "--servers", NOBODY)
+def test_status_exits_69_when_cluster_is_unreachable() -> None:
+    done = run("status", "--servers", UNREACHABLE)
     assert done.returncode == 69
-    cause, hint = lines(done)
-    assert NOBODY in cause
+    cause, hint = stderr_lines(done)
+    assert UNREACHABLE in cause
     assert "refused" in cause
     assert hint.startswith("hint: ")
 
 
-def test_worker_of_an_unreachable_cluster(tmp_path: Path) -> None:
+def test_worker_exits_69_when_cluster_is_unreachable(tmp_path: Path) -> None:
     session = tmp_path / "session"
-    done = run("worker", "--servers", NOBODY, "--steps", "1", "--timeout", "1", "--session", str(session))
+    done = run("worker", "--servers", UNREACHABLE, "--steps", "1", "--timeout", "1", "--session", str(session))
     assert done.returncode == 69
-    said = lines(done)
-    assert said[-1].startswith("hint: ")
-    assert not session.exists(), "partial state"
+    stderr_output = stderr_lines(done)
+    assert stderr_output[-1].startswith("hint: ")
+    assert not session.exists(), "the worker left a session file behind"
 
 
-def test_interrupt(tmp_path: Path) -> None:
-    """Ctrl-C in the middle: a line, 130, nothing left behind."""
+def test_interrupted_worker_exits_130(tmp_path: Path) -> None:
+    """A connecting worker receives SIGINT. It exits without a traceback and leaves no session file."""
     session = tmp_path / "session"
-    words = [*PARAMSERVER, "worker", "--servers", NOBODY, "--timeout", "60", "--session", str(session)]
-    # Its first line says that it is at work: from then on Ctrl-C is ours to handle.
+    words = [*PARAMSERVER, "worker", "--servers", UNREACHABLE, "--timeout", "60", "--session", str(session)]
+    # Once the worker has printed its first line, it is ready to handle SIGINT.
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stderr is not None
@@ -145,8 +156,8 @@ def test_interrupt(tmp_path: Path) -> None:
     assert not session.exists()
 
 
-def test_a_server_in_the_background_of_a_script_is_not_ended_by_the_scripts_ctrl_c(tmp_path: Path) -> None:
-    """There SIGINT is ignored, and stays so; SIGTERM ends it in order."""
+def test_server_keeps_ignoring_sigint_when_started_in_background(tmp_path: Path) -> None:
+    """A shell starts the server with SIGINT ignored. The server keeps ignoring it and exits cleanly on SIGTERM."""
     with ReservedPorts(1) as ports:
         serve = [*PARAMSERVER, "server", "--node", "1", "--members", f"1=127.0.0.1:{ports.numbers[0]}"]
         serve += ["--data-dir", str(tmp_path / "data"), "--segment-bytes", str(1 << 20)]
@@ -160,7 +171,8 @@ def test_a_server_in_the_background_of_a_script_is_not_ended_by_the_scripts_ctrl
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_a_reader_that_goes_away_is_no_error(unbuffered: str) -> None:
+def test_closed_stdout_pipe_is_not_an_error(unbuffered: str) -> None:
+    """`--help` writes to a pipe without a reader. It exits with 0 and prints nothing to stderr."""
     read, write = os.pipe()
     os.close(read)
     environment = os.environ | {"PYTHONUNBUFFERED": unbuffered}
@@ -173,9 +185,9 @@ def test_a_reader_that_goes_away_is_no_error(unbuffered: str) -> None:
     assert (done.returncode, done.stderr) == (0, b"")
 
 
-def test_an_unbuffered_command_writes_a_line_at_once() -> None:
-    """Otherwise a log line could appear between a server's `ready` line and its newline."""
-    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)  # keeps the writes apart
+def test_unbuffered_output_writes_complete_lines() -> None:
+    """A line and its newline arrive in one write. Otherwise a log line could split a server's `ready` line."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)  # This socket type preserves write boundaries.
     with ours, theirs:
         subprocess.run(
             [*PARAMSERVER, "--version"], stdout=theirs, env=os.environ | {"PYTHONUNBUFFERED": "1"}, check=True
@@ -184,7 +196,8 @@ def test_an_unbuffered_command_writes_a_line_at_once() -> None:
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_output_that_cannot_be_written_is_told(unbuffered: str) -> None:
+def test_failed_write_to_stdout_is_reported(unbuffered: str) -> None:
+    """`--help` writes to /dev/full. It reports the lack of space and exits with 1."""
     environment = os.environ | {"PYTHONUNBUFFERED": unbuffered}
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
@@ -199,8 +212,8 @@ def test_output_that_cannot_be_written_is_told(unbuffered: str) -> None:
 @pytest.mark.parametrize(
     "words", ["--help", "status --servers 127.0.0.1:1", "worker --servers 127.0.0.1:1 --timeout 1"]
 )
-def test_closed_streams(words: str) -> None:
-    """Their numbers are not given to the next file or socket, and nothing is printed there."""
+def test_commands_run_with_standard_streams_closed(words: str) -> None:
+    """Commands return their usual exit codes. Files and sockets must not reuse the closed descriptor numbers."""
     command = " ".join((*PARAMSERVER, words))
     done = subprocess.run(["/bin/sh", "-c", f"{command} <&- >&-"], capture_output=True, check=False)
     assert done.returncode == (0 if words == "--help" else 69)
@@ -209,7 +222,7 @@ def test_closed_streams(words: str) -> None:
     assert silent.returncode == done.returncode
 
 
-def test_the_way_out_of_loopback_is_named_once(tmp_path: Path) -> None:
+def test_non_loopback_error_mentions_allow_remote_once(tmp_path: Path) -> None:
     done = run("server", "--node", "1", "--members", "1=192.0.2.1:7001", "--data-dir", str(tmp_path / "data"))
     assert done.returncode == 2
     assert done.stderr.count("--allow-remote") == 1
@@ -219,7 +232,7 @@ def test_no_colours_without_a_terminal() -> None:
     assert "\x1b" not in run("--help").stdout
 
 
-def test_help_on_a_terminal() -> None:
+def test_help_is_printed_on_a_terminal() -> None:
     ours, theirs = pty.openpty()
     try:
         done = subprocess.run(

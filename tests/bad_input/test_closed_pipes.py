@@ -1,4 +1,4 @@
-"""A reader of the output that leaves, as `head` does, changes neither a command's work nor its exit code."""
+"""Closing a command's output pipe early, as `head` does, changes neither its work nor its exit code."""
 
 from __future__ import annotations
 
@@ -26,31 +26,32 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[paramserver.Cli
             yield connected
 
 
-def unread(client: paramserver.Client, *words: str) -> int:
-    """The exit code of a command whose first line already meets a closed pipe."""
+def run_with_closed_pipe(client: paramserver.Client, *words: str) -> int:
+    """Run a command whose output pipe has no reader, and return its exit code."""
     read, write = os.pipe()
     os.close(read)
     with open(write, "w", buffering=1) as pipe, contextlib.redirect_stdout(pipe), contextlib.redirect_stderr(pipe):
         return entry.run([*words, "--servers", client.nodes[1]])
 
 
-def test_a_backup_is_made_and_restored_to_its_end(client: paramserver.Client, tmp_path: Path) -> None:
+def test_backup_and_restore_complete_with_closed_pipe(client: paramserver.Client, tmp_path: Path) -> None:
+    """Three models are backed up, deleted and restored. Both commands succeed although they cannot print."""
     for name in "abc":
         client.model(name, WEIGHTS, optimizer=paramserver.sgd(0.1), initial=WEIGHTS).close()
-    assert unread(client, "backup", "create", str(tmp_path)) == codes.OK
+    assert run_with_closed_pipe(client, "backup", "create", str(tmp_path)) == codes.OK
     assert entry.run(["backup", "verify", str(tmp_path)]) == codes.OK
     for model in client.models():
-        with contextlib.suppress(paramserver.errors.NotFound):  # a version goes with its name
+        with contextlib.suppress(paramserver.errors.NotFound):  # Deleting a published name deletes its versions.
             client.delete(model.name)
-    assert unread(client, "backup", "restore", str(tmp_path)) == codes.OK
+    assert run_with_closed_pipe(client, "backup", "restore", str(tmp_path)) == codes.OK
     assert {model.name for model in client.models()} >= set("abc")
 
 
-def test_a_check_that_failed_keeps_its_exit_code(client: paramserver.Client) -> None:
-    assert unread(client, "health", "--without", "1") == codes.CHECK_FAILED
+def test_failed_health_check_keeps_exit_code_with_closed_pipe(client: paramserver.Client) -> None:
+    assert run_with_closed_pipe(client, "health", "--without", "1") == codes.CHECK_FAILED
 
 
-def test_following_ends_with_its_reader(client: paramserver.Client) -> None:
+def test_weights_follow_exits_when_pipe_is_closed(client: paramserver.Client) -> None:
     with paramserver.Publisher(client, "policy") as publisher:
         publisher.publish(WEIGHTS, version=1)
-    assert unread(client, "weights", "follow", "policy") == codes.OK
+    assert run_with_closed_pipe(client, "weights", "follow", "policy") == codes.OK

@@ -1,4 +1,4 @@
-"""`paramserver server --config`: what the file, the environment and the flags say, and all that is wrong, at once."""
+"""`paramserver server --config`: file encodings, precedence of settings and error reporting."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from paramserver.cli import main, server, settings
 from paramserver.cli.codes import UsageProblems
 
-SOUND = """\
+VALID_CONFIG = """\
 # the first of three
 node = 1
 data-dir = "data/1"
@@ -29,10 +29,10 @@ allow-remote = true
 
 
 def check(path: Path, *flags: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """In this process, since it starts nothing."""
+    """Run `server --check-config` in this process."""
     words = ["server", "--check-config", "--config", str(path), *flags]
     out, err = io.StringIO(), io.StringIO()
-    collector = mock.patch("paramserver.common.allocator.collect_seldom")  # that of the tests stays as it is
+    collector = mock.patch("paramserver.common.allocator.collect_seldom")  # Keep pytest's GC settings.
     with collector, mock.patch.dict(os.environ, variables), redirect_stdout(out), redirect_stderr(err):
         code = main(words)
     return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
@@ -41,39 +41,40 @@ def check(path: Path, *flags: str, **variables: str) -> subprocess.CompletedProc
 @pytest.mark.parametrize(
     "data",
     [
-        SOUND.encode(),
-        b"\xef\xbb\xbf" + SOUND.replace("\n", "\r\n").encode(),
-        SOUND.encode("utf-16"),
-        SOUND.replace("\n", "\r\n").encode("utf-16-le"),
+        VALID_CONFIG.encode(),
+        b"\xef\xbb\xbf" + VALID_CONFIG.replace("\n", "\r\n").encode(),
+        VALID_CONFIG.encode("utf-16"),
+        VALID_CONFIG.replace("\n", "\r\n").encode("utf-16-le"),
     ],
     ids=["UTF-8", "BOM and CRLF", "UTF-16", "UTF-16 without a mark"],
 )
-def test_a_file_as_people_save_it(tmp_path: Path, data: bytes) -> None:
+def test_config_file_is_accepted_in_common_encodings(tmp_path: Path, data: bytes) -> None:
     path = tmp_path / "node.toml"
     path.write_bytes(data)
     done = check(path)
     assert (done.returncode, done.stdout, done.stderr) == (0, "the configuration of node 1 is valid\n", "")
 
 
-def test_flags_count_more_than_variables_and_these_more_than_the_file(tmp_path: Path) -> None:
+def test_flags_override_environment_which_overrides_file(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
-    path.write_text(SOUND)
+    path.write_text(VALID_CONFIG)
     assert "node 2 is valid" in check(path, PARAMSERVER_NODE="2").stdout
     assert "node 3 is valid" in check(path, "--node", "3", PARAMSERVER_NODE="2").stdout
-    refused = check(path, PARAMSERVER_ALLOW_REMOTE="false")
-    assert refused.returncode == 2
-    assert "ps-1:7101 is not loopback" in refused.stderr
-    # Such as "$DIR" where a script did not set it: not the folder that the file names.
+    rejected = check(path, PARAMSERVER_ALLOW_REMOTE="false")
+    assert rejected.returncode == 2
+    assert "ps-1:7101 is not loopback" in rejected.stderr
+    # An empty flag, such as an unset "$DIR" in a script, must not fall back to the value in the file.
     assert "--data-dir '': expected a non-empty value" in check(path, "--data-dir", "").stderr
 
 
-def test_all_problems_at_once(tmp_path: Path) -> None:
+def test_all_config_problems_are_reported_together(tmp_path: Path) -> None:
+    """The file, environment and flags have eight mistakes in total. One run reports all of them and exits with 2."""
     path = tmp_path / "node.toml"
     path.write_text(
         'node = "first"\ndata_dir = "x"\ndata-dir = "x"\nhart-beat-ms = 3\nallow-remote = "maybe"\nlease-ms = 5'
     )
     done = check(path, "--tokn", "x", PARAMSERVER_GROUPS="many")
-    said = done.stderr
+    stderr = done.stderr
     assert done.returncode == 2
     for words in (
         f"node 'first' in {path}: expected an integer from 1 to 65535",
@@ -85,7 +86,7 @@ def test_all_problems_at_once(tmp_path: Path) -> None:
         "unknown flag --tokn; did you mean --token?",
         "--lease-ms is 5",
     ):
-        assert words in said, said
+        assert words in stderr, stderr
     assert not Path("x").exists()
 
 
@@ -98,7 +99,8 @@ def test_all_problems_at_once(tmp_path: Path) -> None:
         (None, "No such file"),
     ],
 )
-def test_a_file_that_cannot_be_read_is_the_only_problem(tmp_path: Path, data: bytes | None, words: str) -> None:
+def test_unreadable_config_file_gives_single_error(tmp_path: Path, data: bytes | None, words: str) -> None:
+    """A missing or malformed file produces exactly one problem, which names the path and the cause."""
     path = tmp_path / "node.toml"
     if data is not None:
         path.write_bytes(data)
@@ -109,7 +111,7 @@ def test_a_file_that_cannot_be_read_is_the_only_problem(tmp_path: Path, data: by
     assert words in problem
 
 
-def test_each_flag_is_a_key(tmp_path: Path) -> None:
+def test_server_flags_are_accepted_as_config_keys(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     path.write_text(
         "".join(f"{flag.name.removeprefix('--')} = 1\n" for flag in server.FLAGS if flag.key in server.KEYS)
@@ -121,13 +123,14 @@ def test_each_flag_is_a_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        (SOUND.replace('"data/1"', "\u201cdata/1\u201d"), "line 3 has \u201c: retype it as plain ASCII"),
-        (SOUND.replace("node = 1", "node\xa0= 1"), "line 2 has a no-break space: retype it as plain ASCII"),
+        (VALID_CONFIG.replace('"data/1"', "\u201cdata/1\u201d"), "line 3 has \u201c: retype it as plain ASCII"),
+        (VALID_CONFIG.replace("node = 1", "node\xa0= 1"), "line 2 has a no-break space: retype it as plain ASCII"),
         ("a = " + "[" * 5000, "nested too deep"),
     ],
     ids=["quotes of a word processor", "spaces of a web page", "nested"],
 )
-def test_what_no_eye_sees_is_named(tmp_path: Path, text: str, cause: str) -> None:
+def test_hard_to_see_syntax_errors_are_explained(tmp_path: Path, text: str, cause: str) -> None:
+    """The error identifies typographic quotes, a no-break space or excessive nesting as the cause."""
     path = tmp_path / "node.toml"
     path.write_text(text, encoding="utf-8")
     with pytest.raises(UsageProblems) as raised:

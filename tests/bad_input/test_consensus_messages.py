@@ -1,4 +1,4 @@
-"""Bad input row 17: messages that no honest member sends are dropped and counted, and change nothing."""
+"""The consensus core drops and counts invalid messages without changing its state."""
 
 import random
 from collections.abc import Callable
@@ -49,15 +49,15 @@ BODIES: dict[type, dict[str, Any]] = {
 }
 
 
-def picture(host: Host) -> tuple[Any, ...]:
+def state_of(host: Host) -> tuple[Any, ...]:
     return host.core.status(), host.terms()
 
 
 def dropped_for(host: Host, message: Any) -> str:
-    """Step the message; what it was counted as. Nothing else may have happened."""
-    before, counts = picture(host), dict(host.core.dropped)
+    """Deliver a message, check that it has no effect, and return the reason for which it was dropped."""
+    before, counts = state_of(host), dict(host.core.dropped)
     assert host.step(message) == []
-    assert picture(host) == before
+    assert state_of(host) == before
     (reason,) = [name for name, count in host.core.dropped.items() if count != counts.get(name, 0)]
     return reason
 
@@ -87,7 +87,10 @@ def dropped_for(host: Host, message: Any) -> str:
         "incarnation",
     ],
 )
-def test_header(kind: type, make: Callable[..., Host], changes: dict[str, Any], reason: str) -> None:
+def test_message_with_invalid_header_is_dropped(
+    kind: type, make: Callable[..., Host], changes: dict[str, Any], reason: str
+) -> None:
+    """Leaders and followers drop every type of message that has an invalid sender, recipient, term or incarnation."""
     host = make(1)
     fields = {"sender": 3, "to": host.replica, "term": host.term, "incarnation": 1, **BODIES[kind], **changes}
     if fields["sender"] == "me":
@@ -97,8 +100,11 @@ def test_header(kind: type, make: Callable[..., Host], changes: dict[str, Any], 
 
 @pytest.mark.parametrize("kind", [VoteResponse, AppendResponse, HeartbeatResponse, ReadRequest, RejoinRequest])
 @pytest.mark.parametrize("make", [follower, leader], ids=["follower", "leader"])
-def test_strangers_were_asked_nothing(kind: type, make: Callable[..., Host]) -> None:
-    """Who leads or campaigns may be a member that this log does not know yet; who answers can't be."""
+def test_follower_messages_from_non_member_are_dropped(kind: type, make: Callable[..., Host]) -> None:
+    """Responses, read requests and rejoin requests from a non-member are dropped, even with a higher term.
+
+    Only a leader or candidate can be a legitimate sender that the local log does not know yet.
+    """
     host = make(1)
     for term in (host.term, 50):
         assert dropped_for(host, host.message(kind, sender=4, term=term, **BODIES[kind])) == "from_stranger"
@@ -140,20 +146,20 @@ def test_strangers_were_asked_nothing(kind: type, make: Callable[..., Host]) -> 
     ],
 )
 @pytest.mark.parametrize("term", [1, 50], ids=["own term", "higher term"])
-def test_body(kind: type, changes: dict[str, Any], reason: str, term: int) -> None:
-    """A bad message of a higher term does not even raise the term."""
+def test_message_with_invalid_body_is_dropped(kind: type, changes: dict[str, Any], reason: str, term: int) -> None:
+    """A follower drops a message with invalid indexes or entries, and does not adopt its term even if it is higher."""
     host = follower(1)
     fields = {"sender": 3, "to": host.replica, "term": term, "incarnation": 1, **BODIES[kind], **changes}
     assert dropped_for(host, kind(**fields)) == reason
 
 
-def test_things_that_are_no_messages() -> None:
+def test_non_message_object_is_dropped() -> None:
     host = follower(1)
     for thing in (None, b"\x00\xff", 7, object()):
         assert dropped_for(host, thing) == "not_a_message"
 
 
-def test_bad_configuration_in_a_snapshot() -> None:
+def test_snapshot_offer_with_invalid_configuration_is_dropped() -> None:
     host = follower(1)
     for voters in ((), (1, 1, 2), (0, 1, 2)):
         offered = host.message(SnapshotOffer, sender=3, meta=meta(9, 1, Configuration(voters)))
@@ -163,8 +169,10 @@ def test_bad_configuration_in_a_snapshot() -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_noise_from_members_never_crashes(seed: int) -> None:
-    """Well-typed nonsense. Only a leader's claim against what is committed here may end the process, on purpose."""
+def test_random_messages_do_not_crash_core(seed: int) -> None:
+    """A replica receives 3,000 messages with random fields, and its term and commit index never decrease. It may
+    raise only if a leader contradicts a committed entry.
+    """
     draw = random.Random(seed)
 
     def number() -> int:

@@ -1,5 +1,7 @@
-"""Files of a data folder that are cut short, flipped, newer, foreign or missing, and the commands that look at them:
-what is wrong is named with its place, nothing is changed (bad input: damaged files, for these files)."""
+"""The `wal` and `snapshot` commands on truncated, corrupt, unsupported, foreign and missing files.
+
+The commands report each problem with its location and never change the data directory.
+"""
 
 import json
 import os
@@ -26,7 +28,7 @@ from tests.unit.consensus.storage.logs import append, entries
 
 @pytest.fixture
 def folder(tmp_path: Path) -> str:
-    """Of a node that stopped clean: two groups, a snapshot, a later replica, a tombstone."""
+    """The data directory of a cleanly stopped node, with two groups, a snapshot and a deleted replica's tombstone."""
     path, disk = str(tmp_path / "data"), OsFileSystem()
     DirectoryLock(path).release()
     identity = load_or_create(disk, path, CLUSTER, 1)
@@ -52,7 +54,7 @@ def flip(path: str, offset: int) -> None:
 
 
 def record_of(folder: str, kind: Kind, group: int) -> tuple[str, int]:
-    """Path of the segment that holds the last such record, and where its payload begins."""
+    """Return the segment path and payload offset of the group's last record of this kind."""
     disk = OsFileSystem()
     found = ("", 0)
     for number in segment_numbers(disk, f"{folder}/wal"):
@@ -63,7 +65,8 @@ def record_of(folder: str, kind: Kind, group: int) -> tuple[str, int]:
     return found
 
 
-def test_a_sound_folder_is_fine(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_intact_directory_passes_verification(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """`wal verify` and `snapshot verify` exit with 0 and describe the stored groups, as text and as JSON."""
     code, out, err = call(capsys, "wal", "verify", folder)
     assert (code, err) == (0, "")
     assert out.splitlines()[-1] == "fine"
@@ -81,6 +84,7 @@ def test_a_sound_folder_is_fine(folder: str, capsys: pytest.CaptureFixture[str])
 
 
 def test_dump_shows_every_record(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """`wal dump` prints every kind of record. With `--group`, it prints only that group's records."""
     code, out, _ = call(capsys, "wal", "dump", folder)
     assert code == 0
     for word in ("head", "hard_state", "vote 2 commit 20", "snapshot", "s20-t1-n1", "create", "tombstone", "entry"):
@@ -91,16 +95,15 @@ def test_dump_shows_every_record(folder: str, capsys: pytest.CaptureFixture[str]
     assert {line["group"] for line in lines} == {2}
 
 
-def test_a_dump_of_an_unknown_group_is_refused_with_those_that_are_there(
-    folder: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_dump_of_unknown_group_fails_and_lists_known_groups(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
     code, out, err = call(capsys, "wal", "dump", folder, "--group", "9")
     assert (code, out) == (1, "")
     assert f"--group 9: {folder}/wal has no records of this group" in err
     assert "groups with records: 1, 2, 3;" in err
 
 
-def test_a_flipped_bit_of_the_log_is_named_with_its_place(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corrupt_log_entry_is_reported_with_location(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """One bit of an entry is flipped. `wal verify` reports its index, and `wal dump` reports its file and offset."""
     path, offset = record_of(folder, Kind.ENTRY, 2)
     flip(path, offset)
     code, out, _ = call(capsys, "wal", "verify", folder)
@@ -112,7 +115,7 @@ def test_a_flipped_bit_of_the_log_is_named_with_its_place(folder: str, capsys: p
     assert any(line.startswith(f"! {path} offset ") for line in out.splitlines())
 
 
-def test_a_lost_vote_names_the_repair(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corrupt_hard_state_report_suggests_node_replace(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
     path, offset = record_of(folder, Kind.HARD_STATE, 1)
     flip(path, offset)
     code, found = called(capsys, "wal", "verify", folder)
@@ -121,7 +124,8 @@ def test_a_lost_vote_names_the_repair(folder: str, capsys: pytest.CaptureFixture
     assert found["groups"][0]["hard_state_lost"]
 
 
-def test_a_mark_of_an_earlier_start_is_a_note(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corruption_handled_by_earlier_start_is_only_a_note(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """A start marks a replica with a corrupt entry as forgetful. `wal verify` then prints a note and exits with 0."""
     flip(*record_of(folder, Kind.ENTRY, 2))
     identity = load_or_create(OsFileSystem(), folder, CLUSTER, 1)
     Wal.open(OsFileSystem(), f"{folder}/wal", identity.identity(), OPTIONS)[0].close()
@@ -131,7 +135,8 @@ def test_a_mark_of_an_earlier_start_is_a_note(folder: str, capsys: pytest.Captur
     assert "forgetful" in out
 
 
-def test_a_segment_that_is_gone_or_cut_is_noticed(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_truncated_or_missing_segment_fails_verification(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """An older segment is truncated and then deleted. `wal verify` exits with 1 both times."""
     identity = load_or_create(OsFileSystem(), folder, CLUSTER, 1)
     wal, _ = Wal.open(OsFileSystem(), f"{folder}/wal", identity.identity(), OPTIONS)
     wal.write([GroupAppend(group=1, entries=entries(31, 90, size=3_000))])
@@ -147,7 +152,8 @@ def test_a_segment_that_is_gone_or_cut_is_noticed(folder: str, capsys: pytest.Ca
     assert "damaged or missing" in out
 
 
-def test_a_torn_tail_is_no_damage(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_torn_tail_passes_verification(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The last batch of an open log is corrupt. `wal verify` reports a torn tail and exits with 0."""
     identity = load_or_create(OsFileSystem(), folder, CLUSTER, 1)
     wal, _ = Wal.open(OsFileSystem(), f"{folder}/wal", identity.identity(), OPTIONS)
     wal.write([append(1, 31, 40)])
@@ -159,7 +165,10 @@ def test_a_torn_tail_is_no_damage(folder: str, capsys: pytest.CaptureFixture[str
     wal.close()
 
 
-def test_newer_files_are_refused(folder: str, capsys: pytest.CaptureFixture[str], monkeypatch: Any) -> None:
+def test_unsupported_format_version_is_rejected(
+    folder: str, capsys: pytest.CaptureFixture[str], monkeypatch: Any
+) -> None:
+    """The build is patched to expect format version 9. Opening the log and both verify commands reject version 2."""
     monkeypatch.setattr("paramserver.consensus.storage.wal.tables.HEAD_VERSION", 9)
     identity = load_or_create(OsFileSystem(), folder, CLUSTER, 1)
     options = replace(OPTIONS, open_copy_bytes_max=1)
@@ -175,7 +184,8 @@ def test_newer_files_are_refused(folder: str, capsys: pytest.CaptureFixture[str]
     assert "version 2; this build supports 9" in out
 
 
-def test_foreign_files_are_named_and_left_alone(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_foreign_files_are_reported_and_left_alone(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """Unrelated files are placed in the log and snapshot directories. Verification lists them and still passes."""
     Path(folder, "wal", "notes.txt").write_text("x")
     Path(folder, "snapshots", "group-1", "x.bak").write_text("x")
     Path(folder, "snapshots", "lost+found").mkdir()
@@ -188,7 +198,8 @@ def test_foreign_files_are_named_and_left_alone(folder: str, capsys: pytest.Capt
 
 
 @pytest.mark.parametrize("harm", ["flip", "cut", "missing", "manifest"])
-def test_a_snapshot_that_does_not_verify_is_named(folder: str, harm: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corrupt_or_missing_snapshot_is_reported(folder: str, harm: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """`snapshot verify` exits with 1 and reports the path. For a flipped data bit, it also reports the chunk."""
     path = f"{folder}/snapshots/group-1/s20-t1-n1.snapshot"
     if harm == "flip":
         flip(path, 2_500_000)
@@ -206,14 +217,14 @@ def test_a_snapshot_that_does_not_verify_is_named(folder: str, harm: str, capsys
     assert harm != "flip" or "chunk 2 (content offset 2097152)" in one["problem"]
 
 
-def test_a_damaged_identity_is_named(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corrupt_identity_file_is_reported(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
     flip(f"{folder}/identity", 30)
     code, out, _ = call(capsys, "wal", "verify", folder)
     assert code == 1
     assert f"{folder}/identity is damaged" in out
 
 
-def test_a_folder_in_use_is_looked_at_and_it_is_said(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_succeeds_and_reports_directory_in_use(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
     lock = DirectoryLock(folder)
     code, out, _ = call(capsys, "wal", "verify", folder)
     assert code == 0
@@ -223,10 +234,10 @@ def test_a_folder_in_use_is_looked_at_and_it_is_said(folder: str, capsys: pytest
     lock.release()
 
 
-def test_a_log_that_moves_on_while_it_is_dumped(
+def test_dump_retries_when_running_server_recycles_segments(
     folder: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A running server recycles segments: found as a dump that ended with "No such file"."""
+    """Segments disappear during a dump. It succeeds after two failed reads, but exits with 1 if they keep failing."""
     real, gone = inspection.dump_log, [2]
 
     def dump(disk: FileSystem, directory: str) -> Iterator[Any]:
@@ -248,7 +259,7 @@ def test_a_log_that_moves_on_while_it_is_dumped(
 
 
 @pytest.mark.parametrize("command", [("wal", "verify"), ("wal", "dump"), ("snapshot", "verify")])
-def test_what_is_no_data_folder_is_refused(
+def test_path_that_is_not_a_data_directory_is_rejected(
     command: tuple[str, str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, _, err = call(capsys, *command, str(tmp_path / "nowhere"))
@@ -259,7 +270,7 @@ def test_what_is_no_data_folder_is_refused(
     assert "not a data directory" in err
 
 
-def test_a_log_that_is_lost_altogether_is_said_so(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_log_without_valid_segment_header_is_reported(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
     for path in Path(folder, "wal").iterdir():
         data = bytearray(path.read_bytes())
         for header in list(find_headers(bytes(data), 0, int(path.stem, 16))):

@@ -1,5 +1,4 @@
-"""Bad input row 24, for the files of a data folder: such as belong to another node, cluster, group or time, put where
-a server's own lie. Refused or not believed, said with the place, and left as they were."""
+"""Files copied into a data directory from another node or cluster are rejected or ignored, and left unchanged."""
 
 import shutil
 from pathlib import Path
@@ -20,7 +19,7 @@ from tests.unit.consensus.storage.logs import append, entries
 
 
 def node_folder(path: Path, *, node: int, cluster: bytes = CLUSTER, index: int = 20) -> str:
-    """Of a node that stopped clean: a group with a log and a snapshot."""
+    """Create the data directory of a cleanly stopped node that has one group with a log and a snapshot."""
     folder, disk = str(path / f"node-{node}-{cluster[:1].decode()}"), OsFileSystem()
     DirectoryLock(folder).release()
     identity = load_or_create(disk, folder, cluster, node)
@@ -41,14 +40,14 @@ def folder(tmp_path: Path) -> str:
 
 
 def segment(folder: str, place: int) -> str:
-    """Of those that hold the log, in order."""
+    """Return the path of the log segment at the given position, ignoring spare segments."""
     disk = OsFileSystem()
     rows = [each for each in inspect_log(disk, f"{folder}/wal").segments if each.part != "spare"]
     return rows[place].path
 
 
 def grow(folder: str, node: int) -> None:
-    """Several segments more."""
+    """Append enough entries to fill several more segments."""
     identity = load_or_create(OsFileSystem(), folder, CLUSTER, node)
     wal, _ = Wal.open(OsFileSystem(), f"{folder}/wal", identity.identity(), OPTIONS)
     for first in range(31, 331, 10):
@@ -57,8 +56,8 @@ def grow(folder: str, node: int) -> None:
     wal.close()
 
 
-def started(folder: str) -> Any:
-    """What a server's start finds in the log; the folder must be as it was when that is refused."""
+def open_log(folder: str) -> Any:
+    """Open the log as a server would. Return the recovered state, or the error after checking that no file changed."""
     before = files(folder)
     identity = load_or_create(OsFileSystem(), folder, CLUSTER, 1)
     try:
@@ -71,25 +70,26 @@ def started(folder: str) -> Any:
 
 
 @pytest.mark.parametrize(("node", "cluster"), [(2, CLUSTER), (1, b"o" * 16)], ids=["node", "cluster"])
-def test_the_log_of_another_node_or_cluster(
+def test_log_of_another_node_or_cluster_is_rejected(
     folder: str, tmp_path: Path, node: int, cluster: bytes, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """The log directory is replaced with a foreign one. Both startup and `wal verify` report the wrong owner."""
     other = node_folder(tmp_path, node=node, cluster=cluster)
     shutil.rmtree(f"{folder}/wal")
     shutil.copytree(f"{other}/wal", f"{folder}/wal")
-    refused = started(folder)
-    assert isinstance(refused, str)
-    assert "belongs to" in refused
+    message = open_log(folder)
+    assert isinstance(message, str)
+    assert "belongs to" in message
     code, out, err = call(capsys, "wal", "verify", folder)
     assert code == 1
     assert "belongs to" in out + err
 
 
 @pytest.mark.parametrize("place", [0, 3, -1], ids=["oldest", "middle", "newest"])
-def test_a_segment_of_another_node_in_the_place_of_an_own_one(
+def test_segment_of_another_node_is_rejected(
     folder: str, tmp_path: Path, place: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """All that it holds verifies by itself, and its batches have the numbers that are expected there."""
+    """One segment is replaced with node 2's. It is rejected although its checksums and batch numbers are valid."""
     other = node_folder(tmp_path, node=2)
     grow(folder, 1)
     grow(other, 2)
@@ -99,12 +99,13 @@ def test_a_segment_of_another_node_in_the_place_of_an_own_one(
     code, _, err = call(capsys, "wal", "verify", folder)
     assert code == 1
     assert "belongs to node 2" in err
-    assert "belongs to node 2" in started(folder)
+    assert "belongs to node 2" in open_log(folder)
 
 
-def test_a_snapshot_of_another_node_under_the_name_of_an_own_one(
+def test_snapshot_of_another_node_under_local_name_is_rejected(
     folder: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Node 2's snapshot overwrites the local one. It counts as corrupt because its manifest has a different ID."""
     other = node_folder(tmp_path, node=2, index=25)
     name = f"{folder}/snapshots/group-1/s20-t1-n1.snapshot"
     shutil.copy(f"{other}/snapshots/group-1/s25-t1-n2.snapshot", name)
@@ -117,12 +118,13 @@ def test_a_snapshot_of_another_node_under_the_name_of_an_own_one(
         SnapshotFiles(OsFileSystem(), f"{folder}/snapshots").meta(1, "s20-t1-n1")
 
 
-def test_a_snapshot_of_another_group_or_time_lies_there_and_is_not_used(
+def test_snapshot_not_recorded_in_log_is_ignored(
     folder: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """A newer snapshot from node 2 is copied in. It is listed as unrecorded, and startup uses the recorded one."""
     other = node_folder(tmp_path, node=2, index=25)
     shutil.copy(f"{other}/snapshots/group-1/s25-t1-n2.snapshot", f"{folder}/snapshots/group-1/")
     code, found = called(capsys, "snapshot", "verify", folder)
     assert code == 0
     assert {one["index"]: one["state"] for one in found["snapshots"]} == {20: "current", 25: "unrecorded"}
-    assert started(folder).groups[1].snapshot.snapshot_id == "s20-t1-n1", "the log says which one counts"
+    assert open_log(folder).groups[1].snapshot.snapshot_id == "s20-t1-n1", "the log determines the current snapshot"

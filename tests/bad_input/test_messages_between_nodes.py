@@ -1,5 +1,7 @@
-"""Bad input row 17, at the border of a node: messages of groups that are not here, of strangers, from the wrong node;
-heartbeats between nodes with rows of garbage and absurd counts. All counted, nothing followed, nothing made."""
+"""A node tolerates messages for unknown groups, messages from the wrong node and malformed node heartbeats.
+
+Such messages neither change a group's Raft state nor create a group.
+"""
 
 import random
 from typing import Any
@@ -26,20 +28,20 @@ def beat(**changes: Any) -> Heartbeat:
     return Heartbeat(**{"sender": 1, "to": 2, "term": 1, "incarnation": 1, "commit": 0, "round": 1, **changes})
 
 
-def echo(**changes: Any) -> HeartbeatResponse:
+def heartbeat_response(**changes: Any) -> HeartbeatResponse:
     return HeartbeatResponse(
         **{"sender": 1, "to": 2, "term": 1, "incarnation": 1, "round": 1, "match_index": 0, **changes}
     )
 
 
-def asleep() -> tuple[Cluster, Node]:
-    """A cluster of two groups that sleep, and node 2."""
+def quiescent_cluster() -> tuple[Cluster, Node]:
+    """Return a cluster with two quiescent groups, and its node 2."""
     cluster = Cluster(groups=2)
     cluster.until(lambda: all(handle.asleep for handle in cluster.handles()), ms=10_000)
     return cluster, cluster.nodes[2]
 
 
-def picture(node: Node) -> list[Any]:
+def raft_states(node: Node) -> list[Any]:
     found = []
     for handle in node.runtime.groups.values():
         status = handle.status().core
@@ -48,8 +50,8 @@ def picture(node: Node) -> list[Any]:
     return found
 
 
-def counted(node: Node) -> dict[str, int]:
-    """Messages dropped, by the node and by its groups' cores."""
+def drop_counts(node: Node) -> dict[str, int]:
+    """Return the number of messages that the node and its groups have dropped, by reason."""
     counts = dict(node.runtime.dropped)
     for handle in node.runtime.groups.values():
         for reason, count in handle.status().dropped.items():
@@ -58,14 +60,14 @@ def counted(node: Node) -> dict[str, int]:
 
 
 def deliver(node: Node, source: int, *envelopes: Envelope) -> dict[str, int]:
-    """What was dropped meanwhile. No group may have changed, and none may have been made."""
-    before, groups, counts = picture(node), set(node.runtime.groups), counted(node)
+    """Deliver envelopes, check that no group changed or was created, and return the new drop counts."""
+    before, groups, counts = raft_states(node), set(node.runtime.groups), drop_counts(node)
     node.runtime.received(source, envelopes)
-    assert picture(node) == before
+    assert raft_states(node) == before
     assert set(node.runtime.groups) == groups
     return {
         reason: count - counts.get(reason, 0)
-        for reason, count in counted(node).items()
+        for reason, count in drop_counts(node).items()
         if count != counts.get(reason, 0)
     }
 
@@ -81,23 +83,23 @@ KINDS: dict[type[Message], dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_messages_for_groups_that_are_not_here_make_none(kind: type[Message]) -> None:
-    _, node = asleep()
+def test_message_for_unknown_group_is_dropped(kind: type[Message]) -> None:
+    _, node = quiescent_cluster()
     message: Any = kind(sender=1, to=2, term=9, incarnation=1, **KINDS[kind])
     assert deliver(node, 1, Envelope(77, message), Envelope(2**32 - 1, message)) == {"unknown_group": 2}
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 @pytest.mark.parametrize("source", [3, 9])
-def test_a_member_that_speaks_from_another_node_is_not_heard(kind: type[Message], source: int) -> None:
-    _, node = asleep()
+def test_message_from_node_that_does_not_host_sender_is_dropped(kind: type[Message], source: int) -> None:
+    _, node = quiescent_cluster()
     message: Any = kind(sender=1, to=2, term=9, incarnation=1, **KINDS[kind])
     assert deliver(node, source, Envelope(1, message)) == {"replica_not_on_node": 1}
 
 
-def test_members_of_the_past_are_not_followed() -> None:
-    """Ids below the next one that are no members are those of removed replicas, or of nobody."""
-    _, node = asleep()
+def test_heartbeats_with_old_replica_ids_from_unknown_node_are_dropped() -> None:
+    """Node 9 sends heartbeats as replicas 0 and 2. Neither ID can belong to a new member, so both are dropped."""
+    _, node = quiescent_cluster()
     node.runtime.groups[1]._locations.follow(node.runtime.groups[1].status().configuration)
     dropped = deliver(node, 9, Envelope(1, beat(sender=0)), Envelope(1, beat(sender=2)))
     assert sum(dropped.values()) == 2
@@ -107,14 +109,18 @@ GARBAGE = [
     NodeHeartbeat(incarnation=1, rows=(Envelope(77, beat()), Envelope(1, beat(sender=3)), Envelope(1, beat(to=9)))),
     NodeHeartbeat(incarnation=1, rows=(Envelope(1, beat(term=0)), Envelope(2, beat(term=HUGE)))),
     NodeHeartbeat(incarnation=1, rows=(Envelope(1, beat(commit=HUGE)), Envelope(1, beat(incarnation=HUGE)))),
-    NodeHeartbeatAnswer(incarnation=1, rows=(Envelope(77, echo()), Envelope(1, echo(sender=3)))),
-    NodeHeartbeatAnswer(incarnation=1, rows=(Envelope(1, echo(match_index=HUGE)), Envelope(1, echo(term=0)))),
+    NodeHeartbeatAnswer(
+        incarnation=1, rows=(Envelope(77, heartbeat_response()), Envelope(1, heartbeat_response(sender=3)))
+    ),
+    NodeHeartbeatAnswer(
+        incarnation=1, rows=(Envelope(1, heartbeat_response(match_index=HUGE)), Envelope(1, heartbeat_response(term=0)))
+    ),
 ]
 
 
 @pytest.mark.parametrize("message", GARBAGE, ids=lambda message: f"{type(message).__name__} {len(message.rows)}")
-def test_rows_of_garbage_are_counted_one_by_one(message: NodeHeartbeat | NodeHeartbeatAnswer) -> None:
-    _, node = asleep()
+def test_each_invalid_heartbeat_row_is_dropped_and_counted(message: NodeHeartbeat | NodeHeartbeatAnswer) -> None:
+    _, node = quiescent_cluster()
     assert sum(deliver(node, 1, Envelope(0, message)).values()) == len(message.rows)
 
 
@@ -138,9 +144,11 @@ def test_rows_of_garbage_are_counted_one_by_one(message: NodeHeartbeat | NodeHea
     ids=["many", "a hash of none", "an empty list", "a long list", "one many times", "differs", "names", "no name"],
 )
 @pytest.mark.parametrize("source", [1, 3, 99], ids=["leader", "follower", "stranger"])
-def test_what_is_said_of_groups_asleep_at_most_wakes_them(message: Any, source: int) -> None:
-    """An election costs more: nobody campaigns for it, and a leader that is there goes on."""
-    cluster, node = asleep()
+def test_invalid_quiescence_report_at_most_wakes_groups(message: Any, source: int) -> None:
+    """A node heartbeat misreports the quiescent groups. No election follows, a command still commits, and the groups
+    become quiescent again.
+    """
+    cluster, node = quiescent_cluster()
     deliver(node, source, Envelope(0, message))
     cluster.run(1000)
     assert [handle.leader()[2] for handle in node.runtime.groups.values()] == [1, 1]
@@ -149,14 +157,15 @@ def test_what_is_said_of_groups_asleep_at_most_wakes_them(message: Any, source: 
     cluster.until(lambda: all(handle.asleep for handle in cluster.handles()), ms=10_000)
 
 
-def test_pairs_inside_rows_are_no_messages_of_groups() -> None:
-    _, node = asleep()
+def test_node_heartbeat_nested_in_row_is_dropped() -> None:
+    _, node = quiescent_cluster()
     inner = Envelope(1, NodeHeartbeat(incarnation=1, sender=1, to=2, term=1))
     assert deliver(node, 1, Envelope(0, NodeHeartbeat(incarnation=1, rows=(inner,)))) == {"not_for_a_group": 1}
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_noise_between_nodes_never_crashes(seed: int) -> None:
+def test_random_node_heartbeats_do_not_crash_node(seed: int) -> None:
+    """A node receives 300 heartbeats and responses with random fields. All nodes then still apply a new command."""
     draw = random.Random(seed)
 
     def number() -> int:
@@ -179,7 +188,8 @@ def test_noise_between_nodes_never_crashes(seed: int) -> None:
                 asleep_rows=listed,
             )
         answers = tuple(
-            Envelope(group, echo(**fields, match_index=number()), b"note") for _ in range(draw.randrange(4))
+            Envelope(group, heartbeat_response(**fields, match_index=number()), b"note")
+            for _ in range(draw.randrange(4))
         )
         return NodeHeartbeatAnswer(
             incarnation=draw.choice([1, 1, number()]),
@@ -188,7 +198,7 @@ def test_noise_between_nodes_never_crashes(seed: int) -> None:
             differing=tuple(draw.randrange(5) for _ in range(draw.randrange(4))),
         )
 
-    cluster, node = asleep()
+    cluster, node = quiescent_cluster()
     for _ in range(300):
         node.runtime.received(draw.choice([1, 3, 9]), [Envelope(number() % 2**32, noise())])
         if draw.random() < 0.3:

@@ -1,4 +1,4 @@
-"""Files where folders are meant, and the other way round: the cause is named with the path, and nothing is a defect."""
+"""Commands handle wrong and unusual paths, and report the cause instead of an internal error."""
 
 from __future__ import annotations
 
@@ -45,21 +45,24 @@ CASES = {
 
 
 @pytest.mark.parametrize(("words", "told"), CASES.values(), ids=CASES.keys())
-def test_a_path_of_the_wrong_kind(
+def test_unusable_path_is_a_usage_error(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
     words: tuple[str, ...],
     told: str,
 ) -> None:
+    """A command gets an unusable path, such as a file instead of a directory. It prints the cause and creates
+    nothing.
+    """
     monkeypatch.setenv("PARAMSERVER_SERVERS", "127.0.0.1:1")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "FILE").write_text("x")
     (tmp_path / "FOLDER").mkdir()
     assert entry.run(words) == codes.USAGE
-    said = capsys.readouterr().err
-    assert re.search(told, said)
-    assert "is a bug" not in said
+    stderr = capsys.readouterr().err
+    assert re.search(told, stderr)
+    assert "is a bug" not in stderr
     assert sorted(os.listdir(tmp_path)) == ["FILE", "FOLDER"]
 
 
@@ -71,19 +74,21 @@ def test_a_path_of_the_wrong_kind(
         (OSError(9, "Bad file descriptor"), codes.INTERNAL, "is a bug in paramserver"),
     ],
 )
-def test_what_the_system_refuses_for_a_path_is_no_defect(
+def test_os_error_for_path_is_not_reported_as_bug(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, error: OSError, code: int, told: str
 ) -> None:
-    def refused(words: list[str]) -> int:
+    """Permission and disk-full errors are printed with their path. A bad file descriptor is reported as a bug."""
+
+    def raise_error(words: list[str]) -> int:
         raise error
 
-    monkeypatch.setattr(entry, "dispatch", refused)
+    monkeypatch.setattr(entry, "dispatch", raise_error)
     monkeypatch.setattr(output, "drop", lambda stream: None)
     assert entry.run(["status"]) == code
     assert told in capsys.readouterr().err
 
 
-def test_a_folder_whose_name_is_no_utf_8_takes_sockets(tmp_path: Path) -> None:
+def test_socket_binds_in_directory_with_non_utf8_name(tmp_path: Path) -> None:
     folder = tmp_path / os.fsdecode(b"Z\xfcrich")
     folder.mkdir()
     sockets = SocketFolder(folder)
@@ -92,7 +97,8 @@ def test_a_folder_whose_name_is_no_utf_8_takes_sockets(tmp_path: Path) -> None:
     sockets.close()
 
 
-def test_ctrl_c_just_after_the_socket_directory_is_created_leaves_nothing(tmp_path, monkeypatch):
+def test_ctrl_c_after_creating_socket_directory_removes_it(tmp_path, monkeypatch):
+    """KeyboardInterrupt is raised right after `mkdir` of a temporary socket directory. No directory remains."""
     mkdir = os.mkdir
 
     def interrupted(*arguments):
@@ -108,24 +114,23 @@ def test_ctrl_c_just_after_the_socket_directory_is_created_leaves_nothing(tmp_pa
     assert list(tmp_path.iterdir()) == []
 
 
-def test_no_flag_takes_a_path_as_plain_text() -> None:
-    """`flags.path` knows the home folder, and refuses the empty word that an unset variable leaves."""
+def test_every_path_flag_uses_path_converter() -> None:
+    """Path flags use `flags.path`, which expands `~` and rejects the empty string that an unset variable produces."""
     for command in entry.COMMANDS:
         for flag in entry.module_of(command).FLAGS:
             if (flag.metavar or flag.name) in ("PATH", "FILE", "DIR", "FOLDER", "DATA_DIR", "RESULT"):
                 assert flag.convert is flags.path, f"{command.name} {flag.name}"
 
 
-def test_a_path_from_a_file_may_have_letters_that_the_locale_lacks() -> None:
+def test_non_ascii_path_is_encoded_as_utf8_in_c_locale() -> None:
     code = "import os; from paramserver.cli import flags; print(os.fsencode(flags.path('gr\\xf6\\xdfe')))"
     locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     done = subprocess.run([sys.executable, "-c", code], env=os.environ | locale, capture_output=True, text=True)
     assert done.stdout.strip() == repr("größe".encode()), done.stderr
 
 
-def test_a_file_with_hundreds_of_mistakes_gets_a_dozen_lines(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path
-) -> None:
+def test_long_list_of_config_problems_is_truncated(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    """A file has 500 unknown keys. The server prints 12 lines, including the number of omitted problems."""
     keys = ["node = 1", 'members = "1=127.0.0.1:1"', 'data-dir = "d"', *(f"key{at} = 1" for at in range(500))]
     (tmp_path / "node.toml").write_text("\n".join(keys))
     assert entry.run(["server", "--config", str(tmp_path / "node.toml")]) == codes.USAGE

@@ -1,4 +1,4 @@
-"""Configuration that can't be (bad input: bad configuration): exit 2, all problems at once, nothing half-started."""
+"""A server with an invalid configuration reports all problems together and exits with 2."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def problems(**fields: object) -> list[str]:
     return NodeConfig(**{**GOOD, **fields}).validate()  # type: ignore[arg-type]
 
 
-def test_a_sound_configuration() -> None:
+def test_valid_configuration_has_no_problems() -> None:
     assert problems() == []
 
 
@@ -56,17 +56,18 @@ def test_a_sound_configuration() -> None:
         ({"durability": "none"}, ["durability is 'none'", "expected 'fsync' or 'replicated'"]),
     ],
 )
-def test_what_is_wrong_is_named_with_what_was_expected(fields: dict[str, object], words: list[str]) -> None:
+def test_invalid_setting_is_reported_with_explanation(fields: dict[str, object], words: list[str]) -> None:
     found = "\n".join(problems(**fields))
     assert all(word in found for word in words), found
 
 
-def test_all_problems_at_once() -> None:
+def test_all_problems_are_reported_together() -> None:
     found = problems(node=9, data_dir="", heartbeat_ms=900, lease_ms=1, listen="x")
     assert len(found) == 5
 
 
-def test_a_port_for_watching_that_is_taken(tmp_path: Path) -> None:
+def test_server_rejects_metrics_port_in_use(tmp_path: Path) -> None:
+    """Another socket holds the metrics port. The server exits with 2 and names the address and the flag."""
     with ReservedPorts(1) as ports, socket.create_server(("127.0.0.1", 0)) as holder:
         taken = f"127.0.0.1:{holder.getsockname()[1]}"
         command = ["server", "--node", "1", "--members", f"1=127.0.0.1:{ports.numbers[0]}", "--metrics-listen", taken]
@@ -79,7 +80,7 @@ def test_a_port_for_watching_that_is_taken(tmp_path: Path) -> None:
     assert f"cannot bind {taken} for --metrics-listen: Address already in use" in done.stderr
 
 
-def test_times_that_fit_scale_what_depends_on_them() -> None:
+def test_derived_delays_scale_with_election_timeout() -> None:
     config = NodeConfig(**{**GOOD, "heartbeat_ms": 500, "election_timeout_ms": 3000})  # type: ignore[arg-type]
     assert config.validate() == []
     raft = config.runtime_options().raft
@@ -89,24 +90,24 @@ def test_times_that_fit_scale_what_depends_on_them() -> None:
 
 
 @pytest.mark.parametrize("host", ["LocalHost", "localhost.", "[::1]", "127.0.0.2", "127.1"])
-def test_loopback_by_any_name(host: str) -> None:
+def test_all_spellings_of_loopback_are_accepted(host: str) -> None:
     assert problems(listen=f"{host}:7001") == []
 
 
 @pytest.mark.parametrize("host", ["127.example.com", "localhost.example.com", "[::2]"])
-def test_what_only_looks_like_loopback(host: str) -> None:
+def test_host_that_only_resembles_loopback_is_rejected(host: str) -> None:
     assert "not loopback" in problems(listen=f"{host}:7001")[0]
 
 
-def test_a_remote_address_that_is_allowed() -> None:
+def test_remote_address_is_accepted_with_allow_remote() -> None:
     assert problems(listen="0.0.0.0:7001", allow_remote=True) == []
 
 
-# --- what is only found on the way
+# --- Problems that are detected during startup
 
 
 def serve(folder: Path, *, node: int, members: str, flags: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
-    """A server that is expected to end by itself."""
+    """Run a server that is expected to exit during startup."""
     command = [sys.executable, "-m", "paramserver", "server", "--node", str(node), "--members", members]
     command += ["--data-dir", str(folder), "--segment-bytes", str(1 << 20), *flags]
     return subprocess.run(command, capture_output=True, text=True, check=False)
@@ -119,8 +120,8 @@ def address() -> str:
     return f"127.0.0.1:{ports.numbers[0]}"
 
 
-def owned(folder: Path, address: str, *, node: int = 1) -> None:
-    """A folder that a node has used before."""
+def write_identity(folder: Path, address: str, *, node: int = 1) -> None:
+    """Write an identity file, as if the node had used this directory before."""
     from paramserver.consensus.storage.filesystem import OsFileSystem
     from paramserver.consensus.storage.identity import load_or_create
     from paramserver.server.catalogue.bootstrap import cluster_id
@@ -128,7 +129,8 @@ def owned(folder: Path, address: str, *, node: int = 1) -> None:
     load_or_create(OsFileSystem(), str(folder), cluster_id({node: address}, ""), node)
 
 
-def refused(result: subprocess.CompletedProcess[str], *words: str) -> None:
+def assert_startup_fails(result: subprocess.CompletedProcess[str], *words: str) -> None:
+    """Check that the server exited with 2 and that its last line of stderr contains all `words`."""
     assert result.returncode == 2, result.stderr
     assert result.stdout == ""
     last = result.stderr.strip().splitlines()[-1]
@@ -136,45 +138,45 @@ def refused(result: subprocess.CompletedProcess[str], *words: str) -> None:
     assert "Traceback" not in result.stderr
 
 
-def test_a_port_that_is_taken(tmp_path: Path) -> None:
+def test_server_rejects_port_in_use_and_leaves_no_directory(tmp_path: Path) -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         taken = f"127.0.0.1:{listener.getsockname()[1]}"
-        refused(serve(tmp_path / "data", node=1, members=f"1={taken}"), "cannot bind", taken)
+        assert_startup_fails(serve(tmp_path / "data", node=1, members=f"1={taken}"), "cannot bind", taken)
     assert not (tmp_path / "data").exists()
 
 
-def test_a_folder_of_another_node(tmp_path: Path, address: str) -> None:
-    owned(tmp_path, address, node=2)
-    refused(serve(tmp_path, node=1, members=f"1={address}"), "belongs to node 2", "its own directory")
+def test_server_rejects_directory_of_another_node(tmp_path: Path, address: str) -> None:
+    write_identity(tmp_path, address, node=2)
+    assert_startup_fails(serve(tmp_path, node=1, members=f"1={address}"), "belongs to node 2", "its own directory")
 
 
-def test_a_folder_of_another_cluster(tmp_path: Path, address: str) -> None:
-    owned(tmp_path, address)
+def test_server_rejects_directory_of_another_cluster(tmp_path: Path, address: str) -> None:
+    write_identity(tmp_path, address)
     result = serve(tmp_path, node=1, members=f"1={address}", flags=("--token", "another"))
-    refused(result, "belongs to node 1 of cluster", "same members")
+    assert_startup_fails(result, "belongs to node 1 of cluster", "same members")
 
 
-def test_a_folder_of_a_newer_format(tmp_path: Path, address: str) -> None:
+def test_server_rejects_directory_with_newer_format(tmp_path: Path, address: str) -> None:
     from paramserver.consensus.core.checksum import crc32c
 
-    owned(tmp_path, address)
+    write_identity(tmp_path, address)
     path = tmp_path / "identity"
     content = json.loads(path.read_bytes().splitlines()[0])
     line = json.dumps({**content, "format": 99}, sort_keys=True).encode() + b"\n"
     path.write_bytes(line + f"{crc32c(line):08x}\n".encode())
-    refused(serve(tmp_path, node=1, members=f"1={address}"), "format 99")
+    assert_startup_fails(serve(tmp_path, node=1, members=f"1={address}"), "format 99")
 
 
-def test_a_folder_in_use(tmp_path: Path, address: str) -> None:
+def test_server_rejects_directory_in_use(tmp_path: Path, address: str) -> None:
     from paramserver.consensus.storage.filesystem import DirectoryLock
 
     lock = DirectoryLock(str(tmp_path))
-    refused(serve(tmp_path, node=1, members=f"1={address}"), "in use by another process")
+    assert_startup_fails(serve(tmp_path, node=1, members=f"1={address}"), "in use by another process")
     lock.release()
 
 
-def test_a_folder_that_cannot_be_made(tmp_path: Path, address: str) -> None:
+def test_server_rejects_file_as_data_directory(tmp_path: Path, address: str) -> None:
     (tmp_path / "file").write_text("not a folder")
-    refused(serve(tmp_path / "file", node=1, members=f"1={address}"), "data directory")
+    assert_startup_fails(serve(tmp_path / "file", node=1, members=f"1={address}"), "data directory")

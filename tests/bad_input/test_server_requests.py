@@ -1,7 +1,7 @@
-"""Bad input at a running server (bad input: random bytes, messages over the limit, payloads of another size, impossible
-shapes, unknown models and other specs, bad names, steps behind and far ahead, a rank claimed twice, epochs of another
-time, versions that never come): each gets the status and names the field, and the server stays up, with nothing
-changed."""
+"""A running server rejects malformed, oversized and invalid gRPC requests.
+
+After each test, the server must still be running, without alarms or tracebacks.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ Code = grpc.StatusCode
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """One node is a whole cluster here: leader of everything."""
+    """A single-node cluster, so node 1 leads every group."""
     options = ServerOptions(flags=("--segment-bytes", str(1 << 20)))
     with Cluster(1, folder=tmp_path_factory.mktemp("bad-input"), options=options) as running:
         running.await_leaders(range(2))
@@ -69,7 +69,7 @@ def anna(cluster: Cluster) -> Iterator[Client]:
 
 @pytest.fixture(scope="module")
 def model(anna: Client) -> pb.ModelDescription:
-    """One rank, six blocks, all zeros, open."""
+    """An open model with one rank and six blocks of zeros."""
     created = anna.create(spec("model", blocks=BLOCKS, ranks=1))
     return anna.initialise(created, np.zeros(BLOCKS * BLOCK_ELEMENTS, np.float32))
 
@@ -84,32 +84,32 @@ def still_up(cluster: Cluster, channel: grpc.Channel) -> Iterator[None]:
     assert "Traceback" not in cluster.servers[1].output()
 
 
-def refused(call: Callable[[], Any]) -> grpc.RpcError:
+def expect_rpc_error(call: Callable[[], Any]) -> grpc.RpcError:
     with pytest.raises(grpc.RpcError) as caught:
         call()
     assert "Traceback" not in (caught.value.details() or "")
     return caught.value
 
 
-# --- 1: random bytes, truncated messages, unknown methods
+# --- Random bytes, truncated messages and unknown methods
 
 
-def rubbish() -> list[bytes]:
-    """None of them is any message: an endless tag, a length beyond the end, an end in the middle of a number."""
+def unparsable_messages() -> list[bytes]:
+    """Return byte strings that protobuf cannot parse, such as a truncated tag, length or number."""
     return [b"\xff", b"\x0a\xff\xff\xff\xff\x0f", b"\x08\x80", random.Random(1).randbytes(100)[:50] + b"\xff" * 11]
 
 
 @pytest.mark.parametrize("method", [f"{service}/{name}" for service, names in UNARY.items() for name in names])
-def test_bytes_that_are_no_message(channel: grpc.Channel, method: str) -> None:
+def test_unary_method_rejects_unparsable_bytes(channel: grpc.Channel, method: str) -> None:
     call = channel.unary_unary(f"/paramserver.v1.{method}")
-    for data in rubbish():
-        error = refused(lambda data=data: call(data, timeout=30))
+    for data in unparsable_messages():
+        error = expect_rpc_error(lambda data=data: call(data, timeout=30))
         assert (error.code(), detail(error).field) == (Code.INVALID_ARGUMENT, "request")
 
 
 @pytest.mark.parametrize("method", [f"{service}/{name}" for service, names in UNARY.items() for name in names])
-def test_random_bytes(channel: grpc.Channel, method: str) -> None:
-    """Some are a message with fields nobody knows; what they lack is refused, or they ask for nothing special."""
+def test_random_bytes_cause_no_internal_error(channel: grpc.Channel, method: str) -> None:
+    """Random bytes can parse as a message with unknown fields. Each call succeeds or fails with a client error."""
     call, source = channel.unary_unary(f"/paramserver.v1.{method}"), random.Random(method)
     sizes = [0, 1, 2, 3, 5, 8, 100, 10_000]
     codes = {call.future(source.randbytes(size), timeout=30).code() for size in sizes}
@@ -117,52 +117,57 @@ def test_random_bytes(channel: grpc.Channel, method: str) -> None:
 
 
 @pytest.mark.parametrize("method", [f"{service}/{name}" for service, names in SERVER_STREAMS.items() for name in names])
-def test_bytes_that_are_no_message_to_a_stream_of_answers(channel: grpc.Channel, method: str) -> None:
+def test_server_streaming_method_rejects_unparsable_bytes(channel: grpc.Channel, method: str) -> None:
     call = channel.unary_stream(f"/paramserver.v1.{method}")
-    for data in rubbish():
-        assert refused(lambda data=data: list(call(data, timeout=30))).code() is Code.INVALID_ARGUMENT
+    for data in unparsable_messages():
+        assert expect_rpc_error(lambda data=data: list(call(data, timeout=30))).code() is Code.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize("method", [f"{service}/{name}" for service, names in STREAMS.items() for name in names])
-def test_frames_that_are_no_message(channel: grpc.Channel, method: str) -> None:
+def test_bidirectional_stream_rejects_unparsable_frame(channel: grpc.Channel, method: str) -> None:
     call = channel.stream_stream(f"/paramserver.v1.{method}")
-    for data in [b"", *rubbish()]:
-        assert refused(lambda data=data: list(call(iter([data]), timeout=30))).code() is Code.INVALID_ARGUMENT
+    for data in [b"", *unparsable_messages()]:
+        assert expect_rpc_error(lambda data=data: list(call(iter([data]), timeout=30))).code() is Code.INVALID_ARGUMENT
 
 
-def test_a_stream_without_a_frame(channel: grpc.Channel) -> None:
+def test_stream_without_hello_is_rejected(channel: grpc.Channel) -> None:
     call = channel.stream_stream("/paramserver.v1.Data/PushPull")
-    assert detail(refused(lambda: list(call(iter([]), timeout=30)))).field == "hello"
+    assert detail(expect_rpc_error(lambda: list(call(iter([]), timeout=30)))).field == "hello"
 
 
-def test_an_unknown_method(channel: grpc.Channel) -> None:
+def test_unknown_method_is_unimplemented(channel: grpc.Channel) -> None:
     for method in ("/paramserver.v1.Catalogue/DropEverything", "/nobody.Home/Is"):
-        assert refused(lambda method=method: channel.unary_unary(method)(b"", timeout=30)).code() is Code.UNIMPLEMENTED
+        assert (
+            expect_rpc_error(lambda method=method: channel.unary_unary(method)(b"", timeout=30)).code()
+            is Code.UNIMPLEMENTED
+        )
 
 
-# --- 2: too large
+# --- Size limits
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.NoCompression, grpc.Compression.Gzip])
-def test_a_message_over_the_limit_and_a_gzip_bomb(channel: grpc.Channel, compression: grpc.Compression) -> None:
+def test_oversized_message_is_rejected_even_when_compressed(
+    channel: grpc.Channel, compression: grpc.Compression
+) -> None:
     call = channel.unary_unary("/paramserver.v1.Catalogue/CreateModel")
-    error = refused(lambda: call(bytes(32 << 20), timeout=30, compression=compression))
+    error = expect_rpc_error(lambda: call(bytes(32 << 20), timeout=30, compression=compression))
     assert error.code() is Code.RESOURCE_EXHAUSTED
 
 
-def test_a_payload_larger_than_any_block(anna: Client, model: pb.ModelDescription) -> None:
-    stream = pushing(anna, model)
+def test_payload_above_maximum_block_size_is_rejected(anna: Client, model: pb.ModelDescription) -> None:
+    stream = open_push_stream(anna, model)
     stream.push(0, 0, np.zeros((3 << 20) // 4, np.float32))
-    error = refused(stream.receive)
+    error = expect_rpc_error(stream.receive)
     assert error.code() is Code.RESOURCE_EXHAUSTED
     assert detail(error).field == "payload"
 
 
-# --- 3 and 4: lengths, shapes, types
+# --- Lengths, shapes and types
 
 
-def pushing(anna: Client, opened: pb.ModelDescription, **fields: Any) -> Any:
-    """An open push stream of rank 0; one that is refused, with `fields` of the hello changed."""
+def open_push_stream(anna: Client, opened: pb.ModelDescription, **fields: Any) -> Any:
+    """Open a push stream for rank 0. If `fields` override the hello, leave the first response to the caller."""
     claim = anna.claim_rank(opened, 0)
     wanted = {"rank": 0, "lease_epoch": claim.lease_epoch, "view": claim.view.number, **fields}
     stream = anna.stream(opened, 1, node=1, **wanted)
@@ -172,19 +177,19 @@ def pushing(anna: Client, opened: pb.ModelDescription, **fields: Any) -> Any:
 
 
 @pytest.mark.parametrize("elements", [0, 1, BLOCK_ELEMENTS - 1, BLOCK_ELEMENTS + 1])
-def test_a_payload_of_another_length_than_the_block(anna: Client, model: pb.ModelDescription, elements: int) -> None:
-    stream = pushing(anna, model)
+def test_wrong_payload_size_error_states_both_sizes(anna: Client, model: pb.ModelDescription, elements: int) -> None:
+    stream = open_push_stream(anna, model)
     stream.push(0, 0, np.zeros(elements, np.float32))
-    error = refused(stream.receive)
+    error = expect_rpc_error(stream.receive)
     assert error.code() is Code.INVALID_ARGUMENT
     assert str(BLOCK_ELEMENTS * 4) in error.details()
     assert str(elements * 4) in error.details()
 
 
-def test_a_payload_with_another_checksum(anna: Client, model: pb.ModelDescription) -> None:
-    stream = pushing(anna, model)
+def test_payload_with_bad_checksum_is_rejected(anna: Client, model: pb.ModelDescription) -> None:
+    stream = open_push_stream(anna, model)
     stream.push(0, 0, np.zeros(BLOCK_ELEMENTS, np.float32), crc=12345)
-    error = refused(stream.receive)
+    error = expect_rpc_error(stream.receive)
     assert (error.code(), detail(error).reason) == (Code.INVALID_ARGUMENT, "CHECKSUM")
 
 
@@ -201,11 +206,11 @@ def test_a_payload_with_another_checksum(anna: Client, model: pb.ModelDescriptio
         ([4], 99),
     ],
 )
-def test_impossible_tensors(anna: Client, shape: list[int], dtype: int) -> None:
+def test_invalid_tensor_shape_or_dtype_is_rejected(anna: Client, shape: list[int], dtype: int) -> None:
     wanted = spec("impossible")
     del wanted.tensors[:]
     wanted.tensors.add(name="w", shape=shape, dtype=dtype)
-    error = refused(lambda: anna.create(wanted))
+    error = expect_rpc_error(lambda: anna.create(wanted))
     assert error.code() is Code.INVALID_ARGUMENT
     assert detail(error).field.startswith("tensors[0].")
 
@@ -222,36 +227,39 @@ def test_impossible_tensors(anna: Client, shape: list[int], dtype: int) -> None:
         ("log_codec", 4),
     ],
 )
-def test_impossible_models(anna: Client, field: str, value: int) -> None:
+def test_invalid_spec_field_is_rejected_by_name(anna: Client, field: str, value: int) -> None:
     wanted = spec("impossible")
     setattr(wanted, field, value)
-    error = refused(lambda: anna.create(wanted))
+    error = expect_rpc_error(lambda: anna.create(wanted))
     assert (error.code(), detail(error).field) == (Code.INVALID_ARGUMENT, field)
 
 
-def test_all_problems_of_a_spec_are_named_at_once(anna: Client) -> None:
+def test_all_spec_problems_are_reported_together(anna: Client) -> None:
     wanted = spec("a/b", ranks=1025)
     wanted.optimizer.sgd.learning_rate = float("nan")
-    error = refused(lambda: anna.create(wanted))
+    error = expect_rpc_error(lambda: anna.create(wanted))
     assert all(field in error.details() for field in ("name", "ranks", "learning_rate"))
 
 
-# --- 7 and 8: names
+# --- Names
 
 
-def test_unknown_models_and_blocks(anna: Client, model: pb.ModelDescription) -> None:
+def test_unknown_model_or_block_is_not_found(anna: Client, model: pb.ModelDescription) -> None:
     for request in (pb.DescribeModelRequest(name="nobody"), pb.DescribeModelRequest(model=999)):
-        assert refused(lambda request=request: anna.call("DescribeModel", request)).code() is Code.NOT_FOUND
+        assert expect_rpc_error(lambda request=request: anna.call("DescribeModel", request)).code() is Code.NOT_FOUND
     unknown = pb.ModelDescription(model=999, generation=1)
-    assert refused(lambda: anna.claim_rank(unknown, 0)).code() is Code.NOT_FOUND
-    stream = pushing(anna, model)
+    assert expect_rpc_error(lambda: anna.claim_rank(unknown, 0)).code() is Code.NOT_FOUND
+    stream = open_push_stream(anna, model)
     stream.push(BLOCKS, 0, np.zeros(BLOCK_ELEMENTS, np.float32))
-    error = refused(stream.receive)
+    error = expect_rpc_error(stream.receive)
     assert (error.code(), detail(error).field) == (Code.NOT_FOUND, "block")
 
 
 @pytest.mark.parametrize("change", ["shape", "optimizer", "ranks", "log_codec"])
-def test_create_again_with_another_spec(anna: Client, model: pb.ModelDescription, change: str) -> None:
+def test_creating_existing_model_with_different_spec_is_rejected(
+    anna: Client, model: pb.ModelDescription, change: str
+) -> None:
+    """One field differs from the stored spec. The ALREADY_EXISTS error includes both values."""
     wanted = pb.ModelSpec()
     wanted.CopyFrom(model.spec)
     if change == "shape":
@@ -262,49 +270,50 @@ def test_create_again_with_another_spec(anna: Client, model: pb.ModelDescription
         wanted.log_codec = pb.BF16
     else:
         wanted.ranks = 7
-    error = refused(lambda: anna.create(wanted))
+    error = expect_rpc_error(lambda: anna.create(wanted))
     assert error.code() is Code.ALREADY_EXISTS
-    told = detail(error)
+    error_detail = detail(error)
     if change == "log_codec":
-        assert ("FP32" in told.expected, "BF16" in told.received) == (True, True)
-    assert told.expected
-    assert told.received
-    assert told.expected != told.received
+        assert ("FP32" in error_detail.expected, "BF16" in error_detail.received) == (True, True)
+    assert error_detail.expected
+    assert error_detail.received
+    assert error_detail.expected != error_detail.received
 
 
 @pytest.mark.parametrize(
     "name", ["", "x" * 201, "a\nb", "\x1b[31mred", "../etc/passwd", "/abs", "a\\b", ".hidden", " a"]
 )
-def test_bad_names(anna: Client, name: str) -> None:
-    error = refused(lambda: anna.create(spec(name)))
+def test_invalid_model_or_tensor_name_is_rejected(anna: Client, name: str) -> None:
+    error = expect_rpc_error(lambda: anna.create(spec(name)))
     assert (error.code(), detail(error).field) == (Code.INVALID_ARGUMENT, "name")
     assert "\x1b" not in error.details()
     wanted = spec("fine")
     wanted.tensors[0].name = name
-    assert detail(refused(lambda: anna.create(wanted))).field == "tensors[0].name"
+    assert detail(expect_rpc_error(lambda: anna.create(wanted))).field == "tensors[0].name"
 
 
-# --- 12: steps
+# --- Steps
 
 
-def test_a_step_far_ahead(anna: Client, model: pb.ModelDescription) -> None:
-    stream = pushing(anna, model)
+def test_step_far_ahead_is_rejected(anna: Client, model: pb.ModelDescription) -> None:
+    stream = open_push_stream(anna, model)
     stream.push(0, 2, np.zeros(BLOCK_ELEMENTS, np.float32))
-    error = refused(stream.receive)
+    error = expect_rpc_error(stream.receive)
     assert (error.code(), detail(error).reason) == (Code.FAILED_PRECONDITION, "FAR_AHEAD")
     assert detail(error).version == 0
 
 
-def test_a_step_beyond_all_numbers(anna: Client, model: pb.ModelDescription) -> None:
-    stream = pushing(anna, model)
+def test_step_beyond_int64_is_rejected(anna: Client, model: pb.ModelDescription) -> None:
+    stream = open_push_stream(anna, model)
     stream.push(0, 2**63, np.zeros(BLOCK_ELEMENTS, np.float32))
-    assert detail(refused(stream.receive)).field == "step"
+    assert detail(expect_rpc_error(stream.receive)).field == "step"
 
 
-def test_a_step_behind_is_a_duplicate_with_the_current_version(anna: Client) -> None:
+def test_old_step_gets_duplicate_with_current_version(anna: Client) -> None:
+    """A rank pushes step 1 again after three steps. The response is DUPLICATE with version 3."""
     created = anna.create(spec("behind", blocks=1, ranks=1))
     opened = anna.initialise(created, np.zeros(BLOCK_ELEMENTS, np.float32))
-    stream = pushing(anna, opened)
+    stream = open_push_stream(anna, opened)
     for step in (0, 1, 2):
         stream.push(0, step, np.ones(BLOCK_ELEMENTS, np.float32))
         assert stream.receive().header.version == step + 1
@@ -314,13 +323,14 @@ def test_a_step_behind_is_a_duplicate_with_the_current_version(anna: Client) -> 
     stream.cancel()
 
 
-# --- 13 and 14: ranks, leases, epochs
+# --- Ranks, leases and epochs
 
 
-def test_two_workers_claiming_one_rank(cluster: Cluster, anna: Client, model: pb.ModelDescription) -> None:
+def test_claim_of_held_rank_is_rejected(cluster: Cluster, anna: Client, model: pb.ModelDescription) -> None:
+    """A second worker claims rank 0. The error names the holder and when its lease expires."""
     anna.claim_rank(model, 0)
     with Client(cluster, "bert") as bert:
-        error = refused(lambda: bert.open_session().claim_rank(model, 0))
+        error = expect_rpc_error(lambda: bert.open_session().claim_rank(model, 0))
     assert error.code() is Code.FAILED_PRECONDITION
     assert detail(error).holder.startswith("anna")
     assert detail(error).lease_ends_ms > 0
@@ -341,38 +351,42 @@ def test_two_workers_claiming_one_rank(cluster: Cluster, anna: Client, model: pb
         ({"weights_codec": 9}, Code.INVALID_ARGUMENT, "hello.weights_codec"),
     ],
 )
-def test_hellos_of_another_time_or_place(
+def test_mismatched_hello_is_rejected(
     anna: Client, model: pb.ModelDescription, fields: dict[str, Any], code: grpc.StatusCode, field: str
 ) -> None:
-    error = refused(pushing(anna, model, **fields).receive)
+    """One field of a push stream's hello is wrong. The error has the expected status code and names that field."""
+    error = expect_rpc_error(open_push_stream(anna, model, **fields).receive)
     assert (error.code(), detail(error).field) == (code, field)
     if field == "placement_epoch":
         assert detail(error).epoch == 1
 
 
-def test_another_clients_session(cluster: Cluster, anna: Client, model: pb.ModelDescription) -> None:
+def test_invalid_session_credentials_are_rejected(cluster: Cluster, anna: Client, model: pb.ModelDescription) -> None:
+    """A client uses another client's session, an unknown session and a short secret. Each rank claim fails."""
     with Client(cluster, "mallory") as mallory:
         mallory.session = anna.session
-        error = refused(lambda: mallory.claim_rank(model, 0))
+        error = expect_rpc_error(lambda: mallory.claim_rank(model, 0))
         assert error.code() is Code.PERMISSION_DENIED
         mallory.session = 10**6
-        assert detail(refused(lambda: mallory.claim_rank(model, 0))).reason == "UNKNOWN_SESSION"
+        assert detail(expect_rpc_error(lambda: mallory.claim_rank(model, 0))).reason == "UNKNOWN_SESSION"
         mallory.secret = b"short"
-        assert detail(refused(lambda: mallory.claim_rank(model, 0))).field == "secret"
+        assert detail(expect_rpc_error(lambda: mallory.claim_rank(model, 0))).field == "secret"
 
 
-# --- 15: pulls
+# --- Pulls
 
 
-def test_a_version_that_never_comes(anna: Client, model: pb.ModelDescription) -> None:
-    error = refused(lambda: anna.pull(model, node=1, version=10**9, timeout_s=0.3))
+def test_pull_of_future_version_fails_at_deadline(anna: Client, model: pb.ModelDescription) -> None:
+    error = expect_rpc_error(lambda: anna.pull(model, node=1, version=10**9, timeout_s=0.3))
     assert error.code() is Code.DEADLINE_EXCEEDED
 
 
 @pytest.mark.parametrize("blocks", [[1, 0], [2, 2], [0, 1, 1]])
-def test_blocks_unsorted_or_repeated(anna: Client, channel: grpc.Channel, model: Any, blocks: list[int]) -> None:
-    request = pulling(anna, model, blocks=blocks, version=0)
-    error = refused(lambda: list(services.DataStub(channel).Pull(request, timeout=30)))
+def test_pull_of_unsorted_or_repeated_blocks_is_rejected(
+    anna: Client, channel: grpc.Channel, model: Any, blocks: list[int]
+) -> None:
+    request = pull_request(anna, model, blocks=blocks, version=0)
+    error = expect_rpc_error(lambda: list(services.DataStub(channel).Pull(request, timeout=30)))
     assert error.code() is Code.INVALID_ARGUMENT
     assert detail(error).field.startswith("blocks[")
 
@@ -393,12 +407,14 @@ def test_blocks_unsorted_or_repeated(anna: Client, channel: grpc.Channel, model:
         ({"version": 0, "cluster": b"another cluster!"}, Code.FAILED_PRECONDITION),
     ],
 )
-def test_bad_pulls(anna: Client, channel: grpc.Channel, model: Any, fields: dict[str, Any], code: Code) -> None:
-    request = pulling(anna, model, **fields)
-    assert refused(lambda: list(services.DataStub(channel).Pull(request, timeout=30))).code() is code
+def test_invalid_pull_fails_with_expected_status(
+    anna: Client, channel: grpc.Channel, model: Any, fields: dict[str, Any], code: Code
+) -> None:
+    request = pull_request(anna, model, **fields)
+    assert expect_rpc_error(lambda: list(services.DataStub(channel).Pull(request, timeout=30))).code() is code
 
 
-def pulling(anna: Client, opened: pb.ModelDescription, **fields: Any) -> pb.PullRequest:
+def pull_request(anna: Client, opened: pb.ModelDescription, **fields: Any) -> pb.PullRequest:
     wanted = {
         "cluster": anna.cluster_id,
         "group": 1,
@@ -410,12 +426,13 @@ def pulling(anna: Client, opened: pb.ModelDescription, **fields: Any) -> pb.Pull
     return pb.PullRequest(**wanted)
 
 
-# --- and afterwards
+# --- Final checks
 
 
-def test_nothing_of_all_this_changed_the_model(anna: Client, model: pb.ModelDescription) -> None:
+def test_rejected_requests_left_model_unchanged(anna: Client, model: pb.ModelDescription) -> None:
+    """After the tests above, the shared model still holds zeros at version 0 and accepts a valid step."""
     np.testing.assert_array_equal(anna.pull(model, node=1, version=0), np.zeros(BLOCKS * BLOCK_ELEMENTS, np.float32))
-    stream = pushing(anna, model)
+    stream = open_push_stream(anna, model)
     ones = np.ones(BLOCKS * BLOCK_ELEMENTS, np.float32)
     for block in range(BLOCKS):
         stream.push(block, 0, block_of(ones, block))
@@ -423,10 +440,12 @@ def test_nothing_of_all_this_changed_the_model(anna: Client, model: pb.ModelDesc
     stream.cancel()
 
 
-def test_only_small_commands_are_executed_for_other_nodes(anna: Client, channel: grpc.Channel) -> None:
+def test_internal_execute_rejects_invalid_command_and_wrong_cluster(anna: Client, channel: grpc.Channel) -> None:
     stub: Any = services.InternalStub(channel)
     for command in (b"", b"\x01\x01" + bytes(200), b"\x10\x02"):
         request = pb.ExecuteRequest(cluster=anna.cluster_id, group=1, command=command)
-        assert refused(lambda request=request: stub.Execute(request, timeout=30)).code() is Code.INVALID_ARGUMENT
+        assert (
+            expect_rpc_error(lambda request=request: stub.Execute(request, timeout=30)).code() is Code.INVALID_ARGUMENT
+        )
     stranger = pb.ExecuteRequest(cluster=b"c" * 16, group=1, command=b"\x10\x01")
-    assert refused(lambda: stub.Execute(stranger, timeout=30)).code() is Code.FAILED_PRECONDITION
+    assert expect_rpc_error(lambda: stub.Execute(stranger, timeout=30)).code() is Code.FAILED_PRECONDITION
