@@ -1,7 +1,7 @@
-"""A ledger in the simulator under one fault, and what was seen of it.
+"""Helpers that run a simulated ledger under one fault and record elections and commits.
 
-Each run has load before, during and after the fault, and ends with all checks of the simulator: nothing acknowledged is
-lost or applied twice, histories are linearizable, replicas are equal. Times are virtual milliseconds.
+Each run has load before, during and after the fault. The simulator then checks that no acknowledged command is lost or
+applied twice, that histories are linearizable and that replicas are equal. Times are virtual milliseconds.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from paramserver.consensus.simulation.schedule import MS
 
 TIMEOUT_MS = small_runtime_options().raft.election_timeout_ms
 ELECTION_MS = 1200
-"""Longer than an election in good surroundings takes, the delay of the last place included."""
+"""An upper limit for an election on a healthy network, including the longest campaign delay."""
 PROBE_MS = 4
 STEADY = 1 << 30
-"""The number of a client that is no other's."""
+"""The client ID that `propose_steadily` uses. No other client has it."""
 
 
 @dataclass
 class Run:
-    """A ledger under a fault, and what was seen of it."""
+    """A simulated ledger cluster and the observations made during its run."""
 
     cluster: Cluster
     load: LedgerLoad
     report: Report = field(init=False)
     seen: list[tuple[int, NodeId, int]] = field(default_factory=list)
-    """(time in ms, node that leads, its term) whenever that changed."""
+    """One (time in ms, leader's node, term) tuple per leader change."""
     commits: list[int] = field(default_factory=list)
-    """Times in ms at which more was known committed than before."""
+    """The times, in ms, at which the commit index advanced."""
     committed: int = 0
 
     def at(self, ms: int, action: Callable[[], None]) -> None:
@@ -87,7 +87,7 @@ class Run:
         return [one for one in self.seen if from_ms < one[0] <= to_ms]
 
     def term(self) -> int:
-        """The highest that any replica is in."""
+        """Return the highest term of any replica."""
         statuses = [self.status(node) for node in self.cluster.nodes.values()]
         return max(status.term for status in statuses if status is not None)
 
@@ -96,7 +96,7 @@ class Run:
         return sum(from_ms * MS <= line.acknowledged_us < to_ms * MS for line in lines)
 
     def propose_steadily(self) -> None:
-        """One command after the other at whoever leads: clients lose their time at those who are away."""
+        """Propose commands back to back at the current leader. Ordinary clients lose time on unavailable nodes."""
         number = 1
 
         def answered(outcome: object) -> None:
@@ -120,7 +120,10 @@ class Run:
         return max(after - before for before, after in pairwise(times))
 
     def run(self, faulty: tuple[int, int], *, during: bool = True) -> Run:
-        """`faulty`: from when to when something was wrong. `during`: whether writes went through meanwhile."""
+        """Run the simulation and check that writes were acknowledged before and after the fault.
+
+        `faulty` is the fault's start and end time. If `during` is true, writes must also succeed in that interval.
+        """
         self.watch(self.look_for_leaders)
         self.report = self.cluster.run()
         self.report.raise_if_failed()
@@ -163,6 +166,7 @@ def fault(kind: FaultKind, at_ms: int, for_ms: int, **rest: object) -> Fault:
 
 
 def of_leader(kind: FaultKind, at_ms: int, for_ms: int, amount: int = 0) -> Fault:
+    """Return a fault that hits the current leader of group 1."""
     return fault(kind, at_ms, for_ms, leader_of=1, amount=amount)
 
 
@@ -174,14 +178,14 @@ SMALL_SNAPSHOTS = SimulationOptions(
 def lagging(
     plan: Sequence[Fault] = (), *, seed: int = 1, profile: Profile | None = None, wire: Wire | None = None
 ) -> Run:
-    """A follower is away until only a snapshot helps it."""
+    """Prepare a run in which a follower is down for so long that it needs a snapshot."""
     run = prepare(plan, seed=seed, profile=profile, options=SMALL_SNAPSHOTS, load_ms=3500, clients=5, wire=wire)
     follower_away(run, 700)
     return run
 
 
 def follower_away(run: Run, from_ms: int) -> None:
-    """One of them, until 1.7 s."""
+    """Kill one follower at `from_ms` and restart it at 1,700 ms."""
 
     def away() -> None:
         victim = run.followers()[0]

@@ -1,4 +1,4 @@
-"""The checker of histories, on histories whose verdict is known."""
+"""The linearizability checker gives the correct verdict on known histories."""
 
 import random
 
@@ -54,18 +54,18 @@ BAD_REGISTERS = {
 
 
 @pytest.mark.parametrize("name", GOOD_REGISTERS)
-def test_good_histories_of_a_register(name: str) -> None:
+def test_linearizable_register_history_is_accepted(name: str) -> None:
     assert check(GOOD_REGISTERS[name], Register()).answer is Answer.LINEARIZABLE
 
 
 @pytest.mark.parametrize("name", BAD_REGISTERS)
-def test_bad_histories_of_a_register(name: str) -> None:
+def test_non_linearizable_register_history_is_rejected(name: str) -> None:
     verdict = check(BAD_REGISTERS[name], Register())
     assert verdict.answer is Answer.NOT
     assert verdict.stuck in BAD_REGISTERS[name]
 
 
-def test_good_histories_of_a_counter() -> None:
+def test_linearizable_counter_history_is_accepted() -> None:
     history = [add(1, 0, 10, 3), add(2, 0, 10, 2), read(3, 11, 12), add(4, 13, None), read(3, 14, 15), read(7, 16, 17)]
     assert check(history, Counter()).answer is Answer.LINEARIZABLE
 
@@ -82,12 +82,12 @@ def test_good_histories_of_a_counter() -> None:
     ],
     ids=["lost", "twice", "stale", "both first", "unknown undone", "unknown twice"],
 )
-def test_bad_histories_of_a_counter(history: list[Operation]) -> None:
+def test_non_linearizable_counter_history_is_rejected(history: list[Operation]) -> None:
     assert check(history, Counter()).answer is Answer.NOT
 
 
 def random_history(source: random.Random, operations: int) -> list[Operation]:
-    """Linearizable by making: each takes effect at one moment between being asked for and being answered."""
+    """Build a linearizable history: each operation takes effect at one point between its request and response."""
     value = 0
     history = []
     effects = sorted(source.randrange(0, operations * 10) for _ in range(operations))
@@ -97,7 +97,7 @@ def random_history(source: random.Random, operations: int) -> list[Operation]:
         if kind < 4:
             history.append(read(value, asked, answered))
         elif kind == 4:
-            # Unknown, and it happened or it did not.
+            # This write has an unknown outcome, so it may or may not take effect.
             if source.random() < 0.5:
                 value = effect
             else:
@@ -110,7 +110,7 @@ def random_history(source: random.Random, operations: int) -> list[Operation]:
 
 
 def brute(history: list[Operation]) -> bool:
-    """By the definition: some order explains every answer."""
+    """Check linearizability by brute force: search for an order that explains every response."""
 
     def explains(value: int, left: tuple[Operation, ...]) -> bool:
         first_end = min((each.answered_us for each in left if each.answered_us is not None), default=1 << 60)
@@ -127,13 +127,14 @@ def brute(history: list[Operation]) -> bool:
     return explains(0, tuple(history))
 
 
-def test_random_histories_that_are_good_by_making() -> None:
+def test_random_linearizable_histories_are_accepted() -> None:
     for seed in range(60):
         history = random_history(random.Random(seed), 60)
         assert check(history, Register()).answer is Answer.LINEARIZABLE, seed
 
 
-def test_small_histories_agree_with_the_definition() -> None:
+def test_checker_agrees_with_brute_force() -> None:
+    """Both methods give the same verdict on 400 random histories of six operations, and both verdicts occur."""
     verdicts = set()
     for seed in range(400):
         source = random.Random(seed)
@@ -152,8 +153,8 @@ def test_small_histories_agree_with_the_definition() -> None:
     assert verdicts == {Answer.LINEARIZABLE, Answer.NOT}
 
 
-def test_work_is_bounded() -> None:
-    """A history of unknown additions with any number of sums: no verdict is better than a wrong one, or none ever."""
+def test_checker_returns_undecided_at_work_limit() -> None:
+    """Forty additions with unknown outcomes allow too many sums to search. The checker stops at `work_max`."""
     history = [add(1 << place, 0, None) for place in range(40)]
     history.append(read((1 << 40) - 1, 1, 2))
     assert check(history, Counter(), work_max=20_000) == Verdict(Answer.UNDECIDED, 20_001)

@@ -1,7 +1,6 @@
-"""The simulator has teeth: known bugs, put back, fail a small slice of seeds.
+"""The simulator detects reintroduced bugs within a small range of seeds.
 
-The tests that each mutation names are closer to the bug; here it only has to be found by chance, as an unknown one
-would be.
+Each mutation also has targeted tests. Here, random faults must expose it, as they would an unknown bug.
 """
 
 from collections.abc import Callable
@@ -16,8 +15,8 @@ from tests.mutations import catalogue
 SEEDS = 36
 
 
-def finds(run: Callable[[int], Report], first: int = 0) -> bool:
-    """`first`: a seed that found it once, so that others need not be run; if it does not any more, another one does."""
+def any_seed_fails(run: Callable[[int], Report], first: int = 0) -> bool:
+    """Return whether any seed fails. To save time, start at `first`, a seed that has exposed the bug before."""
     return any(not run((first + seed) % SEEDS).ok for seed in range(SEEDS))
 
 
@@ -32,12 +31,12 @@ def finds(run: Callable[[int], Report], first: int = 0) -> bool:
         ("read_before_own_commit", 0),
     ],
 )
-def test_ledgers_find(name: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ledger_simulation_detects_mutation(name: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     catalogue.find(name).install(monkeypatch)
-    assert finds(run_seed, first)
+    assert any_seed_fails(run_seed, first)
 
 
 @pytest.mark.parametrize(("name", "first"), [("weights_in_place", 1), ("judge_before_no_op", 15)])
-def test_training_finds(name: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_training_simulation_detects_mutation(name: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     catalogue.find(name).install(monkeypatch)
-    assert finds(train_seed, first)
+    assert any_seed_fails(train_seed, first)

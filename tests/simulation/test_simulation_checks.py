@@ -1,7 +1,7 @@
-"""Every check that the simulator makes after an event can fail: pictures of replicas that break one promise each.
+"""Each of the simulator's checks fails on a hand-built state that violates its invariant.
 
-Beside these, `test_core_random` shows the checker of Raft's properties, `test_linearizability` that of histories, and
-`test_simulation_catches` that bugs in the code itself are found by chance.
+`test_core_random` covers the checker of Raft's properties, and `test_linearizability` covers the history checker.
+`test_simulation_catches` shows that random faults expose real bugs.
 """
 
 from __future__ import annotations
@@ -63,15 +63,15 @@ def log_of(*terms: int) -> tuple[Entry, ...]:
 
 
 @dataclass
-class Picture:
-    """What a replica shows."""
+class MockReplica:
+    """A mock replica whose log and status the test sets."""
 
     replica: int
     entries: tuple[Entry, ...] = ()
     now: Status = EMPTY
     looks: int = field(default=0)
 
-    def show(self, *entries: Entry, **changes: object) -> Picture:
+    def show(self, *entries: Entry, **changes: object) -> MockReplica:
         self.entries = entries
         last = entries[-1] if entries else None
         self.now = replace(
@@ -94,8 +94,10 @@ class Picture:
 
 
 class World:
+    """Three mock replicas and their disks, observed by a safety monitor."""
+
     def __init__(self) -> None:
-        self.replicas = {replica: Picture(replica) for replica in (1, 2, 3)}
+        self.replicas = {replica: MockReplica(replica) for replica in (1, 2, 3)}
         self.disks = {replica: DurableLog(None) for replica in (1, 2, 3)}
         self.monitor = SafetyMonitor(
             Trace(Scheduler()),
@@ -110,6 +112,7 @@ class World:
         self.disks[replica].synced(GroupAppend(group=1, entries=entries))
 
     def look(self, replica: int, *entries: Entry, **changes: object) -> None:
+        """Set a replica's log and status, and run the monitor's checks on it."""
         self.monitor.check(1, self.replicas[replica].show(*entries, **changes))
 
 
@@ -145,7 +148,7 @@ def a_commit_that_falls(world: World) -> None:
     world.look(1, *log_of(1), commit_index=0)
 
 
-def flushed_by_its_own_word_alone(world: World) -> None:
+def flushed_index_without_sync(world: World) -> None:
     world.look(1, *log_of(1), flushed_index=1)
 
 
@@ -158,7 +161,7 @@ def committed_without_a_durable_quorum(world: World) -> None:
     world.look(1, *log_of(1), role=Role.LEADER, commit_index=1, flushed_index=1)
 
 
-def configurations_that_may_miss_each_other(world: World) -> None:
+def configurations_with_disjoint_quorums(world: World) -> None:
     other = Configuration((3, 4, 5))
     entry = Entry(1, 1, EntryKind.CONFIGURATION, encode_configuration(other), 1)
     world.look(1)
@@ -196,21 +199,22 @@ def a_configuration_before_an_entry_of_the_own_term(world: World) -> None:
         (two_commits_at_one_index, "elsewhere it is"),
         (a_term_that_falls, "term fell from 3 to 2"),
         (a_commit_that_falls, "commit index fell from 1 to 0"),
-        (flushed_by_its_own_word_alone, "does not hold it durably"),
+        (flushed_index_without_sync, "does not hold it durably"),
         (a_match_that_the_peer_does_not_hold, "held by replica 2, which does not"),
         (committed_without_a_durable_quorum, "only \\[1\\] of"),
-        (configurations_that_may_miss_each_other, "quorums"),
+        (configurations_with_disjoint_quorums, "quorums"),
         (a_configuration_that_waits_until_it_is_applied, "holds a later one at 1"),
         (a_configuration_that_outlives_its_entry, "its log ends at 1"),
         (a_configuration_before_an_entry_of_the_own_term, "has committed 1 of term 1 only"),
     ],
 )
-def test_a_broken_promise_is_seen_at_the_event(broken: Callable[[World], None], said: str) -> None:
+def test_monitor_detects_each_safety_violation(broken: Callable[[World], None], said: str) -> None:
     with pytest.raises(Violated, match=said):
         broken(World())
 
 
-def test_pictures_that_break_nothing_pass() -> None:
+def test_monitor_accepts_valid_states() -> None:
+    """A leader commits an entry that two of three replicas hold durably. The monitor raises nothing."""
     world = World()
     world.look(1, term=2, role=Role.LEADER)
     for replica in (1, 2):
@@ -220,22 +224,23 @@ def test_pictures_that_break_nothing_pass() -> None:
     world.look(1, *log_of(2), flushed_index=1, commit_index=1, match={2: 1})
 
 
-# --- what replicas say ----------------------------------------------------------------------------------------------
+# --- Messages that replicas send
 
 
-def said(*messages: VoteRequest | VoteResponse | AppendResponse) -> Claims:
-    speech = Claims()
-    speech.sent([Envelope(1, message) for message in messages])
-    return speech
+def claims_of(*messages: VoteRequest | VoteResponse | AppendResponse) -> Claims:
+    claims = Claims()
+    claims.sent([Envelope(1, message) for message in messages])
+    return claims
 
 
-def test_two_votes_in_a_term_are_heard() -> None:
+def test_two_votes_in_one_term_are_detected() -> None:
     votes = [VoteResponse(sender=1, to=to, term=4, incarnation=1, pre=False, granted=True) for to in (2, 3)]
     with pytest.raises(Violated, match="voted for 2 and 3 in term 4"):
-        said(*votes)
+        claims_of(*votes)
 
 
-def test_a_life_that_forgot_its_term_its_vote_or_its_entries_is_noticed() -> None:
+def test_state_lost_in_restart_is_detected() -> None:
+    """A replica votes and acknowledges entry 2. Recovery with an older term, another vote or a shorter log fails."""
     vote = VoteResponse(sender=1, to=2, term=4, incarnation=1, pre=False, granted=True)
     answer = AppendResponse(sender=1, to=2, term=4, incarnation=1, rejected=False, match_index=2)
     for hard_state, entries, broken in (
@@ -244,15 +249,15 @@ def test_a_life_that_forgot_its_term_its_vote_or_its_entries_is_noticed() -> Non
         (HardState(4, 2, 0), log_of(1), "acknowledged entry 2"),
     ):
         with pytest.raises(Violated, match=broken):
-            said(vote, answer).recovered(1, 1, found(hard_state, entries))
-    said(vote, answer).recovered(1, 1, found(HardState(4, 2, 0), log_of(1, 4)))
+            claims_of(vote, answer).recovered(1, 1, recovered_group(hard_state, entries))
+    claims_of(vote, answer).recovered(1, 1, recovered_group(HardState(4, 2, 0), log_of(1, 4)))
 
 
-def found(hard_state: HardState, entries: Sequence[Entry]) -> RecoveredGroup:
+def recovered_group(hard_state: HardState, entries: Sequence[Entry]) -> RecoveredGroup:
     return RecoveredGroup(hard_state=hard_state, entries=tuple(entries), snapshot=None)
 
 
-# --- state machines, requests, clients ------------------------------------------------------------------------------
+# --- State machines, requests and clients
 
 
 def command(index: int, client: int = 1, sequence: int = 1) -> Entry:
@@ -260,7 +265,8 @@ def command(index: int, client: int = 1, sequence: int = 1) -> Entry:
     return Entry(1, index, EntryKind.NORMAL, payload, sum(payload))
 
 
-def test_state_machines_that_part_are_seen() -> None:
+def test_diverging_state_machines_are_detected() -> None:
+    """A second replica applies a different entry, repeats an entry and skips an entry. Each is a violation."""
     witness = Witness(1)
     machines = [WitnessedMachine(Ledger(), witness, node) for node in (1, 2)]
     machines[0].apply(command(1))
@@ -274,7 +280,7 @@ def test_state_machines_that_part_are_seen() -> None:
         machines[1].apply(command(3, sequence=2))
 
 
-def test_a_state_that_goes_back_is_seen() -> None:
+def test_restore_of_older_snapshot_is_detected() -> None:
     witness = Witness(1)
     old, new = WitnessedMachine(Ledger(), witness, 1), WitnessedMachine(Ledger(), witness, 2)
     snapshot = b"".join(bytes(chunk) for chunk in old.snapshot())
@@ -283,7 +289,7 @@ def test_a_state_that_goes_back_is_seen() -> None:
         new.restore(iter((memoryview(snapshot),)))
 
 
-def test_a_second_outcome_and_a_missing_one_are_seen() -> None:
+def test_missing_and_duplicate_request_outcomes_are_detected() -> None:
     requests = Requests()
     done: Callable[[object], None] = requests.begin(1, "proposal", lambda _: None)
     assert requests.open() == ["node 1 owes the outcome of a proposal"]
@@ -293,7 +299,8 @@ def test_a_second_outcome_and_a_missing_one_are_seen() -> None:
         done("second")
 
 
-def test_lost_moved_doubled_and_misordered_lines_are_seen() -> None:
+def test_lost_moved_duplicated_and_reordered_commands_are_detected() -> None:
+    """The history check passes if the ledger matches what clients were acknowledged, and fails for each mismatch."""
     ledger = Ledger()
     for index, (client, sequence) in enumerate(((1, 1), (2, 1))):
         ledger.apply(command(index + 1, client, sequence))
@@ -317,10 +324,10 @@ def test_lost_moved_doubled_and_misordered_lines_are_seen() -> None:
         judge()
 
 
-# --- arithmetic and memory ------------------------------------------------------------------------------------------
+# --- Quorums and memory
 
 
-def test_the_arithmetic_of_quorums_can_say_no() -> None:
+def test_quorum_predicates_accept_and_reject_correctly() -> None:
     joint = Configuration((3, 4, 5), outgoing=(1, 2, 3))
     assert quorums_overlap(THREE, joint)
     assert quorums_overlap(joint, Configuration((3, 4, 5)))
@@ -339,7 +346,7 @@ def test_the_arithmetic_of_quorums_can_say_no() -> None:
         ("uncommitted_bytes", "uncommitted_bytes_max"),
     ],
 )
-def test_memory_beyond_a_bound_is_seen(what: str, bound: str) -> None:
+def test_memory_above_limit_is_detected(what: str, bound: str) -> None:
     from paramserver.consensus.core.raft import RaftCore
     from paramserver.consensus.simulation.bounds import problem_of
 
@@ -352,14 +359,14 @@ def test_memory_beyond_a_bound_is_seen(what: str, bound: str) -> None:
 def handle_of(  # type: ignore[no-untyped-def]
     kind: type, held_messages: int = 0, applied_bytes: int = 0, uncommitted_bytes: int = 0
 ):
-    """A handle whose core says that it holds so much."""
+    """Return a mock handle whose core reports the given memory use."""
     held, applied, uncommitted = held_messages, applied_bytes, uncommitted_bytes
 
     class Full(kind):  # type: ignore[misc,valid-type]
         held_messages = held
 
         def __init__(self) -> None:
-            """No core at all inside."""
+            """Skip the real core's initialization."""
 
         def applied_bytes(self) -> int:
             return applied

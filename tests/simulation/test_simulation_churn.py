@@ -1,5 +1,4 @@
-"""Clusters whose members change all the time: nothing breaks, every kind of storm comes, and known bugs in how members
-change are found by chance."""
+"""Simulated clusters stay safe under constant membership changes, and random faults expose known membership bugs."""
 
 from collections import Counter
 
@@ -24,12 +23,13 @@ def run_churn_seed(seed: int) -> Report:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_the_first_seeds_break_nothing(seed: int) -> None:
+def test_first_seeds_pass(seed: int) -> None:
     run_churn_seed(seed).raise_if_failed()
 
 
 @pytest.mark.long
-def test_members_change_all_the_time_and_nothing_breaks() -> None:
+def test_seeds_pass_and_cover_membership_faults() -> None:
+    """All 24 seeds pass. Together they complete more than 24 membership changes and include six kinds of fault."""
     faults: Counter[str] = Counter()
     changes = 0
     for seed in range(24):
@@ -43,13 +43,16 @@ def test_members_change_all_the_time_and_nothing_breaks() -> None:
 
 
 @pytest.mark.parametrize("seed", [28, 122, 188, 191])
-def test_seeds_that_led_the_observer_astray(seed: int) -> None:
-    """A home that only a truncated entry told; a configuration of a leader that others had long overruled (twice); a
-    replica deleted by a configuration that was not committed yet."""
+def test_seeds_that_caused_false_alarms_pass(seed: int) -> None:
+    """These seeds once misled the simulator's own membership tracking.
+
+    The causes were a replica location known only from a truncated entry, a deposed leader's overwritten configuration
+    (twice), and a replica deleted by an uncommitted configuration.
+    """
     run_churn_seed(seed).raise_if_failed()
 
 
-def test_a_configuration_that_was_overruled_is_nobodys_latest() -> None:
+def test_roster_discards_overruled_configuration() -> None:
     three = Configuration((1, 2, 3))
     roster = Roster([GroupSpec(1, three, {1: 1, 2: 2, 3: 3})])
     roster.configured(1, 9, 2, Configuration((1, 2)), 4)
@@ -58,9 +61,11 @@ def test_a_configuration_that_was_overruled_is_nobodys_latest() -> None:
     assert roster.latest(1) == three
 
 
-def test_whose_tombstone_may_be_lost_is_impaired() -> None:
-    """Seed 250127: a disk lost the batch with the tombstone of a replica. It was found again, did not run, as it must
-    not, and was taken for one that nothing had happened to."""
+def test_deleted_replica_is_impaired_if_tombstone_may_be_lost() -> None:
+    """A disk is corrupted after its replica was deleted. The replica counts as impaired, so no other disk may fail.
+
+    In seed 250127, a replica lost its tombstone and correctly did not run, but the simulator counted it as healthy.
+    """
     roster = Roster([GroupSpec(1, Configuration((1, 2, 3)), {1: 1, 2: 2, 3: 3})])
     roster.configured(1, 9, 2, Configuration((2, 3)), 9)
     roster.deleted(1, 1, 1)
@@ -70,9 +75,10 @@ def test_whose_tombstone_may_be_lost_is_impaired() -> None:
     assert not roster.may_damage(2)
 
 
-def test_an_order_that_comes_late_does_not_leave_a_group_with_too_few() -> None:
-    """Seed 200609: the leader stood still with an order for fewer voters before it. Meanwhile disks were damaged, of as
-    many as the voters of before could spare, and then it took the order."""
+def test_delayed_membership_change_keeps_enough_healthy_voters() -> None:
+    """A request to shrink to two voters waits at a stalled leader while one of those two is corrupted. When the
+    leader resumes, the group keeps all three voters (seed 200609).
+    """
     cluster = Cluster(
         seed=200609,
         nodes=(1, 2, 3),
@@ -107,7 +113,7 @@ def test_an_order_that_comes_late_does_not_leave_a_group_with_too_few() -> None:
 
 
 RARE = {"read_rides_on_an_old_round": 103, "one_majority_of_a_joint_configuration": 8}
-"""What takes more seeds than there is time for: the seed to begin with."""
+"""The first seed to try for mutations that few seeds expose."""
 
 
 @pytest.mark.parametrize(
@@ -121,7 +127,7 @@ RARE = {"read_rides_on_an_old_round": 103, "one_majority_of_a_joint_configuratio
         "read_rides_on_an_old_round",
     ],
 )
-def test_chance_finds(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_churn_simulation_detects_mutation(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     catalogue.find(name).install(monkeypatch)
     first = RARE.get(name, 0)
     assert any(not run_churn_seed(seed).ok for seed in range(first, first + 24))

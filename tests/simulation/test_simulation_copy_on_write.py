@@ -1,4 +1,4 @@
-"""Full disks on which overwriting needs space too, in the simulator (W5 disk-reserve)."""
+"""Simulated full disks on a copy-on-write file system, where overwriting also needs space (W5 disk-reserve)."""
 
 import pytest
 
@@ -6,11 +6,13 @@ from tests.simulation.single_fault import SMALL_SNAPSHOTS, prepare
 
 
 @pytest.mark.parametrize(("seed", "nodes"), [(1, 3), (2, 3), (3, 1)])
-def test_no_server_ends_and_writes_continue_when_there_is_space(seed: int, nodes: int) -> None:
-    """First spare files can be given up. Then another program takes all the space that becomes free."""
+def test_servers_survive_full_disk_and_resume_writes(seed: int, nodes: int) -> None:
+    """The disks fill up, and then another program takes any space that is freed. No server exits, and writes pause
+    until space returns.
+    """
     run = prepare(seed=seed, nodes=nodes, options=SMALL_SNAPSHOTS, load_ms=3500)
     hosts = list(run.cluster.nodes.values())
-    lives = [host.life for host in hosts]
+    incarnations = [host.life for host in hosts]
 
     def fill(share: int) -> None:
         for host in hosts:
@@ -19,7 +21,7 @@ def test_no_server_ends_and_writes_continue_when_there_is_space(seed: int, nodes
 
     def check() -> None:
         assert all(host.running and host.filesystem.faults.fired for host in hosts)
-        assert [host.life for host in hosts] == lives
+        assert [host.life for host in hosts] == incarnations
 
     run.at(900, lambda: fill(1))
     run.at(1100, lambda: fill(0))

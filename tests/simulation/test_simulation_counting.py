@@ -33,5 +33,5 @@ def test_asp_continues_and_is_saved_without_a_worker_that_never_returns() -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100))
-def test_many_seeds(seed: int) -> None:
+def test_many_seeds_pass(seed: int) -> None:
     run_one(seed, kind=COUNTING).raise_if_failed()

@@ -1,8 +1,7 @@
-"""A wrong value in the memory of one replica, while ranks train (D1 compared-digests, Fault: a replica that diverges).
+"""One replica's memory is corrupted during simulated training (D1 compared-digests).
 
-It is noticed, there is an alarm, the replica neither leads nor serves, and is rebuilt; in the end all replicas have
-the bits of the reference run. That a replica which is not to be trusted serves nothing is checked at every pull, and
-that it does not begin to lead, at every announcement (`paramserver.lab.simulation`).
+The cluster must raise an alarm and rebuild the replica, so that all replicas end bit-identical to the reference run.
+`paramserver.lab.simulation` also checks that a distrusted replica never serves a pull or becomes leader.
 """
 
 from collections import Counter
@@ -20,7 +19,8 @@ def flips(*, leads: bool) -> tuple[MemoryFlip, ...]:
     )
 
 
-def ran(seeds: range, plan: tuple[Fault, ...] = (), *, leads: bool) -> Counter[str]:
+def run_with_flips(seeds: range, plan: tuple[Fault, ...] = (), *, leads: bool) -> Counter[str]:
+    """Run the seeds with memory flips, check that replicas were rebuilt, and return the event counts."""
     counts: Counter[str] = Counter()
     for seed in seeds:
         report = run_seed(seed, plan=plan, nodes=3, flips=flips(leads=leads))
@@ -28,31 +28,32 @@ def ran(seeds: range, plan: tuple[Fault, ...] = (), *, leads: bool) -> Counter[s
         counts.update(report.counts)
         counts.update(report.faults)
     assert counts["memory flip"] >= len(seeds)
-    # A follower that is behind may be sent a snapshot before anybody noticed.
+    # A lagging follower may receive a snapshot before its corruption is detected.
     assert counts["memory flip"] * 0.6 < counts["replicas rebuilt"] <= counts["memory flip"]
     assert counts["alarms"] >= counts["replicas rebuilt"]
     return counts
 
 
 @pytest.mark.timeout(120)
-def test_a_wrong_follower_is_rebuilt_and_training_has_the_same_bits() -> None:
-    ran(range(6), leads=False)
+def test_corrupt_follower_is_rebuilt_and_weights_are_bit_identical() -> None:
+    run_with_flips(range(6), leads=False)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_a_wrong_leader_hands_over_and_is_rebuilt() -> None:
-    counts = ran(range(6), leads=True)
-    assert counts["rank: wrong values"] > 0, "until it is noticed wrong values are served: the alarm names them"
+def test_corrupt_leader_transfers_leadership_and_is_rebuilt() -> None:
+    counts = run_with_flips(range(6), leads=True)
+    assert counts["rank: wrong values"] > 0, "a corrupt leader serves wrong values until it is detected"
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_connections_that_break_meanwhile_lose_notes_and_verdicts_and_nothing_else() -> None:
+def test_corrupt_replica_is_rebuilt_despite_connection_resets() -> None:
+    """A connection is reset every 150 ms, which can lose digests and verdicts. Corrupt replicas are still rebuilt."""
     pairs = ((1, 2), (2, 1), (2, 3), (3, 2), (1, 3), (3, 1))
     plan = tuple(
         Fault(at_ms=at_ms, kind=FaultKind.RESET, links=(pairs[at_ms // 150 % 6],), for_ms=50)
         for at_ms in range(900, 4500, 150)
     )
-    ran(range(20, 23), plan, leads=False)
-    ran(range(20, 22), plan, leads=True)
+    run_with_flips(range(20, 23), plan, leads=False)
+    run_with_flips(range(20, 22), plan, leads=True)

@@ -1,8 +1,8 @@
-"""Workers that come and go while a model trains, on simulated clusters under faults (E1 elastic-ranks).
+"""Elastic training on simulated clusters under faults (E1 elastic-ranks).
 
-Workers are killed, and many are away for longer than their lease; leaders go, groups are cut off. Each update has
-exactly the contributors of a view that group 0 decided, and every worker and replica has the bits of a plain numpy run
-whose steps are means over those.
+Workers are killed, often for longer than their lease. Leaders fail and groups are partitioned. Each update must have
+exactly the contributors of a view that the metadata group decided. Every worker and replica must be bit-identical to a
+NumPy run that averages over those contributors.
 """
 
 from collections import Counter
@@ -13,7 +13,8 @@ from paramserver.lab.simulation.system import run_elastic_seed
 
 
 @pytest.mark.timeout(200)
-def test_workers_come_and_go_and_the_others_go_on() -> None:
+def test_training_continues_as_workers_join_and_leave() -> None:
+    """Five seeds pass. Together they include killed and stalled ranks, and updates from one and from two ranks."""
     counts: Counter[str] = Counter()
     for seed in (1, 2, 4, 8, 9):
         report = run_elastic_seed(seed)

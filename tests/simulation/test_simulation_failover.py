@@ -48,6 +48,9 @@ def failovers(seed: int, nodes: int) -> list[tuple[int, int]]:
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
 def test_overlapping_campaigns_wait_for_no_timeout(seed: int, nodes: int) -> None:
+    """The leader is killed ten times. Each failover takes less than an election timeout, and with three nodes it
+    elects exactly one leader.
+    """
     found = failovers(seed, nodes)
     assert max(ms for _, ms in found) < TIMEOUT_MS, found
     assert nodes > 3 or {leaders for leaders, _ in found} == {1}, found

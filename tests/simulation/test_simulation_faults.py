@@ -1,7 +1,6 @@
-"""Each fault that the simulator must show, one by one, with what it may cost: processes, disks, time,
-workers, wrong states.
+"""Simulated process, disk, clock, worker and state faults, one at a time.
 
-What a test asserts beyond the checks of each run (`single_fault`) is its row's outcome.
+Each test asserts the expected outcome of its fault, in addition to the safety checks described in `single_fault`.
 """
 
 from __future__ import annotations
@@ -28,10 +27,11 @@ from tests.simulation.single_fault import (
     prepare,
 )
 
-# --- processes and machines that end ----------------------------------------------------------------------------------
+# --- Process and machine failures
 
 
-def test_fault_01_a_killed_leader_is_replaced_within_tens_of_ms() -> None:
+def test_fault_01_killed_leader_is_replaced_quickly() -> None:
+    """Over five seeds, the median failover takes under 120 ms and the slowest under two election timeouts."""
     gaps = []
     for seed in range(5):
         run = prepare([of_leader(FaultKind.KILL, 1200, 600)], seed=seed).run((1200, 1800))
@@ -40,7 +40,8 @@ def test_fault_01_a_killed_leader_is_replaced_within_tens_of_ms() -> None:
     assert max(gaps) < 2 * TIMEOUT_MS
 
 
-def test_fault_02_a_follower_that_restarts_again_and_again_costs_nobody_anything() -> None:
+def test_fault_02_follower_restarts_cause_no_election_or_stall() -> None:
+    """A follower restarts six times. The leader stays, and commits never pause for 50 ms."""
     run = prepare()
     run.at(500, run.propose_steadily)
 
@@ -56,7 +57,8 @@ def test_fault_02_a_follower_that_restarts_again_and_again_costs_nobody_anything
     assert run.longest_gap(1000, 2500) < 50
 
 
-def test_fault_03_without_a_majority_nothing_is_answered_and_then_it_goes_on_by_itself() -> None:
+def test_fault_03_group_stops_without_majority_and_resumes() -> None:
+    """Both followers are killed. No write is acknowledged and a read is rejected, until they restart."""
     run = prepare()
     reads: list[ReadOutcome] = []
 
@@ -74,12 +76,13 @@ def test_fault_03_without_a_majority_nothing_is_answered_and_then_it_goes_on_by_
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_fault_04_a_power_cut_of_everything_loses_nothing_acknowledged(seed: int) -> None:
-    everybody = fault(FaultKind.RESTART_ALL, 1300, 200, nodes=(1, 2, 3), amount=1)
-    prepare([everybody], seed=seed).run((1300, 1500), during=False)
+def test_fault_04_cluster_power_cut_loses_no_acknowledged_write(seed: int) -> None:
+    restart_all = fault(FaultKind.RESTART_ALL, 1300, 200, nodes=(1, 2, 3), amount=1)
+    prepare([restart_all], seed=seed).run((1300, 1500), during=False)
 
 
-def test_fault_06_torn_tails_are_discarded_and_it_starts() -> None:
+def test_fault_06_node_discards_torn_tail_and_starts() -> None:
+    """Power cuts during slow syncs leave partially written records. The nodes recover, and every run passes."""
     torn = 0
     for seed in (3, 7, 8):
         cuts = [fault(FaultKind.POWER, 800 + 450 * i, 60, nodes=(1 + i % 3,)) for i in range(6)]
@@ -89,10 +92,11 @@ def test_fault_06_torn_tails_are_discarded_and_it_starts() -> None:
     assert torn
 
 
-# --- disks ------------------------------------------------------------------------------------------------------------
+# --- Disks
 
 
-def test_fault_07_a_flipped_bit_below_commit_takes_vote_and_service_until_refilled() -> None:
+def test_fault_07_replica_with_corrupt_log_does_not_lead_or_serve() -> None:
+    """A bit flips on the leader's disk. The replica stays a non-serving follower until it is resynchronized."""
     noticed = 0
     for seed in range(4):
         run = prepare([of_leader(FaultKind.FLIP, 1200, 400, amount=7)], seed=seed)
@@ -109,13 +113,13 @@ def test_fault_07_a_flipped_bit_below_commit_takes_vote_and_service_until_refill
         run.watch(look)
         run.run((1200, 1600))
         assert run.report.faults == {"bit flip": 1}
-        assert not run.cluster.roster.impaired, "it is whole again, or another took its place"
+        assert not run.cluster.roster.impaired, "the replica must be resynchronized or replaced"
         noticed += bool(forgetful)
-    assert noticed >= 2, "the others hit what is no part of the log any more"
+    assert noticed >= 2, "too few flips hit a live part of the log"
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_fault_08_a_flipped_bit_in_a_snapshot_is_noticed(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_08_group_recovers_from_flipped_bit_in_snapshot(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(damage, "SNAPSHOT_CHANCE", 1.0)
     flip = of_leader(FaultKind.FLIP, 1500, 200, amount=seed)
     run = prepare([flip], seed=seed, options=SMALL_SNAPSHOTS).run((1500, 1700))
@@ -123,25 +127,27 @@ def test_fault_08_a_flipped_bit_in_a_snapshot_is_noticed(seed: int, monkeypatch:
     assert not run.cluster.roster.impaired
 
 
-def test_fault_09_a_failed_sync_ends_the_process_and_nothing_unsynced_was_acknowledged() -> None:
+def test_fault_09_failed_sync_exits_without_losing_acknowledged_writes() -> None:
     run = prepare([of_leader(FaultKind.SYNC_FAILS, 1200, 400)]).run((1200, 1600))
     assert "ends by itself: syncing the log" in run.report.trace
 
 
 @pytest.mark.parametrize("lag_ms", [1000, 5000])
-def test_fault_11_a_leader_with_a_slow_disk_hands_over(lag_ms: int) -> None:
+def test_fault_11_leader_with_slow_disk_is_replaced(lag_ms: int) -> None:
+    """The leader's disk lags by seconds. Another node takes over within one election, and writes continue."""
     run = prepare([of_leader(FaultKind.SLOW_DISK, 1000, 2500, amount=lag_ms)], load_ms=4000)
     before: list[NodeId] = []
     run.at(999, lambda: before.append(run.leader().node))
     run.run((1000, 3500))
     changes = run.elections(1000, 3500)
-    assert [node for _, node, _ in changes if node not in before], "somebody else leads"
+    assert [node for _, node, _ in changes if node not in before], "another node must become leader"
     assert changes[0][0] < 1000 + ELECTION_MS
     assert len(changes) <= 2
     assert run.acknowledged(1000 + ELECTION_MS, 3500) > 20
 
 
 def test_fault_11_a_follower_with_a_slow_disk_has_no_effect() -> None:
+    """A follower's disk lags by 3 s. The leader stays, and commits never pause for 50 ms."""
     run = prepare()
     run.at(500, run.propose_steadily)
 
@@ -156,17 +162,18 @@ def test_fault_11_a_follower_with_a_slow_disk_has_no_effect() -> None:
     assert run.longest_gap(1000, 2600) < 50
 
 
-# --- time -------------------------------------------------------------------------------------------------------------
+# --- Clocks and pauses
 
 
-def test_fault_17_a_leader_that_slept_answers_no_read_before_it_is_confirmed_again() -> None:
+def test_fault_17_resumed_leader_rejects_stale_read() -> None:
+    """The leader is paused past the election timeout with a read queued. When it resumes, it rejects the read."""
     for seed in range(3):
         run = prepare([of_leader(FaultKind.PAUSE, 1000, 1500)], seed=seed)
         answered: list[ReadOutcome] = []
 
         def ask(run: Run = run, answered: list[ReadOutcome] = answered) -> None:
             node = run.leader()
-            # Of all that waits when it goes on, this comes first.
+            # This read is the first event that the leader handles when it resumes.
             node.later(0, "a read from before its sleep", lambda: node.handles[1].read_index(answered.append))
 
         run.at(1001, ask)
@@ -175,7 +182,8 @@ def test_fault_17_a_leader_that_slept_answers_no_read_before_it_is_confirmed_aga
 
 
 @pytest.mark.parametrize("ms", [400, 60_000, 5 * HOUR_MS])
-def test_fault_18_a_clock_that_jumps_by_hours_is_a_pause_at_most(ms: int) -> None:
+def test_fault_18_clock_jumps_cause_at_most_one_election(ms: int) -> None:
+    """Each node's clock jumps in turn, by up to five hours. Writes continue."""
     jumps = [fault(FaultKind.CLOCK_JUMP, 900 + 500 * node, 1, nodes=(node,), amount=ms) for node in (1, 2, 3)]
     run = prepare(jumps, load_ms=3500).run((1400, 2900))
     assert len(run.elections(1000, 3500)) <= 1
@@ -183,13 +191,14 @@ def test_fault_18_a_clock_that_jumps_by_hours_is_a_pause_at_most(ms: int) -> Non
 
 
 @pytest.mark.parametrize("ppm", [-900_000, -300_000, 300_000, 1_000_000])
-def test_fault_18_a_clock_that_drifts_costs_at_most_one_election(ppm: int) -> None:
+def test_fault_18_clock_drift_causes_at_most_one_election(ppm: int) -> None:
     run = prepare([of_leader(FaultKind.CLOCK, 1000, 1500, amount=ppm)]).run((1000, 2500))
     assert len(run.elections(1000, 2500)) <= 1
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_fault_19_a_stalled_loop_costs_at_most_one_election(leads: bool) -> None:
+def test_fault_19_stalled_event_loop_causes_at_most_one_election(leads: bool) -> None:
+    """A node's event loop stalls for 2 s. A stalled leader causes one election, and a stalled follower causes none."""
     run = prepare(load_ms=4500)
 
     def hang() -> None:
@@ -203,18 +212,18 @@ def test_fault_19_a_stalled_loop_costs_at_most_one_election(leads: bool) -> None
 
 
 @pytest.mark.parametrize("seeds", [10, pytest.param(100, marks=pytest.mark.long)])
-def test_fault_20_when_everything_restarts_a_leader_is_there_within_ten_timeouts(seeds: int) -> None:
-    """At p99 over seeds: of 100, one may take longer; in all surroundings but lossy ones none does."""
+def test_fault_20_full_restart_elects_leader_within_ten_timeouts(seeds: int) -> None:
+    """All nodes restart together. At most one seed needs over ten election timeouts, and the median at most three."""
     waits = []
     for seed in range(seeds):
         nodes = (3, 5)[seed % 2]
-        everybody = fault(FaultKind.RESTART_ALL, 700, 100, nodes=tuple(range(1, nodes + 1)), amount=seed)
+        restart_all = fault(FaultKind.RESTART_ALL, 700, 100, nodes=tuple(range(1, nodes + 1)), amount=seed)
         profile = Profile(
             ordered=seed % 3 > 0,
             delay_us=((100, 1000), (2 * MS, 20 * MS))[seed % 4 == 0],
             sync_us=((100, 2000), (5 * MS, 40 * MS))[seed % 5 == 0],
         )
-        run = prepare([everybody], seed=seed, nodes=nodes, profile=profile, load_ms=810, clients=1)
+        run = prepare([restart_all], seed=seed, nodes=nodes, profile=profile, load_ms=810, clients=1)
         run.watch(run.look_for_leaders)
         run.cluster.run().raise_if_failed()
         waits.append(run.elections(800)[0][0] - 800)
@@ -222,10 +231,11 @@ def test_fault_20_when_everything_restarts_a_leader_is_there_within_ten_timeouts
     assert sorted(waits)[seeds // 2] <= 3 * TIMEOUT_MS
 
 
-# --- workers, and states that are wrong -------------------------------------------------------------------------------
+# --- Workers and corrupt state
 
 
-def test_fault_27_a_worker_killed_in_the_middle_of_a_push_has_it_applied_once_or_not_at_all() -> None:
+def test_fault_27_push_of_killed_worker_is_applied_at_most_once() -> None:
+    """Workers are killed during training on healthy servers. The weights still match the reference run."""
     killed = acknowledged = 0
     for seed in range(2):
         report = train_seed(seed, plan=(), profile=Profile(), nodes=3)
@@ -236,14 +246,18 @@ def test_fault_27_a_worker_killed_in_the_middle_of_a_push_has_it_applied_once_or
     assert acknowledged > 100
 
 
-def test_fault_31_a_replica_with_a_wrong_state_neither_leads_nor_serves_and_is_rebuilt() -> None:
-    """How it is noticed, by digests, `test_shard_digests` shows; this is what becomes of it among faults."""
-    run = prepare([of_leader(FaultKind.KILL, 2000, 300)])
-    odd: list[SimulatedNode] = []
+def test_fault_31_diverged_replica_stops_serving_and_is_rebuilt() -> None:
+    """A follower is corrupted and marked as distrusted, and the leader is killed later. The follower serves nothing
+    until it is rebuilt.
 
-    def spoil() -> None:
+    `test_shard_digests` covers how digests detect the corruption.
+    """
+    run = prepare([of_leader(FaultKind.KILL, 2000, 300)])
+    diverged: list[SimulatedNode] = []
+
+    def corrupt_follower() -> None:
         node = run.followers()[0]
-        odd.append(node)
+        diverged.append(node)
         machine = node.machines[1].inner
         assert isinstance(machine, Ledger)
         machine.lines[0] = (999, 999)
@@ -251,14 +265,14 @@ def test_fault_31_a_replica_with_a_wrong_state_neither_leads_nor_serves_and_is_r
         node.later(0, "is told that its state is odd", lambda: node.handles[1].distrust("another digest"))
 
     def look() -> None:
-        if odd and 1 in odd[0].handles and odd[0].handles[1].status().distrusted:
-            status = run.status(odd[0])
+        if diverged and 1 in diverged[0].handles and diverged[0].handles[1].status().distrusted:
+            status = run.status(diverged[0])
             assert status is None or not status.ready_to_serve
             seen.append(run.now_ms)
 
     seen: list[int] = []
-    run.at(1000, spoil)
+    run.at(1000, corrupt_follower)
     run.watch(look)
     run.run((1000, 2000))
     assert seen
-    assert not odd[0].handles[1].status().distrusted
+    assert not diverged[0].handles[1].status().distrusted

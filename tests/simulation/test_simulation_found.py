@@ -1,7 +1,7 @@
-"""Seeds that once found something, each under the name of what it found.
+"""Regression seeds, each labeled with the bug that it exposed.
 
-A change of what seeds draw moves a finding to another seed, so these are no proof that it never comes back: what was
-found in consensus has a directed test of its own beside the code. They are the first seeds to run again.
+A change to the random draws can move a bug to another seed, so these runs do not prove that it stays fixed. Each
+consensus bug also has a targeted test.
 """
 
 import logging
@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.lab.simulation import campaign
 
-FOUND = {
+REGRESSION_SEEDS = {
     "an order to make a replica that came twice swapped the machine that was looked at": (48, "ledger"),
     "an administrator wanted a voter to become a learner, and asked for ever": (550737, "churn"),
     "an administrator wanted a replica on a node whose disk was damaged, and asked for ever": (551914, "ledger"),
@@ -23,14 +23,14 @@ FOUND = {
 
 
 def test_running_a_seed_leaves_the_log_levels_alone() -> None:
-    """Tests that came later in the same process found nothing logged, now and then: it depended on their order."""
+    """A run restores the logger's level. Otherwise, later tests in the same process would capture no log records."""
     logger = logging.getLogger("consensus")
     before = logger.level
     campaign.run_one(3)
     assert logger.level == before
 
 
-@pytest.mark.parametrize("what", FOUND)
-def test_what_was_found_stays_away(what: str) -> None:
-    seed, kind = FOUND[what]
+@pytest.mark.parametrize("what", REGRESSION_SEEDS)
+def test_regression_seed_passes(what: str) -> None:
+    seed, kind = REGRESSION_SEEDS[what]
     campaign.run_one(seed, kind=kind).raise_if_failed()

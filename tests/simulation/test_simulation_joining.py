@@ -23,7 +23,7 @@ RUNS = [
 
 
 def watch(monkeypatch):
-    """Returns what happened to streams whose lease was the same in a new view."""
+    """Return a counter of what view changes do to streams whose lease did not change."""
     counts, views = Counter(), {}
     changed, resolve = GradientAggregator.changed, Engine.resolve
 
@@ -48,6 +48,7 @@ def watch(monkeypatch):
 
 @pytest.mark.parametrize(("kind", "seed", "cases"), RUNS, ids=[run[0] for run in RUNS])
 def test_a_new_view_ends_only_the_streams_of_changed_leases(kind, seed, cases, monkeypatch):
+    """In five kinds of simulation, a view change keeps or rewinds every stream whose lease is unchanged."""
     counts = watch(monkeypatch)
     run_one(seed, kind=kind).raise_if_failed()
     assert counts["ended"] == 0

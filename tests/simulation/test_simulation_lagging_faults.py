@@ -1,6 +1,4 @@
-"""Followers that have fallen far behind while something fails (fault: followers killed again and again, a power cut of
-the whole cluster, a flipped bit in a snapshot, a snapshot transfer that is cut, a follower slower than compaction), and
-what it may cost."""
+"""Lagging followers catch up from the log or a snapshot despite crashes, power cuts and network faults."""
 
 from __future__ import annotations
 
@@ -32,7 +30,7 @@ NOTHING_IN_MEMORY = SimulationOptions(
     ),
     wal=replace(small_wal_options(), recovered_bytes_max=0, open_copy_bytes_max=0),
 )
-"""What is applied is read back from the log for whoever needs it, and no snapshot helps."""
+"""Options that evict applied entries from memory and disable snapshots, so entries must be read from disk."""
 
 
 @pytest.mark.parametrize(
@@ -46,10 +44,10 @@ NOTHING_IN_MEMORY = SimulationOptions(
     ],
     ids=["nothing", "killed", "power", "slow disk", "hand-over"],
 )
-def test_fault_02_a_follower_far_behind_is_caught_up_from_its_leaders_disk(
+def test_fault_02_lagging_follower_catches_up_from_leaders_disk(
     kind: FaultKind | None, amount: int, for_ms: int
 ) -> None:
-    """While load goes on, and whatever becomes of the leader that reads."""
+    """A follower returns under load, just before a fault hits the leader. It catches up without a snapshot."""
     plan = [of_leader(kind, 1703, for_ms, amount=amount)] if kind is not None else []
     run = prepare(plan, options=NOTHING_IN_MEMORY, load_ms=3500)
     run.at(300, run.propose_steadily)
@@ -60,35 +58,36 @@ def test_fault_02_a_follower_far_behind_is_caught_up_from_its_leaders_disk(
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_fault_04_a_power_cut_of_everything_with_nothing_of_the_log_in_memory(seed: int) -> None:
-    everybody = fault(FaultKind.RESTART_ALL, 1300, 200, nodes=(1, 2, 3), amount=1)
-    run = prepare([everybody], seed=seed, options=NOTHING_IN_MEMORY)
+def test_fault_04_cluster_power_cut_replays_log_from_disk(seed: int) -> None:
+    restart_all = fault(FaultKind.RESTART_ALL, 1300, 200, nodes=(1, 2, 3), amount=1)
+    run = prepare([restart_all], seed=seed, options=NOTHING_IN_MEMORY)
     run.at(300, run.propose_steadily)
     run.run((1300, 1500), during=False)
-    assert run.report.counts["entries read back"] > 100, "what was applied again"
+    assert run.report.counts["entries read back"] > 100, "replayed entries must be read from disk"
 
 
 @pytest.mark.parametrize("power", [0, 1], ids=["kill", "power"])
-def test_fault_24_the_receiver_of_a_snapshot_ends_in_the_middle(power: int) -> None:
+def test_fault_24_snapshot_transfer_survives_receiver_crashes(power: int) -> None:
     strikes = [fault(FaultKind.RECEIVER, 1000 + i, 100, amount=2 * i + power) for i in range(3)]
     run = lagging(strikes).run((700, 2500))
     assert run.report.faults["receiver struck"] >= 2
     assert run.report.counts["snapshots sent"]
 
 
-def test_fault_24_a_snapshot_over_a_network_that_loses_doubles_and_reorders() -> None:
+def test_fault_24_snapshot_transfer_survives_unreliable_network() -> None:
     bad = Profile(ordered=False, delay_us=(500, 8 * MS), loss_permille=150, duplicate_permille=500)
     run = lagging(profile=bad).run((700, 2500))
     assert run.report.counts["snapshots sent"]
 
 
-def test_fault_24_a_transfer_that_is_cut_goes_on() -> None:
+def test_fault_24_snapshot_transfer_survives_connection_resets() -> None:
     resets = [fault(FaultKind.RESET, at_ms, 1, links=((1, 2), (1, 3), (2, 3))) for at_ms in range(1702, 1760, 6)]
     run = lagging(resets).run((700, 2500))
     assert run.report.counts["snapshots sent"]
 
 
-def test_fault_25_a_follower_slower_than_compaction_gets_snapshots_and_the_leader_keeps_little() -> None:
+def test_fault_25_slow_follower_does_not_block_log_compaction() -> None:
+    """A follower's disk is too slow to keep up. It receives snapshots, and the leader's log stays within its limit."""
     run = prepare(options=SMALL_SNAPSHOTS, load_ms=4000, clients=6)
     options = SMALL_SNAPSHOTS.runtime
     most: list[int] = [0]
@@ -114,24 +113,25 @@ def test_fault_25_a_follower_slower_than_compaction_gets_snapshots_and_the_leade
     assert most[0] <= options.snapshot_log_bytes_min + state + kept + options.raft.uncommitted_bytes_max
 
 
-def test_fault_08_a_chunk_that_was_changed_on_the_way_is_asked_for_again() -> None:
-    spoilt: list[int] = []
+def test_fault_08_snapshot_chunk_corrupted_in_transit_is_resent() -> None:
+    """The network flips a bit in four snapshot chunks. The chunks are sent again, and the run passes."""
+    corrupted: list[int] = []
     sent: list[int] = []
 
-    def spoil(_: NodeId, envelopes: Sequence[Envelope]) -> Sequence[Envelope]:
+    def corrupt_chunks(_: NodeId, envelopes: Sequence[Envelope]) -> Sequence[Envelope]:
         out = []
         for envelope in envelopes:
             chunk = envelope.message
-            if isinstance(chunk, SnapshotChunk) and spoilt:
+            if isinstance(chunk, SnapshotChunk) and corrupted:
                 sent.append(chunk.offset)
-            if isinstance(chunk, SnapshotChunk) and len(spoilt) < 4 and len(chunk.data):
-                spoilt.append(chunk.offset)
+            if isinstance(chunk, SnapshotChunk) and len(corrupted) < 4 and len(chunk.data):
+                corrupted.append(chunk.offset)
                 other = bytes((chunk.data[0] ^ 1,)) + bytes(chunk.data[1:])
                 envelope = Envelope(envelope.group, replace(chunk, data=other))
             out.append(envelope)
         return out
 
-    run = lagging(wire=spoil).run((700, 2000))
-    assert len(spoilt) == 4
-    assert set(spoilt) <= set(sent)
+    run = lagging(wire=corrupt_chunks).run((700, 2000))
+    assert len(corrupted) == 4
+    assert set(corrupted) <= set(sent)
     assert run.report.counts["snapshots sent"]

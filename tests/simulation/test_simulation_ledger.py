@@ -1,7 +1,7 @@
-"""Ledgers on a simulated cluster: nodes crash, links fail, disks rot, and what was acknowledged stays.
+"""A simulated ledger keeps every acknowledged command through crashes, network faults and disk corruption.
 
-A failing seed prints itself, what was broken, the planned faults and the last lines of the trace;
-`paramserver sim replay SEED` brings it back.
+A failure prints the seed, the violation, the planned faults and the end of the trace. Reproduce it with `paramserver
+sim replay SEED`.
 """
 
 from collections import Counter
@@ -11,7 +11,7 @@ import pytest
 from paramserver.consensus.simulation.plans import WEIGHTS
 from paramserver.consensus.simulation.run import run_seed
 
-MET = (
+REQUIRED_EVENTS = (
     "snapshots written",
     "snapshots sent",
     "restored from snapshots",
@@ -24,14 +24,14 @@ MET = (
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_first_seeds_break_nothing(seed: int) -> None:
+def test_first_seeds_pass(seed: int) -> None:
     run_seed(seed).raise_if_failed()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_seeds_break_nothing_and_meet_every_fault() -> None:
-    """A run that met no fault, or did nothing, proves nothing."""
+def test_seeds_pass_and_cover_every_fault() -> None:
+    """All 60 seeds pass. Together they include every kind of fault and acknowledge more than 5,000 commands."""
     counts: Counter[str] = Counter()
     acknowledged = terms = 0
     for seed in range(60):
@@ -43,6 +43,6 @@ def test_seeds_break_nothing_and_meet_every_fault() -> None:
         terms += report.terms
     assert acknowledged > 5000
     assert terms > 150
-    missing = [what for what in (*(kind.value for kind in WEIGHTS), *MET) if not counts[what]]
+    missing = [what for what in (*(kind.value for kind in WEIGHTS), *REQUIRED_EVENTS) if not counts[what]]
     assert not missing, counts
     assert not counts["histories undecided"]

@@ -1,5 +1,7 @@
-"""Clients compete for locks and meet at a barrier on simulated clusters, while servers fail and clients are killed and
-paused (L1 one-holder, L2 holder-knows-first, L3 rising-tokens, L4 live-parties)."""
+"""Locks and barriers on simulated clusters, while servers fail and clients are killed or paused.
+
+Every run checks L1 one-holder, L2 holder-knows-first, L3 rising-tokens and L4 live-parties.
+"""
 
 from collections import Counter
 
@@ -7,7 +9,7 @@ import pytest
 
 from paramserver.lab.simulation.campaign import LOCKS, run_one
 
-MET = (
+REQUIRED_EVENTS = (
     "locks granted",
     "locks lost",
     "waits given up",
@@ -22,16 +24,17 @@ MET = (
 
 @pytest.mark.timeout(200)
 def test_locks_exclude_and_barriers_wait_under_faults() -> None:
+    """Two seeds pass. Together they include lost locks, killed clients, killed leaders and repeated barriers."""
     counts: Counter[str] = Counter()
     for seed in (6, 7):
         report = run_one(seed, kind=LOCKS)
         report.raise_if_failed()
         counts.update(report.counts)
-    assert not [what for what in MET if not counts[what]], counts
+    assert not [what for what in REQUIRED_EVENTS if not counts[what]], counts
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_many_seeds() -> None:
+def test_many_seeds_pass() -> None:
     for seed in range(60):
         run_one(seed, kind=LOCKS).raise_if_failed()

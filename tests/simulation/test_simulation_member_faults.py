@@ -1,5 +1,4 @@
-"""Transfers and membership changes with a crash in them (fault: a transferee that dies, membership changes with a crash
-at each stage, a wiped disk under an old identity), and what they may cost."""
+"""Simulated crashes during leadership transfers and membership changes, and recovery from a wiped disk."""
 
 from __future__ import annotations
 
@@ -23,12 +22,13 @@ from tests.simulation.single_fault import (
 
 
 @pytest.mark.parametrize("dies", [False, True])
-def test_fault_21_a_transfer_ends_within_an_election_timeout_also_when_the_target_dies(dies: bool) -> None:
+def test_fault_21_leadership_transfer_finishes_within_election_timeout(dies: bool) -> None:
+    """A transfer succeeds if its target stays up and fails if the target dies. Either outcome arrives in time."""
     for seed in range(3):
         run = prepare(seed=seed)
         ended: list[tuple[int, object]] = []
 
-        def hand_over(run: Run = run, ended: list[tuple[int, object]] = ended) -> None:
+        def transfer_leadership(run: Run = run, ended: list[tuple[int, object]] = ended) -> None:
             leader, target = run.leader(), run.followers()[-1]
 
             def done(outcome: object) -> None:
@@ -39,20 +39,20 @@ def test_fault_21_a_transfer_ends_within_an_election_timeout_also_when_the_targe
                 run.cluster.scheduler.after(300, lambda: target.kill("killed as it is to lead"))
                 run.at(2000, target.start)
 
-        run.at(1000, hand_over)
+        run.at(1000, transfer_leadership)
         run.run((1000, 2000))
         assert len(ended) == 1
-        assert ended[0][0] <= 1000 + TIMEOUT_MS + 250, "an election timeout, and the drain before it"
+        assert ended[0][0] <= 1000 + TIMEOUT_MS + 250, "the limit is the drain time plus an election timeout"
         assert isinstance(ended[0][1], Refused if dies else Transferred)
 
 
-def replacing(run: Run, old: Callable[[], NodeId], new: NodeId) -> None:
-    """From 800 ms on the administrator gives the group a new member in place of an old one."""
+def schedule_replacement(run: Run, old: Callable[[], NodeId], new: NodeId) -> None:
+    """At 800 ms, start replacing the replica on node `old()` with a replica on node `new`."""
 
     def order() -> None:
         administrator = run.cluster.administrator
         assert administrator is not None
-        administrator.stop_crashes()  # it hurts nobody by chance
+        administrator.stop_crashes()  # Disable the administrator's random crashes.
         configuration = run.cluster.roster.latest(1)
         made = {administrator._new_id(1): new}
         voters = tuple(voter for voter in configuration.voters if voter != old())
@@ -61,8 +61,8 @@ def replacing(run: Run, old: Callable[[], NodeId], new: NodeId) -> None:
     run.at(800, order)
 
 
-def in_force(status: Status, *, learners: bool, joint: bool, committed: bool) -> bool:
-    """The new member is a learner, or a voter, in the joint or the final configuration."""
+def at_stage(status: Status, *, learners: bool, joint: bool, committed: bool) -> bool:
+    """Return whether the membership change is at the stage that the flags describe."""
     configuration = status.configuration
     if configuration is None or learners != bool(configuration.learners) or joint != bool(configuration.outgoing):
         return False
@@ -71,11 +71,11 @@ def in_force(status: Status, *, learners: bool, joint: bool, committed: bool) ->
 
 
 STAGES: dict[str, Callable[[Status], bool]] = {
-    "learner": lambda status: in_force(status, learners=True, joint=False, committed=False),
-    "learner, committed": lambda status: in_force(status, learners=True, joint=False, committed=True),
-    "joint": lambda status: in_force(status, learners=False, joint=True, committed=False),
-    "final": lambda status: in_force(status, learners=False, joint=False, committed=False),
-    "final, committed": lambda status: in_force(status, learners=False, joint=False, committed=True),
+    "learner": lambda status: at_stage(status, learners=True, joint=False, committed=False),
+    "learner, committed": lambda status: at_stage(status, learners=True, joint=False, committed=True),
+    "joint": lambda status: at_stage(status, learners=False, joint=True, committed=False),
+    "final": lambda status: at_stage(status, learners=False, joint=False, committed=False),
+    "final, committed": lambda status: at_stage(status, learners=False, joint=False, committed=True),
 }
 
 
@@ -85,11 +85,12 @@ def four_nodes_three_replicas(seed: int) -> Run:
 
 @pytest.mark.parametrize("victim", ["leader", "new member"])
 @pytest.mark.parametrize("stage", STAGES)
-def test_fault_22_a_crash_at_each_stage_of_a_membership_change(stage: str, victim: str) -> None:
+def test_fault_22_membership_change_survives_crash_at_each_stage(stage: str, victim: str) -> None:
+    """The leader or the new member crashes at the given stage. The change completes, and the new member is a voter."""
     power = len(stage) % 2
     run = four_nodes_three_replicas(seed=len(stage))
     struck: list[int] = []
-    replacing(run, lambda: run.followers()[0].node, 4)
+    schedule_replacement(run, lambda: run.followers()[0].node, 4)
 
     def look() -> None:
         node = run.cluster.leader_of(1)
@@ -111,15 +112,16 @@ def test_fault_22_a_crash_at_each_stage_of_a_membership_change(stage: str, victi
     assert max(run.cluster.roster.latest(1).voters) == 65536
 
 
-def test_fault_22_the_leader_is_removed() -> None:
+def test_fault_22_replacing_leader_takes_at_most_two_elections() -> None:
     run = four_nodes_three_replicas(seed=3)
-    replacing(run, lambda: run.leader().node, 4)
+    schedule_replacement(run, lambda: run.leader().node, 4)
     run.run((800, 2000))
     assert run.report.counts["membership changes finished"] == 1
     assert len(run.elections(800, 3500)) <= 2
 
 
 def test_fault_22_a_dead_node_is_replaced() -> None:
+    """A follower loses power and stays down. A new replica on node 4 takes its place as a voter."""
     run = four_nodes_three_replicas(seed=4)
     dead: list[SimulatedNode] = []
 
@@ -128,7 +130,7 @@ def test_fault_22_a_dead_node_is_replaced() -> None:
         dead[0].power_cut("dead")
 
     run.at(790, strike)
-    replacing(run, lambda: dead[0].node, 4)
+    schedule_replacement(run, lambda: dead[0].node, 4)
 
     def replaced() -> None:
         assert set(run.cluster.roster.latest(1).voters) == {1, 2, 3, 65536} - {dead[0].node}

@@ -1,5 +1,4 @@
-"""Faults of networks (fault: a leader on the minority side, one-way and partial partitions, clogged links, loss,
-duplication, reordering and delay), one by one, and what they may cost."""
+"""Simulated network faults, one at a time: partitions, congestion, loss, duplication, reordering and delay."""
 
 from __future__ import annotations
 
@@ -27,12 +26,13 @@ def cut(run: Run, links: Sequence[tuple[NodeId, NodeId]], to_ms: int) -> None:
     run.at(to_ms, lambda: run.cluster.network.heal(links))
 
 
-def test_fault_12_a_leader_on_the_minority_side_steps_down_and_answers_no_read() -> None:
+def test_fault_12_isolated_leader_steps_down_and_rejects_reads() -> None:
+    """The leader is partitioned from both followers. It rejects every read and steps down within two timeouts."""
     run = prepare()
     answered: list[ReadOutcome] = []
     old: list[SimulatedNode] = []
 
-    def part() -> None:
+    def partition() -> None:
         leader = run.leader()
         old.append(leader)
         cut(
@@ -48,7 +48,7 @@ def test_fault_12_a_leader_on_the_minority_side_steps_down_and_answers_no_read()
         assert status is not None
         assert status.role is not Role.LEADER
 
-    run.at(1000, part)
+    run.at(1000, partition)
     run.at(1000 + 2 * TIMEOUT_MS, stepped_down)
     run.run((1000, 2400))
     assert len(answered) >= 20
@@ -68,27 +68,29 @@ LINKS_OF_THREE: dict[str, Callable[[int, int, int], list[tuple[int, int]]]] = {
 
 
 @pytest.mark.parametrize("shape", LINKS_OF_THREE)
-def test_fault_13_partial_partitions_cost_at_most_one_election_and_inflate_no_term(shape: str) -> None:
+def test_fault_13_partial_partition_causes_at_most_one_election(shape: str) -> None:
+    """Some links fail for 2 s, in one or both directions. Writes continue, and the term rises by at most two."""
     run = prepare(load_ms=4000)
     terms: list[int] = []
 
-    def part() -> None:
+    def partition() -> None:
         terms.append(run.term())
         leader, (second, third) = run.leader(), run.followers()
         cut(run, LINKS_OF_THREE[shape](leader.node, second.node, third.node), 3000)
 
-    run.at(1000, part)
+    run.at(1000, partition)
     run.at(3900, lambda: terms.append(run.term()))
     run.run((1000, 3000))
-    # One when it begins, and where the healed one comes back at most one more.
+    # The partition may cause one election when it begins and one more when it heals.
     assert len(run.elections(1000, 3000)) <= 1
     assert terms[1] - terms[0] <= 2
-    # Clients lose time at those whom they ask in vain: 10 to 50 get through, as the seed has it.
+    # Clients lose time on unreachable nodes, so only 10 to 50 commands succeed, depending on the seed.
     assert run.acknowledged(1000 + ELECTION_MS, 3000) > 5
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_fault_14_links_clogged_one_by_one_change_leaders_a_bounded_number_of_times(seed: int) -> None:
+def test_fault_14_congested_links_cause_limited_leader_changes(seed: int) -> None:
+    """Links among five nodes are congested one by one. Elections are limited and stop after the congestion ends."""
     storm = _draw_storm(random.Random(seed), 1000, (1, 2, 3, 4, 5))
     end_ms = max(one.at_ms + one.for_ms for one in storm)
     run = prepare(storm, seed=seed, nodes=5, load_ms=end_ms + 800).run((1000, end_ms))
@@ -97,8 +99,9 @@ def test_fault_14_links_clogged_one_by_one_change_leaders_a_bounded_number_of_ti
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_fault_15_loss_duplication_and_seconds_of_delay_make_it_slower_and_never_wrong(seed: int) -> None:
-    wild = Profile(
+def test_fault_15_writes_continue_despite_loss_duplication_and_delay(seed: int) -> None:
+    """The network loses 30% of messages, duplicates 50% and delays some by up to 5 s. Commands still commit safely."""
+    unreliable = Profile(
         ordered=False,
         delay_us=(25 * MS, 125 * MS),
         late_permille=20,
@@ -107,6 +110,6 @@ def test_fault_15_loss_duplication_and_seconds_of_delay_make_it_slower_and_never
         duplicate_permille=500,
         client_loss_permille=50,
     )
-    run = prepare(seed=seed, profile=wild, load_ms=8000)
+    run = prepare(seed=seed, profile=unreliable, load_ms=8000)
     run.run((3000, 8000))
-    assert run.acknowledged(3000, 8000) > 5, "no livelock"
+    assert run.acknowledged(3000, 8000) > 5, "the group made too little progress"

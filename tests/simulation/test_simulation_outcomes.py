@@ -1,5 +1,7 @@
-"""What some faults must come to, measured on simulated clusters with that fault alone: how many leaders, how long
-without one or without progress. That nothing is lost, applied twice or read too old is checked in every run anyway."""
+"""Limits on leader changes and stalls under single simulated faults.
+
+Every run also checks for lost commands, duplicated commands and stale reads.
+"""
 
 from collections.abc import Sequence
 from itertools import pairwise
@@ -25,7 +27,7 @@ LOAD_MS = 4000
 
 
 class Watch:
-    """Runs a group on three nodes, and notes when replicas began to serve as leaders and when anything was applied."""
+    """Runs one group on three nodes, and records when leaders start serving and when entries are applied."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.led: list[int] = []
@@ -66,7 +68,7 @@ class Watch:
         return sum(after_ms <= when < until_ms for when in self.led)
 
     def longest_pause_ms(self, after_ms: int, until_ms: int) -> int:
-        """Between two moments at which something was applied, wherever."""
+        """Return the longest interval in which no replica applied an entry."""
         times = [after_ms, *(when for when in self.applied if after_ms <= when < until_ms), until_ms]
         return max(later - earlier for earlier, later in pairwise(times))
 
@@ -77,8 +79,8 @@ def watch(monkeypatch: pytest.MonkeyPatch) -> Watch:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_follower_that_dies_again_and_again_costs_no_leader_and_no_pause(watch: Watch, seed: int) -> None:
-    """Fault: followers killed again and again."""
+def test_follower_restarts_cause_no_election_or_stall(watch: Watch, seed: int) -> None:
+    """A follower is killed every 300 ms. The leader stays, and no pause reaches an election timeout."""
     kills = [Fault(at_ms=at, kind=FaultKind.KILL, nodes=(3,), for_ms=150) for at in range(1000, 3500, 300)]
     report = watch.run(seed, *kills)
     assert report.faults["kill"] == len(kills)
@@ -88,9 +90,8 @@ def test_a_follower_that_dies_again_and_again_costs_no_leader_and_no_pause(watch
 
 
 @pytest.mark.parametrize("side", ["both ways", "leader is not heard", "leader hears nothing"])
-def test_a_leader_cut_off_is_followed_by_one_other_and_no_more(watch: Watch, side: str) -> None:
-    """Fault: a leader on the minority side, one-way and partial partitions: it steps down by itself; those who still
-    hear it, or whom it hears, don't keep it."""
+def test_isolated_leader_is_replaced_exactly_once(watch: Watch, side: str) -> None:
+    """The leader's links fail in one or both directions. One new leader takes over within five election timeouts."""
     links = {
         "both ways": [link for link in LINKS if 1 in link],
         "leader is not heard": [link for link in LINKS if link[0] == 1],
@@ -104,8 +105,8 @@ def test_a_leader_cut_off_is_followed_by_one_other_and_no_more(watch: Watch, sid
 
 
 @pytest.mark.parametrize("pair", [(1, 2), (1, 3), (2, 3)])
-def test_two_that_do_not_see_each_other_and_a_third_that_sees_both(watch: Watch, pair: tuple[int, int]) -> None:
-    """Fault: one-way and partial partitions: at most one disruption, no term inflation, and work goes on meanwhile."""
+def test_partition_between_two_nodes_causes_at_most_one_election(watch: Watch, pair: tuple[int, int]) -> None:
+    """Two nodes cannot reach each other, but both reach the third. Writes continue, with at most three terms."""
     for seed in range(3):
         cut = Fault(at_ms=1500, kind=FaultKind.CUT, links=(pair, pair[::-1]), for_ms=1500)
         report = watch.run(seed, cut)
@@ -115,8 +116,10 @@ def test_two_that_do_not_see_each_other_and_a_third_that_sees_both(watch: Watch,
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_links_clogged_one_by_one_and_released_in_another_order(watch: Watch, seed: int) -> None:
-    """Fault: clogged links: bounded leader changes, progress after."""
+def test_congested_links_cause_limited_leader_changes(watch: Watch, seed: int) -> None:
+    """All links are congested one by one and released in random order. There is at most one leader change per link,
+    and the cluster recovers.
+    """
     source = Random(seed)
     order = source.sample(LINKS, len(LINKS))
     storm = [
@@ -136,9 +139,10 @@ def test_links_clogged_one_by_one_and_released_in_another_order(watch: Watch, se
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_loss_of_30_duplication_of_50_and_delays_up_to_5_seconds(watch: Watch, seed: int) -> None:
-    """Fault: loss, duplication, reordering and delay: slower, and no livelock: it goes on within the bad time, and well
-    after it."""
+def test_writes_continue_despite_loss_duplication_and_delay(watch: Watch, seed: int) -> None:
+    """The network loses 30% of messages, duplicates 50% and delays some by up to 5 s. The group makes progress, and
+    recovers within ten timeouts after the network heals.
+    """
     awful = Profile(
         ordered=False,
         loss_permille=300,
@@ -155,16 +159,15 @@ def test_loss_of_30_duplication_of_50_and_delays_up_to_5_seconds(watch: Watch, s
 
 @pytest.mark.parametrize("ppm", [-300_000, 300_000])
 @pytest.mark.parametrize("node", [1, 2])
-def test_a_clock_that_runs_a_third_too_fast_or_slow_deposes_nobody(watch: Watch, node: int, ppm: int) -> None:
-    """Fault: clocks that jump and drift, for the monotonic clock; the wall clock is not read at all."""
+def test_clock_drift_of_30_percent_causes_no_election(watch: Watch, node: int, ppm: int) -> None:
+    """One node's monotonic clock runs fast or slow, and the leader stays. Consensus never reads the wall clock."""
     watch.run(1, Fault(at_ms=1000, kind=FaultKind.CLOCK, nodes=(node,), amount=ppm, for_ms=2500))
     assert watch.leaders() == 1
 
 
 @pytest.mark.parametrize("kind", [FaultKind.PAUSE, FaultKind.STALL])
-def test_a_leader_that_stood_still_costs_one_election(watch: Watch, kind: FaultKind) -> None:
-    """Fault: a process stopped past the election timeout, a stalled event loop: those who wait elect another one, and
-    it does not come back as a leader."""
+def test_stalled_leader_causes_one_election(watch: Watch, kind: FaultKind) -> None:
+    """The leader's process or event loop stops for 2 s. It is replaced and does not regain leadership."""
     for seed in range(3):
         watch.run(seed, Fault(at_ms=1500, kind=kind, leader_of=1, for_ms=2000))
         assert watch.leaders(1500) == 1, f"seed {seed}"
@@ -172,8 +175,8 @@ def test_a_leader_that_stood_still_costs_one_election(watch: Watch, kind: FaultK
 
 
 @pytest.mark.timeout(120)
-def test_after_a_restart_of_everything_there_is_a_leader_within_ten_timeouts(watch: Watch) -> None:
-    """Fault: everything restarts at once, in every one of these seeds."""
+def test_full_restart_elects_leader_within_ten_timeouts(watch: Watch) -> None:
+    """All nodes restart together. Each of 30 seeds has a leader within ten election timeouts."""
     waits = []
     for seed in range(30):
         how = Fault(at_ms=1000, kind=FaultKind.RESTART_ALL, nodes=NODES, amount=seed, for_ms=100)

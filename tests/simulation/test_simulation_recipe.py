@@ -22,6 +22,7 @@ WITHDRAWN_LATE = "steps withdrawn that other ranks had made"
 
 
 def run(seeds: int | range, *cases: str) -> None:
+    """Run the seeds, and check that they pass and that each case occurs."""
     counts: Counter[str] = Counter()
     for seed in [seeds] if isinstance(seeds, int) else seeds:
         report = run_one(seed, kind=RECIPE)
@@ -71,11 +72,12 @@ def test_rank_values_survive_snapshots() -> None:
     run(30, "snapshots restored with records", "snapshots restored with gathers")
 
 
-def test_a_rank_that_restarts_past_one_gather_into_the_next_blocks_neither() -> None:
+def test_rank_that_restarts_past_a_gather_blocks_no_gather() -> None:
+    """A restarted rank skips one gather and enters the next. Both gathers complete."""
     run(6, RESTARTED_PAST)
 
 
-def test_a_rank_that_restarts_in_a_step_that_was_applied_in_part_finishes_it() -> None:
+def test_restarted_rank_finishes_partially_applied_step() -> None:
     run(9, OTHER_GRADIENTS, "steps withdrawn")
 
 
@@ -84,7 +86,8 @@ def test_an_elastic_rank_that_was_left_behind_can_withdraw_and_gather(seed: int)
     run(seed, "rank stood still", "steps withdrawn", "gathers")
 
 
-def test_a_model_that_stores_the_mean_has_it_through_faults() -> None:
+def test_replace_optimizer_stores_mean_gradient_under_faults() -> None:
+    """Two seeds pass with the `Replace` optimizer, including a leader kill between staging and releasing a sum."""
     counts: Counter[str] = Counter()
     for seed in (4, 5):
         drawn = draw_case(seed, kind=RECIPE)
@@ -94,7 +97,8 @@ def test_a_model_that_stores_the_mean_has_it_through_faults() -> None:
     assert counts["leaders killed between staging and release"]
 
 
-def test_the_leader_clips_a_model_of_one_block_through_faults() -> None:
+def test_leader_clips_single_block_model_under_faults() -> None:
+    """Three seeds with a single-block model match the reference run, and clipping occurs."""
     counts: Counter[str] = Counter()
     for seed in (4, 9, 91):
         drawn = draw_case(seed, kind=RECIPE)
@@ -110,5 +114,5 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_many_seeds() -> None:
+def test_many_seeds_pass_and_cover_rare_cases() -> None:
     run(range(40, 120), OTHER_GRADIENTS, OTHER_RANKS, LEADER_KILLED, RESTARTED_PAST, WITHDRAWN_LATE, "steps replayed")

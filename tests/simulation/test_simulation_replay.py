@@ -1,4 +1,4 @@
-"""A seed decides everything: the same one gives the same trace, in any process."""
+"""The simulator is deterministic: the same seed gives the same trace in any process."""
 
 import os
 import subprocess
@@ -28,7 +28,8 @@ def test_a_seed_replays_exactly() -> None:
     assert run_seed(3).trace_hash != run_seed(4).trace_hash
 
 
-def test_hash_seeds_of_the_process_change_nothing() -> None:
+def test_trace_does_not_depend_on_python_hash_seed() -> None:
+    """Two subprocesses with different PYTHONHASHSEED values produce the same trace hashes as this process."""
     hashes = []
     for hash_seed in ("1", "2"):
         done = subprocess.run(
@@ -46,7 +47,7 @@ def test_hash_seeds_of_the_process_change_nothing() -> None:
 
 
 def test_a_failure_shows_seed_faults_and_trace(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody's vote is durable any more: some replica votes twice in a term, or comes back in an earlier one."""
+    """Terms and votes are not persisted, so a seed fails. Its report contains the seed, fault plan and trace."""
     monkeypatch.setattr(Durability, "issue_hard_state", lambda self, number, *, commit_hint: None)
     monkeypatch.setattr(Durability, "hard_state_due", lambda self: False)
     failed = next(report for report in map(run_seed, range(20)) if report.failure.startswith("Violated: group"))

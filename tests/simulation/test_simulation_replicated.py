@@ -1,6 +1,8 @@
-"""Durability `replicated` (W7 forgetful-replicas, W8 durability): what a majority wrote is acknowledged before it is
-synced. Any number of processes may be killed; machines stop by minorities, and come back forgetful until their groups
-filled them again."""
+"""Simulations with durability `replicated` (W7 forgetful-replicas, W8 durability).
+
+An entry is acknowledged once a majority has written it, before it is synced. Any number of processes may be killed, but
+only a minority of machines may lose power. Their replicas are forgetful until they are resynchronized.
+"""
 
 from dataclasses import replace
 
@@ -23,7 +25,7 @@ def run(seed: int, plan: list[Fault], size: tuple[int, int, int] = (3, 1, 3)) ->
 
 @pytest.fixture
 def forgetful(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Nodes that found at a start that they may have forgotten something, once a group."""
+    """A list that receives a node's ID for each replica that the node recovers as forgetful."""
     nodes: list[int] = []
     recovered = Cluster.recovered
 
@@ -35,7 +37,8 @@ def forgetful(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return nodes
 
 
-def test_all_processes_killed_at_once_forget_nothing(forgetful: list[int]) -> None:
+def test_killing_all_processes_leaves_no_replica_forgetful(forgetful: list[int]) -> None:
+    """All three processes are killed together five times. Unsynced writes survive, because the machines stay up."""
     kills = [
         Fault(at_ms=at_ms, kind=FaultKind.KILL, nodes=(1, 2, 3), for_ms=100) for at_ms in (700, 1300, 1900, 2500, 3100)
     ]
@@ -46,26 +49,27 @@ def test_all_processes_killed_at_once_forget_nothing(forgetful: list[int]) -> No
     assert not forgetful
 
 
-def test_a_stopped_machine_is_filled_again_before_it_counts(forgetful: list[int]) -> None:
+def test_replica_is_resynchronized_after_power_cut(forgetful: list[int]) -> None:
+    """Leaders repeatedly lose power. They restart as forgetful, and no acknowledged command is lost."""
     for seed in range(6):
-        run(seed, leaders_stop()).raise_if_failed()
+        run(seed, leader_failures()).raise_if_failed()
     assert len(forgetful) >= 6
 
 
-def test_one_that_does_not_know_it_forgot_breaks_promises(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_fails_when_loss_detection_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("paramserver.consensus.storage.clean_shutdown.possible_loss", lambda filesystem, folder: "")
-    assert any(not run(seed, leaders_stop()).ok for seed in range(39, 100))
+    assert any(not run(seed, leader_failures()).ok for seed in range(39, 100))
 
 
 @pytest.mark.parametrize("seed", [seed for seed in range(60) if draw_replicated(seed)])
-def test_drawn_faults_break_no_promise(seed: int) -> None:
+def test_seeds_with_replicated_durability_pass(seed: int) -> None:
     case = draw_case(seed)
     assert case.options.replicated
     run_case(replace(case, options=replace(case.options, load_ms=2500))).raise_if_failed()
 
 
-def leaders_stop() -> list[Fault]:
-    """Power cuts of leaders, soon after they were elected too, and others that are killed beside them."""
+def leader_failures() -> list[Fault]:
+    """Return a plan that alternates power cuts and kills of the current leader."""
     plan = [Fault(at_ms=at_ms, kind=FaultKind.POWER, leader_of=1, for_ms=60) for at_ms in range(600, 3800, 400)]
     plan += [Fault(at_ms=at_ms, kind=FaultKind.KILL, leader_of=1, for_ms=30) for at_ms in range(700, 3800, 400)]
     return sorted(plan, key=lambda fault: fault.at_ms)

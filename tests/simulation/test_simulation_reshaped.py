@@ -1,6 +1,8 @@
-"""The whole system while replicas move (fault: membership changes with a crash at each stage, a shard that moves):
-every update exactly once and on every replica the reference run's bits, through moves, drains, replacements and
-hand-overs, crashes and cuts."""
+"""The complete simulated system during replica moves, drains, node replacements and leadership transfers.
+
+Despite crashes and partitions, every update must apply exactly once, and every replica must be bit-identical to the
+reference run.
+"""
 
 from collections import Counter
 
@@ -9,20 +11,21 @@ import pytest
 from paramserver.lab.simulation.system import run_reshaped_seed
 
 SEEDS = 8
-MOST_SEEDS = 60
-"""Where the first seeds draw no wish of some kind that is granted, the next ones do: about one in eight hands over."""
+SEEDS_MAX = 60
+"""Extra seeds run until each kind of request has been granted. About one seed in eight transfers leadership."""
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_the_first_seeds_break_nothing(seed: int) -> None:
+def test_first_seeds_pass(seed: int) -> None:
     run_reshaped_seed(seed).raise_if_failed()
 
 
 @pytest.mark.long
-def test_replicas_that_move_end_with_the_bits_of_the_reference_run() -> None:
+def test_moved_replicas_match_reference_run() -> None:
+    """At least eight seeds pass. Together they include a move, a drain and a leadership transfer."""
     counts: Counter[str] = Counter()
     missing = {"wish to move granted", "wish to drain granted", "wish to transfer granted"}
-    for seed in range(MOST_SEEDS):
+    for seed in range(SEEDS_MAX):
         report = run_reshaped_seed(seed)
         report.raise_if_failed()
         counts.update(report.counts)
@@ -32,17 +35,17 @@ def test_replicas_that_move_end_with_the_bits_of_the_reference_run() -> None:
     assert not missing
 
 
-FOUND = {
-    207: "a move of a node that is replaced is cancelled: it keeps that replica and is not removed, nobody asked again",
-    200463: "a node whose disk was damaged refuses replicas that it is to get, and nobody cancels",
-    552191: "a replica that was never made is to be deleted where the next move has put another of its group",
-    301535: "a move is recorded after its asker gave up waiting",
+REGRESSION_SEEDS = {
+    207: "a move off a replaced node was cancelled and never retried, so the node was not removed",
+    200463: "a node with a corrupt disk rejected new replicas, and the move was never cancelled",
+    552191: "the deletion of a never-created replica reached a node that held a newer replica of the group",
+    301535: "a move was recorded after its request had timed out",
 }
-"""What seeds met when they were noted; a change of what is drawn, or of any delay, moves it to others."""
+"""The bug that each seed once exposed. A change to the random draws or delays can move it to another seed."""
 
 
-@pytest.mark.parametrize("seed", FOUND)
-def test_what_was_found_stays_away_while_replicas_move(seed: int) -> None:
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+def test_regression_seed_passes(seed: int) -> None:
     run_reshaped_seed(seed).raise_if_failed()
 
 

@@ -1,8 +1,8 @@
-"""Rounds whose members join, leave, stall, die and come back, on simulated clusters under faults (E2 roster-first, E3
-ready-has-seen, E4 lost-members, E5 round-weights, E6 late-members, E8 excluded-members).
+"""Training in rounds on simulated clusters under faults, while members join, leave, stall, die and return.
 
-Each update has exactly the members of the roster that group 0 decided for that round, each counts with its weight, and
-every member and replica has the bits of a plain numpy run.
+Each update must have exactly the members and weights of the roster that the metadata group decided. Every member and
+replica must be bit-identical to a NumPy run (E2 roster-first, E3 ready-has-seen, E4 lost-members, E5 round-weights, E6
+late-members, E8 excluded-members).
 """
 
 from collections import Counter
@@ -11,7 +11,7 @@ import pytest
 
 from paramserver.lab.simulation.system import run_rounds_seed
 
-MET = (
+REQUIRED_EVENTS = (
     "rank killed",
     "rank stood still",
     "roster made again",
@@ -23,10 +23,11 @@ MET = (
 
 
 @pytest.mark.timeout(200)
-def test_members_come_and_go_and_rounds_go_on() -> None:
+def test_rounds_continue_as_members_join_and_leave() -> None:
+    """Seven seeds pass. Together they include killed, stalled, late and excluded members, and a recomputed roster."""
     counts: Counter[str] = Counter()
-    for seed in (1, 3, 7, 15, 28, 48, 64):  # in the last two only some blocks had a member that was lost
+    for seed in (1, 3, 7, 15, 28, 48, 64):  # In the last two, a lost member reached only some blocks.
         report = run_rounds_seed(seed)
         report.raise_if_failed()
         counts.update(report.counts)
-    assert not [what for what in MET if not counts[what]], counts
+    assert not [what for what in REQUIRED_EVENTS if not counts[what]], counts

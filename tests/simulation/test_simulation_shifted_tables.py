@@ -9,7 +9,8 @@ from paramserver.server.catalogue.models import lifecycle
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
-def test_shifted_tables_are_trained_exactly(seed, monkeypatch):
+def test_shifted_tables_match_reference_run(seed, monkeypatch):
+    """The table simulation passes when every table has a nonzero `shift`."""
     draw = tables.draw_tables
     monkeypatch.setattr(lifecycle, "even_shifts", lambda spec, parts: [1, 2])
     monkeypatch.setattr(

@@ -1,4 +1,4 @@
-"""A failing seed becomes a smaller case that fails alike, and the command shows it."""
+"""Shrinking of failing seeds, campaigns over many seeds, and the `sim` command."""
 
 import json
 from functools import cache
@@ -14,20 +14,23 @@ from paramserver.lab.simulation import campaign
 
 
 def forget_hard_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    """bug: hard_state_not_durable: nobody's vote is durable any more."""
+    """Stop persisting terms and votes (bug: hard_state_not_durable)."""
     monkeypatch.setattr(Durability, "issue_hard_state", lambda self, number, *, commit_hint: None)
     monkeypatch.setattr(Durability, "hard_state_due", lambda self: False)
 
 
 @cache
 def failing_seed() -> int:
-    """One with many faults on few nodes, in which safety is broken. (Reads that wait for a durable term for ever break
-    progress first elsewhere.)"""
+    """Return a seed with three nodes and many faults that violates safety.
+
+    Some other seeds fail on liveness first, because reads wait forever for a durable term.
+    """
     seeds = (seed for seed in range(100) if (case := draw_case(seed)).nodes == 3 and len(case.plan) > 10)
     return next(seed for seed in seeds if run_case(draw_case(seed)).failure.startswith("Violated: group"))
 
 
 def test_a_failing_case_shrinks_and_replays(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The shrunk case has fewer faults and clients, fails in the same way and replays exactly."""
     forget_hard_state(monkeypatch)
     case = draw_case(failing_seed())
     report = run_case(case)
@@ -40,9 +43,10 @@ def test_a_failing_case_shrinks_and_replays(monkeypatch: pytest.MonkeyPatch) -> 
     assert run_case(shrunk.case) == shrunk.report
 
 
-def test_the_command_shows_failures_and_ends_with_1(
+def test_sim_command_reports_failure_and_exits_1(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """With a bug injected, `sim run` prints the violation and a shrunk case. `sim replay` prints the trace."""
     forget_hard_state(monkeypatch)
     seed = failing_seed()
     monkeypatch.setattr("paramserver.consensus.simulation.shrink.RUNS_MAX", 10)
@@ -59,7 +63,7 @@ def test_the_command_shows_failures_and_ends_with_1(
     assert "starts life" in out
 
 
-def test_a_campaign_mixes_kinds_and_is_the_same_over_processes() -> None:
+def test_campaign_mixes_kinds_and_is_independent_of_job_count() -> None:
     seeds = range(3, 6)
     one, _, _ = campaign.campaign(seeds)
     two, _, _ = campaign.campaign(seeds, jobs=2)
@@ -69,12 +73,13 @@ def test_a_campaign_mixes_kinds_and_is_the_same_over_processes() -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 7])
-def test_nodes_can_be_given(nodes: int) -> None:
+def test_node_count_can_be_overridden(nodes: int) -> None:
     assert campaign.draw_case(5, nodes=nodes).nodes == nodes
     campaign.run_one(5, nodes=nodes).raise_if_failed()
 
 
-def test_ctrl_c_stops_with_what_was_done(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ctrl_c_reports_completed_seeds(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    """A run of 100 seeds is interrupted during the third. It reports two completed seeds and exits with 130."""
     run_one = campaign.run_one
 
     def interrupted_at_2(seed: int, **options: object) -> object:

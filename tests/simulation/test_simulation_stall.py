@@ -1,5 +1,4 @@
-"""A disk that takes seconds in the simulator: noticed, led by others, taken up again (bug: stalled_leader_stays, Fault:
-a slow disk)."""
+"""A simulated leader gives up leadership when its disk stalls (bug: stalled_leader_stays)."""
 
 import pytest
 
@@ -9,21 +8,22 @@ from paramserver.consensus.simulation.faults import Fault, FaultKind
 from paramserver.consensus.simulation.run import run_seed
 
 
-def test_a_leader_on_a_slow_disk_is_told_hands_over_and_is_told_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[tuple[bool, bool]] = []
-    """(stalled, it still led after it heard)."""
+def test_leader_with_stalled_disk_is_notified_and_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader's disk lags by 2.5 s. The core is notified when the stall begins and ends, and a new term starts."""
+    notifications: list[tuple[bool, bool]] = []
+    """One (stalled, still leader afterwards) tuple per notification."""
     storage = RaftCore.storage
 
-    def hear(self: RaftCore, *, stalled: bool) -> None:
+    def record(self: RaftCore, *, stalled: bool) -> None:
         storage(self, stalled=stalled)
-        told.append((stalled, self.status().role is Role.LEADER))
+        notifications.append((stalled, self.status().role is Role.LEADER))
 
-    monkeypatch.setattr(RaftCore, "storage", hear)
+    monkeypatch.setattr(RaftCore, "storage", record)
     plan = [Fault(at_ms=2000, kind=FaultKind.SLOW_DISK, leader_of=1, amount=2500, for_ms=4000)]
     for seed in range(3):
-        told.clear()
+        notifications.clear()
         report = run_seed(seed, plan=plan, size=(3, 1, 3))
         report.raise_if_failed()
-        assert any(stalled for stalled, _ in told), f"seed {seed}: nobody noticed"
-        assert not all(stalled for stalled, _ in told), f"seed {seed}: never over"
+        assert any(stalled for stalled, _ in notifications), f"seed {seed}: the stall was not detected"
+        assert not all(stalled for stalled, _ in notifications), f"seed {seed}: the stall never ended"
         assert report.terms >= 2, f"seed {seed}: the stalled leader stayed"

@@ -1,4 +1,4 @@
-"""The whole system from one seed: bootstrap, group 0, services and real clients, under faults."""
+"""Simulations of the complete system under faults: bootstrap, the metadata group, services and real clients."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from paramserver.lab.simulation.system import run_system_seed
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
-def test_the_whole_system_ends_with_the_bits_of_the_reference_run(seed: int) -> None:
+def test_system_is_bit_identical_to_reference_run(seed: int) -> None:
     run_system_seed(seed).raise_if_failed()
 
 
@@ -14,7 +14,8 @@ def test_the_same_seed_gives_the_same_run() -> None:
     assert run_system_seed(3).trace_hash == run_system_seed(3).trace_hash
 
 
-def test_reads_that_must_be_new_are_answered_and_miss_nothing() -> None:
+def test_reads_meet_their_freshness_guarantees() -> None:
+    """A seed passes that includes conditional, linearizable and bounded-staleness reads."""
     report = run_system_seed(4)
     report.raise_if_failed()
     assert report.counts["reads of nothing newer"] > 0
@@ -23,7 +24,7 @@ def test_reads_that_must_be_new_are_answered_and_miss_nothing() -> None:
 
 
 def test_a_client_of_another_cluster_is_never_served() -> None:
-    """Nor one of this cluster before it was begun anew: the run itself fails where it is answered."""
+    """Clients of another cluster, or of an earlier incarnation, send requests. The run fails if one is served."""
     report = run_system_seed(2)
     report.raise_if_failed()
     assert report.counts["outsider refused"] > 0

@@ -22,6 +22,7 @@ def run(seed: int) -> Report:
 
 
 def reach(case: str, first_seed: int, seeds: int = SEEDS_MAX) -> None:
+    """Run seeds until `case` occurs. Every run must pass."""
     for seed in range(first_seed, first_seed + seeds):
         report = run(seed)
         report.raise_if_failed()
@@ -38,11 +39,11 @@ def test_pieces_of_an_earlier_view_are_discarded() -> None:
     reach("pieces discarded", 1)
 
 
-def test_a_restarted_rank_looks_up_the_rows_before_a_step_that_some_parts_have() -> None:
+def test_restarted_rank_looks_up_rows_from_before_partial_step() -> None:
     reach("lookups of the version before", 4)
 
 
-def test_a_snapshot_that_is_written_during_training_has_one_step() -> None:
+def test_snapshot_written_during_training_is_consistent() -> None:
     reach("snapshots of rows that changed meanwhile", 11)
 
 
@@ -63,7 +64,7 @@ def test_tables_grow_while_they_are_trained_and_pinned() -> None:
     reach("parts grown after a step", 4)
 
 
-def test_rows_are_clipped_by_the_norm_of_the_whole_step() -> None:
+def test_rows_are_clipped_by_global_gradient_norm() -> None:
     reach("parts clipped", 1)
 
 
@@ -77,7 +78,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_many_seeds() -> None:
+def test_many_seeds_pass_and_cover_rare_cases() -> None:
     for seed in range(120):
         run(seed).raise_if_failed()
     for case in ("updates of rows held", "lookups of an old pinned version", "snapshots with pieces", "parts skipped"):

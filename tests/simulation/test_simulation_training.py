@@ -1,8 +1,7 @@
-"""Training on a simulated cluster: the whole system, with workers that retry early, crash and restart.
+"""Training on a simulated cluster, with workers that retry early, crash and restart.
 
-Whatever happens, every version of every block that a rank is given, and the final state on every replica, has the bits
-of a plain numpy run without servers. A failing seed prints itself, its faults and its trace;
-`paramserver.lab.simulation.run_seed(seed)` brings it back.
+Every block that a rank receives, and the final state of every replica, must be bit-identical to a NumPy run without
+servers. A failure prints the seed, faults and trace. Reproduce it with `paramserver.lab.simulation.run_seed(seed)`.
 """
 
 from collections import Counter
@@ -14,7 +13,7 @@ from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation import reference, run_seed
 
-MET = (
+REQUIRED_EVENTS = (
     "kill",
     "power cut",
     "rank killed",
@@ -37,14 +36,14 @@ MET = (
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_first_seeds_break_nothing(seed: int) -> None:
+def test_first_seeds_pass(seed: int) -> None:
     run_seed(seed).raise_if_failed()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_seeds_break_nothing_and_meet_what_they_are_for() -> None:
-    """A run that met no fault, or did nothing, proves nothing."""
+def test_seeds_pass_and_cover_required_events() -> None:
+    """All 32 seeds pass. Together they include every listed event and more than 1,500 acknowledgements."""
     counts: Counter[str] = Counter()
     acknowledged = 0
     for seed in range(32):
@@ -54,12 +53,12 @@ def test_seeds_break_nothing_and_meet_what_they_are_for() -> None:
         counts.update(report.faults)
         acknowledged += report.acknowledged
     assert acknowledged > 1500
-    assert not [what for what in MET if not counts[what]], counts
+    assert not [what for what in REQUIRED_EVENTS if not counts[what]], counts
 
 
 @pytest.mark.parametrize("what", ["sums logged in BF16", "gradients in BF16", "weights in BF16"])
-def test_one_rounding_more_or_less_would_be_noticed(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reference run leaves out what the servers, or a rank, do."""
+def test_missing_rounding_in_reference_is_detected(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A seed that uses bf16 passes. It fails once the reference run omits the rounding."""
     seed = {"sums logged in BF16": 27, "gradients in BF16": 4, "weights in BF16": 8}[what]
     right = run_seed(seed)
     right.raise_if_failed()
@@ -68,9 +67,10 @@ def test_one_rounding_more_or_less_would_be_noticed(what: str, monkeypatch: pyte
     assert "other bits" in str(run_seed(seed).failure)
 
 
-def test_a_step_sent_again_counts_once() -> None:
-    """bug: retry_applies_twice: the log takes so long that ranks lose patience and send again what is on its way;
-    leaders go. What they don't know the outcome of is neither lost nor applied twice."""
+def test_resent_step_is_applied_once() -> None:
+    """Slow syncs and leader kills make ranks resend pushes whose outcome is unknown. No push is lost or applied
+    twice (bug: retry_applies_twice).
+    """
     slow_log = Profile(sync_us=(20 * MS, 150 * MS), delay_us=(500, 5 * MS))
     kills = tuple(
         Fault(at_ms=at_ms, kind=FaultKind.KILL, leader_of=1 + at_ms // 1000 % 2, for_ms=300)

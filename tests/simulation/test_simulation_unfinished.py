@@ -14,13 +14,13 @@ from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_
 
 
 class Abandoning(SystemLoad):
-    """One group holds back the contributions to a step, which are then lost with all workers."""
+    """A load in which one group holds back a step's contributions, then drops them after all workers are killed."""
 
     def begin(self, cluster):
         self._deaths = []
         super().begin(cluster)
         cluster.scheduler.after(1000 * MS, self._abandon)
-        self._changer.left = 1 << 30  # it is not killed at random, and asks for no future step
+        self._changer.left = 1 << 30  # The changer is then not killed at random and requests no future step.
 
     def heal(self):
         super().heal()
@@ -30,7 +30,7 @@ class Abandoning(SystemLoad):
         after = self.cluster.scheduler.after
         leader = self._servers[self.cluster.leader_of(1)].shards[1]
         leader.handing_over(99)
-        self._changer.life += 1  # it learns the groups' leaders only when it starts
+        self._changer.life += 1  # Restart the changer, which looks up the leaders only at startup.
         after(MS, self._changer.start)
         for worker in self._workers:
             after(100 * MS, lambda worker=worker: self.kill(worker, 1500))
@@ -54,6 +54,7 @@ def run(seed: int, **kind: bool) -> dict[str, int]:
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("seed", [1])
 def test_an_unfinished_step_is_saved_and_loaded(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All workers die after only some groups have applied a step. That state is saved and loaded correctly."""
     check = changer.SimulatedChanger._check
 
     def keep_only_unfinished(self, saver, saved, wanted) -> None:

@@ -1,6 +1,7 @@
-"""A node comes back with an empty disk (Fault: a wiped disk under an old identity, I1 replica-identity, I2
-node-identity): none of its old replicas runs again; its groups are whole again when an order made it new ones, and
-nothing acknowledged is lost meanwhile."""
+"""A simulated node restarts with an empty disk (I1 replica-identity, I2 node-identity).
+
+Its old replicas must never run again. The administrator replaces them, and no acknowledged command is lost.
+"""
 
 import pytest
 
@@ -20,6 +21,7 @@ def run(seed: int) -> Report:
 
 
 def test_a_wiped_node_never_runs_its_old_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disks are wiped just before the leader is killed. A wiped node restarts without any of its old replica IDs."""
     came_back: list[int] = []
     running = Cluster.running
 
@@ -40,7 +42,8 @@ def test_a_wiped_node_never_runs_its_old_replicas(monkeypatch: pytest.MonkeyPatc
     assert came_back
 
 
-def test_one_that_did_would_be_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_fails_if_wiped_node_reuses_replica_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Wiped nodes are patched to run their old replicas. At least one of 20 seeds fails."""
     add = SimulatedNode._add_group
 
     def under_its_old_identity(self: SimulatedNode, runtime: NodeRuntime, recovery: Recovery, spec: GroupSpec) -> None:

@@ -11,6 +11,7 @@ def test_no_group_stops_when_a_zone_is_lost_during_a_rebalance(seed):
     run_zone_seed(seed).raise_if_failed()
 
 
-def test_removing_voters_one_at_a_time_is_noticed(monkeypatch):
+def test_simulation_detects_unsafe_voter_removal(monkeypatch):
+    """The rebalancer is patched to remove voters one at a time. The run fails because a group depends on one zone."""
     monkeypatch.setattr(Balance, "shrunk", lambda self, voters: voters[:-1])
     assert "a group needs zone" in run_zone_seed(1).failure
