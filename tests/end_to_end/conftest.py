@@ -1,4 +1,4 @@
-"""The servers that demo and benchmarks start here get small segments, for the reason in `tests/process/small.py`."""
+"""Gives the servers of the demo and benchmarks small log segments. `tests/process/small.py` explains why."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""The benchmark of commits works: its servers, its clients and its probe, with no word about how fast."""
+"""Functional tests of the commit benchmark. They assert nothing about speed."""
 
 import json
 from pathlib import Path
@@ -18,12 +18,13 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(autouse=True)
 def steady_leaders(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A load ends when its leader changes, which a busy machine must not bring about."""
+    """Prevent elections on a busy machine, because a leader change ends the benchmark's load."""
     monkeypatch.setenv("PARAMSERVER_ELECTION_TIMEOUT_MS", "3000")
     monkeypatch.setattr(commit, "QUIET_S", 0.5)
 
 
-def test_its_quick_slice_measures_commits_kills_transfers_and_idle_groups(tmp_path: Path) -> None:
+def test_quick_run_measures_commits_kills_transfers_and_idle_groups(tmp_path: Path) -> None:
+    """A quick run returns a row for each workload and results for each other part. The result renders as a table."""
     out = tmp_path / "commit.json"
     result = commit.run(commit.parsed(["--quick", "--parts", "ours,kills,transfers,idle", "--out", str(out)]))
     rows = {(row["mode"], row["bytes"], row["in_flight"]): row for row in result["rows"]}
@@ -43,8 +44,8 @@ def test_its_quick_slice_measures_commits_kills_transfers_and_idle_groups(tmp_pa
     assert report.table(json.loads(json.dumps(result)))
 
 
-def test_a_measurement_waits_for_its_first_answer() -> None:
-    """On a busy machine a command may take longer than the whole measurement."""
+def test_measurement_window_waits_for_first_response() -> None:
+    """The first response arrives after 5 s, as it can on a busy machine. The 1 s window extends to include it."""
     window = Window(warm_up_s=0.0, seconds=1.0)
     late_s = window.begin_s + 5
     assert not window.over(late_s)
@@ -53,17 +54,19 @@ def test_a_measurement_waits_for_its_first_answer() -> None:
     assert (window.result(100)["operations"], window.result(100)["ops_per_s"]) == (1, 0.2)
 
 
-def test_all_nodes_apply_what_was_acknowledged(tmp_path: Path) -> None:
+def test_all_nodes_apply_acknowledged_commands(tmp_path: Path) -> None:
     with Servers(tmp_path, groups=2) as servers:
         servers.await_leaders(2)
         found = commit.measured(servers, "stream", 100, 8, 0.3)
         servers.await_equal()
         assert min(map(servers.count, servers.nodes)) >= found["operations"] > 0
-        # What was under way when the client ended may be committed later.
+        # Commands that were in flight when the client exited may commit later.
         wait_for(lambda: len(set(map(servers.count, servers.nodes))) == 1, "equal counts", 30)
 
 
 def test_only_unary_calls_are_compared_with_etcd() -> None:
+    """The results have streaming and unary rows. Only the unary row gets a ratio against etcd."""
+
     def row(system: str, mode: str, inflight: int, rate: float) -> dict[str, object]:
         return {"system": system, "mode": mode, "bytes": 100, "in_flight": inflight, "ops_per_s": rate}
 
@@ -74,7 +77,7 @@ def test_only_unary_calls_are_compared_with_etcd() -> None:
     assert report.ratios(rows) == {"unary_100b_32_vs_etcd": 0.2}
 
 
-def test_messages_of_the_benchmark_survive_the_wire() -> None:
+def test_command_encoding_round_trips() -> None:
     payloads = [b"one", b"", b"three"]
     data = wire.encode_commands(7, payloads, [1, 2, 3])
     assert [(number, bytes(one), crc) for number, one, crc in wire.decode_commands(data)] == [
@@ -84,11 +87,11 @@ def test_messages_of_the_benchmark_survive_the_wire() -> None:
     ]
 
 
-def test_a_peer_that_is_missing_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_etcd_is_reported_with_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_etcd.shutil, "which", lambda _: None)
     assert commit.etcd(tmp_path, None) == {"missing": {"etcd": peer_etcd.INSTALL}}  # type: ignore[arg-type]
 
 
-def test_a_put_of_etcd_has_its_key_and_value_in_fields_1_and_2() -> None:
+def test_etcd_put_encodes_key_and_value_as_fields_1_and_2() -> None:
     request = peer_etcd.put_request(b"key", bytes(300))
     assert peer_etcd.fields_of(request) == {1: b"key", 2: bytes(300)}

@@ -1,4 +1,4 @@
-"""`benchmarks.diloco`, made small: a leader killed in each round changes no bit."""
+"""A functional test of `benchmarks.diloco` with a small workload."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.timeout(240)
-def test_leaders_are_killed_within_rounds(tmp_path: Path) -> None:
+def test_leader_kills_during_rounds_keep_weights_bit_identical(tmp_path: Path) -> None:
     out = tmp_path / "diloco.json"
     main(["--quick", "--parts", "kill", "--out", str(out)])
     found = json.loads(out.read_text())["parts"]["kill"]

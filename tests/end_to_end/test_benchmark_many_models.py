@@ -1,4 +1,4 @@
-"""The benchmark of many small models runs, and finds what it is asked for."""
+"""A functional test of `benchmarks.many_models`."""
 
 import json
 import subprocess
@@ -12,7 +12,8 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 
-def test_it_measures_every_call_over_all_models(tmp_path: Path) -> None:
+def test_benchmark_reports_every_measurement(tmp_path: Path) -> None:
+    """A run with 10 models and one failover reports a positive figure for each operation and under 10 MB per server."""
     out = tmp_path / "found.json"
     flags = ["--models", "10", "--failovers", "1", "--idle-s", "0.5", "--out", str(out)]
     ran = subprocess.run(

@@ -1,5 +1,4 @@
-"""The benchmark of push and pull works: its turns and its suites, with no word about how fast, and without
-any peer."""
+"""Functional tests of the push/pull benchmark. They assert nothing about speed and need no other system installed."""
 
 import json
 from pathlib import Path
@@ -13,9 +12,12 @@ from benchmarks.push_pull import report
 pytestmark = pytest.mark.slow
 
 
-def test_its_quick_slice_measures_ours_beside_one_replica_and_names_peers_that_are_missing(
+def test_quick_run_compares_replica_counts_and_reports_missing_peers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """PyTorch RPC and Redis are unavailable. The run measures three replicas and one replica, and lists the missing
+    systems with install hints.
+    """
     monkeypatch.setattr(environment, "ROOT", tmp_path)
     monkeypatch.setattr(redis.shutil, "which", lambda _: None)
     environment.interpreter.cache_clear()
@@ -48,7 +50,7 @@ def test_a_single_replica_is_measured_without_any_peer() -> None:
     assert result["rows"][0]["mb_per_s"] > 0
 
 
-def test_the_quick_slice_of_stalls_kills_a_leader_and_says_how_long_that_took() -> None:
+def test_stalls_suite_kills_leader_and_reports_stall() -> None:
     result = push_pull.run(push_pull.parsed(["--suite", "stalls", "--quick"]))
     lag, kills = result["rows"]
     assert set(lag["loop_lag_ms"]) == {"1", "2", "3"}

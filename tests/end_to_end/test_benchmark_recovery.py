@@ -1,4 +1,4 @@
-"""The benchmark of recovery, backup and restore runs, and its result makes a table."""
+"""A functional test of the benchmark for recovery, backup and restore."""
 
 import json
 import subprocess
@@ -15,7 +15,8 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.timeout(300)
-def test_it_kills_backs_up_and_restores(tmp_path: Path) -> None:
+def test_benchmark_measures_kill_backup_and_restore(tmp_path: Path) -> None:
+    """A run with a 2 MB model reports one kill and a 6 MB backup. The result renders as a table."""
     out = tmp_path / "found.json"
     flags = ["--model-mb", "2", "--kills", "1", "--steps", "1", "--out", str(out)]
     ran = subprocess.run(

@@ -1,4 +1,4 @@
-"""The tester is tested: real clusters whose servers have a known bug, and the run of faults that must find it."""
+"""Chaos runs detect known bugs that are injected into real servers."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ from tests.mutations.servers import BROKEN, Broken, found, run
 pytestmark = pytest.mark.slow
 
 ATTEMPTS = 6
-"""On a busy machine a fault may miss the moment in which the bug shows. The seed stays: others draw faults in which it
-never shows."""
+"""On a busy machine, a fault can miss the moment that exposes the bug. Every attempt uses the same seed, because
+other seeds may never expose it.
+"""
 
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("broken", BROKEN, ids=lambda broken: broken.mutation)
-def test_a_broken_server_is_caught(broken: Broken) -> None:
+def test_chaos_run_detects_injected_bug(broken: Broken) -> None:
+    """The servers run with one mutation. Within six attempts, a chaos run must fail with the expected problem."""
     problems: list[str] = []
     for _ in range(ATTEMPTS):
         result = run(broken)

@@ -1,5 +1,4 @@
-"""`paramserver chaos run`: a slice of 45 s on real processes, and Ctrl-C in the middle. Nothing depends on how fast the
-machine is."""
+"""Short runs of `paramserver chaos run` on real processes. No assertion depends on the machine's speed."""
 
 from __future__ import annotations
 
@@ -22,13 +21,13 @@ from paramserver.processes.child import tied
 pytestmark = pytest.mark.slow
 
 PLAN = {"version": 1, "margin": 3, "rest_s": [0.3, 0.5], "baseline_s": 1.0, "hang_s": 60.0}
-SLOWLY = {"digits_pace_ms": 200, "counting_pace_ms": 300, "reads_pace_ms": 400, "node_reads_pace_ms": 1000}
-"""For a run that mostly waits for leases to end: at full speed its load would take both cores from other tests."""
+SLOW_LOAD = {"digits_pace_ms": 200, "counting_pace_ms": 300, "reads_pace_ms": 400, "node_reads_pace_ms": 1000}
+"""A slower load for a run that mostly waits for leases to expire. At full speed, it would starve other tests."""
 COMMAND = (sys.executable, "-m", "paramserver", "chaos", "run", "--suite", "slice")
 
 
-def started(folder: Path) -> list[str]:
-    """Command lines of processes that have to do with the folder."""
+def processes_using(folder: Path) -> list[str]:
+    """Return the command lines of all processes that mention the directory."""
     found = []
     for place in Path("/proc").glob("[0-9]*"):
         try:
@@ -41,7 +40,8 @@ def started(folder: Path) -> list[str]:
 
 
 @pytest.mark.timeout(180)
-def test_the_slice_loses_doubles_and_hangs_nothing(tmp_path: Path) -> None:
+def test_slice_suite_has_no_lost_updates_duplicates_or_hangs(tmp_path: Path) -> None:
+    """The `slice` suite injects all its faults and passes. It writes its reports and leaves no process running."""
     out = tmp_path / "out"
     done = subprocess.run(
         tied([*COMMAND, "--seed", "1", "--json", "--out", str(out)]),
@@ -66,16 +66,17 @@ def test_the_slice_loses_doubles_and_hangs_nothing(tmp_path: Path) -> None:
     assert "| kill_leader | 1 |" in (out / "chaos.md").read_text()
     left = {path.name for path in out.iterdir()}
     assert left - {"chaos.html"} == {"chaos.json", "chaos.md"}, (
-        "the page needs a plotting library; nothing else is left"
+        "only the reports may remain (chaos.html needs an optional plotting library)"
     )
-    assert started(tmp_path) == []
+    assert processes_using(tmp_path) == []
 
 
 @pytest.mark.timeout(180)
-def test_workers_of_an_elastic_model_die_for_good_and_come(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_elastic_training_survives_worker_loss_and_join(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The plan kills one worker permanently and adds another. The run passes and measures one stall per fault."""
     kinds = ("kill_worker_for_good", "join_worker")
     plan = tmp_path / "plan.json"
-    plan.write_text(json.dumps({**PLAN, **SLOWLY, "faults": [{"kind": kind} for kind in kinds]}))
+    plan.write_text(json.dumps({**PLAN, **SLOW_LOAD, "faults": [{"kind": kind} for kind in kinds]}))
     with patch.dict(os.environ):
         code = main(["chaos", "run", "--plan", str(plan), "--seed", "1", "--json"])
     out, err = capsys.readouterr()
@@ -86,7 +87,8 @@ def test_workers_of_an_elastic_model_die_for_good_and_come(tmp_path: Path, capsy
 
 
 @pytest.mark.timeout(180)
-def test_real_packets_are_dropped_on_network_namespaces(tmp_path: Path) -> None:
+def test_network_faults_run_on_network_namespaces(tmp_path: Path) -> None:
+    """Two partitions and a rate limit affect real packets. The run passes, and each partition changes a leader."""
     if problem := hosts.unavailable():
         pytest.skip(problem.cause)
     kinds = ("partition_leader", "partition_one_way", "rate_limit")
@@ -99,11 +101,12 @@ def test_real_packets_are_dropped_on_network_namespaces(tmp_path: Path) -> None:
     result = from_json(json.loads((out / "chaos.json").read_text()))
     assert [(stage.namespaces, stage.proxied) for stage in result.stages] == [(True, False)]
     assert all(one.leader_changes for one in result.faults if one.kind.startswith("partition"))
-    assert started(tmp_path) == []
+    assert processes_using(tmp_path) == []
 
 
 @pytest.mark.timeout(120)
 def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
+    """The run receives SIGINT while its servers start. It exits with 130 and leaves no file or process."""
     running = subprocess.Popen(
         tied(COMMAND), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         env={**os.environ, "TMPDIR": str(tmp_path)},
@@ -111,8 +114,8 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     assert running.stdout is not None
     assert "Z stage processes: starting 3 servers" in running.stdout.readline()
     running.send_signal(signal.SIGINT)
-    _, said = running.communicate()
-    assert running.returncode == 130, said
-    assert said.strip().splitlines()[-1] == "interrupted"
+    _, stderr = running.communicate()
+    assert running.returncode == 130, stderr
+    assert stderr.strip().splitlines()[-1] == "interrupted"
     assert list(tmp_path.iterdir()) == []
-    assert started(tmp_path) == []
+    assert processes_using(tmp_path) == []

@@ -1,4 +1,4 @@
-"""The demo with fewer steps, and the proof that it would notice one wrong weight."""
+"""Short runs of the demo, and checks that it would detect a single wrong weight."""
 
 import contextlib
 import io
@@ -23,13 +23,13 @@ from paramserver.lab.demos.steps import DemoOptions, DemoOutcome
 from paramserver.lab.demos.verdict import RunResult
 from paramserver.processes.child import tied
 
-pytestmark = pytest.mark.timeout(300)  # two trainings a run, also on a machine that is busy with others
+pytestmark = pytest.mark.timeout(300)  # Each demo trains twice, possibly on a busy machine.
 OPTIONS = DemoOptions(steps=150, margin=5, accuracy_min=0.9, timeout_s=140.0)
 KEYS = ["accuracy", "steps", "steps_per_s", "faults", "lost", "duplicated", "bit_identical"]
 
 
 @dataclass(frozen=True)
-class Ran:
+class DemoRun:
     code: int
     stdout: str
     stderr: str
@@ -37,12 +37,12 @@ class Ran:
 
 
 @pytest.fixture(scope="module")
-def ran() -> Ran:
-    """`paramserver demo --json` once, for all tests here."""
-    return run_it()
+def ran() -> DemoRun:
+    """The result of one run of `paramserver demo --json`, shared by the tests in this module."""
+    return run_demo_command()
 
 
-def run_it(*more: str) -> Ran:
+def run_demo_command(*more: str) -> DemoRun:
     outcomes: list[DemoOutcome] = []
     run_demo = demo.run_demo
 
@@ -57,10 +57,13 @@ def run_it(*more: str) -> Ran:
         patch.setattr(demo, "run_demo", keep)
         with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
             code = main(words)
-    return Ran(code, out.getvalue(), err.getvalue(), outcomes[0] if outcomes else None)
+    return DemoRun(code, out.getvalue(), err.getvalue(), outcomes[0] if outcomes else None)
 
 
-def test_the_demo_passes(ran: Ran) -> None:
+def test_the_demo_passes(ran: DemoRun) -> None:
+    """The demo kills a leader and a worker. It reaches the target accuracy with bit-identical weights, and its
+    output avoids internal terms.
+    """
     assert ran.code == 0, ran.stderr
     result = json.loads(ran.stdout.splitlines()[-1])
     assert list(result) == KEYS
@@ -72,13 +75,13 @@ def test_the_demo_passes(ran: Ran) -> None:
     assert "bit-identical: yes" in ran.stderr
     assert "kill -9 of server" in ran.stderr
     for internal in ("group", "block", "node 0", "absent_ranks"):
-        assert internal not in ran.stderr, "a stranger reads this"
+        assert internal not in ran.stderr, "the demo's output must avoid internal terms"
 
 
 @pytest.mark.slow
-def test_with_bf16_on_the_way_and_in_the_log_the_bits_are_the_same_too(ran: Ran) -> None:
-    """The same as those of the run without faults, and others than those of the demo in fp32."""
-    lossy = run_it("--codec", "bf16")
+def test_bf16_demo_is_bit_identical_to_its_fault_free_run(ran: DemoRun) -> None:
+    """With bf16 on the wire and in the log, the weights match the fault-free run but differ from the fp32 demo."""
+    lossy = run_demo_command("--codec", "bf16")
     assert lossy.code == 0, lossy.stderr
     result = json.loads(lossy.stdout.splitlines()[-1])
     assert (result["lost"], result["duplicated"], result["bit_identical"]) == (0, 0, True)
@@ -100,7 +103,8 @@ def test_with_bf16_on_the_way_and_in_the_log_the_bits_are_the_same_too(ran: Ran)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["asp", pytest.param("ssp", marks=pytest.mark.long)])
 def test_the_asynchronous_demo_counts_every_push(mode: str) -> None:
-    ran = run_it("--mode", mode)
+    """The final version equals the number of pushes. The verdict detects a flipped bit and a wrong push count."""
+    ran = run_demo_command("--mode", mode)
     assert ran.code == 0, ran.stderr
     assert list(json.loads(ran.stdout.splitlines()[-1])) == KEYS
     assert ran.outcome is not None
@@ -114,7 +118,7 @@ def test_the_asynchronous_demo_counts_every_push(mode: str) -> None:
 
 
 def flip_one_bit(result: RunResult) -> RunResult:
-    """The lowest bit of one weight on one replica."""
+    """Return the result with the lowest bit of one weight flipped on one replica."""
     blocks = {key: dict(copies) for key, copies in result.final.blocks.items()}
     key = next(iter(blocks))
     node = max(blocks[key])
@@ -123,7 +127,8 @@ def flip_one_bit(result: RunResult) -> RunResult:
     return replace(result, final=replace(result.final, blocks=blocks))
 
 
-def test_one_wrong_weight_fails_it(ran: Ran) -> None:
+def test_one_flipped_bit_fails_verdict(ran: DemoRun) -> None:
+    """One bit is flipped in the recorded result. Both reports show the mismatch, and the exit code is 1."""
     assert ran.outcome is not None, ran.stderr
     outcome = demo.conclude(OPTIONS, ran.outcome.faulted, ran.outcome.reference, ran.outcome.folder, flip_one_bit)
     stream = io.StringIO()
@@ -135,8 +140,8 @@ def test_one_wrong_weight_fails_it(ran: Ran) -> None:
     assert json.loads(out.getvalue())["bit_identical"] is False
 
 
-def test_the_command_judges_with_what_it_is_given(ran: Ran, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same, from the command line down: only the two training runs are taken from the recording."""
+def test_demo_command_exits_1_on_flipped_bit(ran: DemoRun, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The full command runs with training replaced by recorded results, one of which has a flipped bit."""
     assert ran.outcome is not None, ran.stderr
     recorded = iter((flip_one_bit(ran.outcome.faulted), ran.outcome.reference))
     monkeypatch.setattr(demo, "train", lambda *_: next(recorded))
@@ -149,8 +154,8 @@ def test_the_command_judges_with_what_it_is_given(ran: Ran, monkeypatch: pytest.
     assert json.loads(out.getvalue().splitlines()[-1])["bit_identical"] is False
 
 
-def test_interrupted_it_leaves_nothing_behind(tmp_path: Path) -> None:
-    """Ctrl-C in the middle: 130, no process, no folder."""
+def test_interrupted_demo_leaves_nothing_behind(tmp_path: Path) -> None:
+    """The demo receives SIGINT once its servers are ready. It exits with 130 and leaves no process or directory."""
     command = tied([sys.executable, "-m", "paramserver", "demo"])
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     with subprocess.Popen(
@@ -158,7 +163,7 @@ def test_interrupted_it_leaves_nothing_behind(tmp_path: Path) -> None:
     ) as process:
         assert process.stdout is not None
         while "servers are ready" not in (line := process.stdout.readline()):
-            assert line, "it ended before its servers were ready"
+            assert line, "the demo exited before its servers were ready"
         process.send_signal(signal.SIGINT)
         _, errors = process.communicate()
     assert process.returncode == 130, errors
@@ -170,30 +175,35 @@ def test_interrupted_it_leaves_nothing_behind(tmp_path: Path) -> None:
 def text_of(path: Path) -> str:
     try:
         return path.read_text()
-    except OSError:  # ended meanwhile
+    except OSError:  # The process has exited.
         return ""
 
 
 @pytest.mark.slow
-def test_the_demo_with_a_table(capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_demo_is_bit_identical_after_kills(capsys: pytest.CaptureFixture[str]) -> None:
+    """The table demo kills a server and a worker. It passes, and the row count equals admissions minus evictions."""
     assert main(["demo", "--tables", "--steps", "32", "--json"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert (told["bit_identical"], [one["what"] for one in told["kills"]]) == (True, ["server", "worker"])
-    assert told["table"]["admitted"] - told["table"]["evicted"] == told["table"]["rows"] < told["table"]["admitted"]
+    summary = json.loads(capsys.readouterr().out)
+    assert (summary["bit_identical"], [one["what"] for one in summary["kills"]]) == (True, ["server", "worker"])
+    assert (
+        summary["table"]["admitted"] - summary["table"]["evicted"]
+        == summary["table"]["rows"]
+        < summary["table"]["admitted"]
+    )
 
 
 @pytest.mark.slow
-def test_the_demo_in_rounds(tmp_path: Path) -> None:
-    """Workers come, die and leave, a server is killed, and the list of rounds gives the same bits again."""
+def test_rounds_demo_is_bit_identical_to_replay(tmp_path: Path) -> None:
+    """Workers join, die and leave, and a server is killed. Replaying the recorded rounds gives identical weights."""
     out, err = io.StringIO(), io.StringIO()
     options = RoundsOptions(between=2, accuracy_min=0.7, folder=tmp_path)
     with contextlib.redirect_stdout(out), PlainScreen(err) as shown:
         outcome = run_rounds_demo(options, DemoScreen(shown))
         code = tell(ROUNDS, outcome, err, plain=True, as_json=True)
     assert code == 0, err.getvalue()
-    told = json.loads(out.getvalue())
-    assert told["bit_identical"] is True
-    assert [(one["event"], one["number"]) for one in told["events"] if one["event"] != "server_killed"] == [
+    summary = json.loads(out.getvalue())
+    assert summary["bit_identical"] is True
+    assert [(one["event"], one["number"]) for one in summary["events"] if one["event"] != "server_killed"] == [
         ("worker_comes", 3),
         ("worker_killed", 1),
         ("worker_comes", 4),

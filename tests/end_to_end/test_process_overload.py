@@ -1,5 +1,7 @@
-"""Ten times the load, a storm of retries after an outage, readers that read nothing (fault: ten times the load, a storm
-of retries after an outage): on real processes, and only what no clock of a busy test machine decides."""
+"""Real servers under tenfold load, a retry storm after an outage, and clients that stop reading.
+
+No assertion depends on the machine's speed.
+"""
 
 from __future__ import annotations
 
@@ -30,25 +32,26 @@ from paramserver.worker.transport.retry import RETRIES_AT_ONCE, RETRIES_PER_S
 from tests.process.raw_client import Client, Stream
 
 MIB = 1 << 20
-READS_NOTHING_AHEAD = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 65_536))
+NO_READ_AHEAD = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 65_536))
 ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_forks")
-def test_fault_26_ten_times_the_load_is_shed_with_a_time_to_retry_and_costs_no_leader(tmp_path: Path) -> None:
-    """All pulls are of one model, whose blocks are hot."""
+def test_fault_26_tenfold_load_is_shed_without_leader_change(tmp_path: Path) -> None:
+    """The overload benchmark sends all pulls to one model. Its checks pass, and streams and sums stay within limits."""
     result = overload.run(overload.parsed(["--quick", "--hot", "--out", str(tmp_path / "overload.json")]))
     assert result["attempts"]["steps"] > 0
     assert result["attempts"]["pulls"] > 0
     assert [name for name, held in result["checks"].items() if not held] == [], json.dumps(result, indent=1)
     most = result["most"].values()
-    assert max(one["push_streams"] for one in most) <= 4, "the bound that was given"
+    assert max(one["push_streams"] for one in most) <= 4, "the configured stream limit was exceeded"
     assert max(one["sums_bytes_most"] for one in most) <= 16 * MIB
 
 
 @pytest.mark.slow
-def test_fault_29_after_an_outage_workers_come_back_without_a_storm(tmp_path: Path) -> None:
+def test_fault_29_workers_resume_after_outage_without_retry_storm(tmp_path: Path) -> None:
+    """All servers are killed and restarted under eight workers. Every worker resumes within its retry budget."""
     pushers = 8
     with Cluster(3, folder=tmp_path, options=ServerOptions(flags=QUICK_FLAGS)) as cluster:
         orders = tmp_path / "orders"
@@ -68,10 +71,10 @@ def test_fault_29_after_an_outage_workers_come_back_without_a_storm(tmp_path: Pa
         for node in cluster.servers:
             cluster.kill(node)
         begun_s, before = time.monotonic(), counted([flood])
-        cluster.wait_for(lambda: counted([flood])["attempts_0"] > before["attempts_0"] + 5, "workers to try in vain")
+        cluster.wait_for(lambda: counted([flood])["attempts_0"] > before["attempts_0"] + 5, "workers to retry")
         cluster.start()
         known = steps()
-        cluster.wait_for(lambda: all(steps()[one] > known[one] + 1 for one in known), "every worker to go on", 60)
+        cluster.wait_for(lambda: all(steps()[one] > known[one] + 1 for one in known), "every worker to resume", 60)
         passed_s, after = time.monotonic() - begun_s, counted([flood])
         most = RETRIES_AT_ONCE + RETRIES_PER_S * (passed_s + 1)
         for one in range(pushers):
@@ -82,8 +85,11 @@ def test_fault_29_after_an_outage_workers_come_back_without_a_storm(tmp_path: Pa
 
 
 @pytest.mark.usefixtures("no_forks")
-def test_the_load_of_a_fault_run_is_ready_soon_beside_other_work(impatient: Cluster) -> None:
-    """At the lowest priority it would get a sixtieth of this CPU, and not be ready for minutes."""
+def test_chaos_load_generator_starts_on_busy_cpu(impatient: Cluster) -> None:
+    """The load generator shares a CPU with a busy loop. It becomes ready, and all its threads then have low priority.
+
+    If it lowered its priority first, it would get 1/60 of the CPU and take minutes to start.
+    """
     cpu = {min(os.sched_getaffinity(0))}
     other = impatient.start_child("other", [sys.executable, "-c", "while True: pass"])
     os.sched_setaffinity(other.pid, cpu)
@@ -99,11 +105,12 @@ def test_the_load_of_a_fault_run_is_ready_soon_beside_other_work(impatient: Clus
         other.kill()
 
 
-# --- readers that read nothing
+# --- Clients that stop reading
 
 
 @pytest.fixture(scope="module")
 def impatient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A single server with a short reader timeout and small response buffers."""
     flags = ("--reader-timeout-ms", "400", "--replies-bytes-max", str(MIB), "--pulls-bytes-max", str(16 * MIB))
     with Cluster(1, folder=tmp_path_factory.mktemp("impatient"), options=ServerOptions(flags=flags)) as running:
         running.await_leaders(range(2))
@@ -115,7 +122,10 @@ def gauge(cluster: Cluster, name: str) -> float:
     return answer.gauges[name]
 
 
-def test_pulls_that_nobody_reads_take_little_hold_up_nobody_and_are_ended(impatient: Cluster) -> None:
+def test_unread_pulls_are_ended_without_blocking_others(impatient: Cluster) -> None:
+    """Twelve clients stop reading a 16 MiB pull. Other pulls succeed, and the server ends the unread ones and frees
+    their buffers.
+    """
     readers, size = 12, 16 * MIB
     with paramserver.connect(impatient.endpoints) as client:
         zeros = np.zeros(size // 4, np.float32)
@@ -130,12 +140,12 @@ def test_pulls_that_nobody_reads_take_little_hold_up_nobody_and_are_ended(impati
             placement_epoch=described.placement_epoch,
             min_version=0,
         )
-        with open_channel(impatient.addresses[1], READS_NOTHING_AHEAD) as channel:
+        with open_channel(impatient.addresses[1], NO_READ_AHEAD) as channel:
             unread = [services.DataStub(channel).Pull(request) for _ in range(readers)]
             firsts = [next(call) for call in unread]
             assert len(firsts) == readers
             for _ in range(3):
-                model.pull(min_version=0, timeout=20)  # others get through all the while
+                model.pull(min_version=0, timeout=20)  # Other pulls still succeed.
             impatient.wait_for(lambda: gauge(impatient, "calls") <= 1, "the unread pulls to end")
             assert gauge(impatient, "pulls_bytes") == 0
             assert gauge(impatient, "memory_bytes") - before < readers * size / 2
@@ -145,7 +155,10 @@ def test_pulls_that_nobody_reads_take_little_hold_up_nobody_and_are_ended(impati
                 assert caught.value.code() in (grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.UNAVAILABLE)
 
 
-def test_a_worker_that_reads_no_replies_is_ended_and_the_model_goes_on(impatient: Cluster) -> None:
+def test_push_stream_with_unread_responses_is_ended(impatient: Cluster) -> None:
+    """A worker pushes 20 steps without reading responses. The server stays within its buffer limit and ends the
+    stream, and a new stream continues training.
+    """
     blocks, block, steps = 16, MIB // 4, 20
     with Client(impatient, "deaf") as deaf:
         deaf.open_session()
@@ -158,7 +171,7 @@ def test_a_worker_that_reads_no_replies_is_ended_and_the_model_goes_on(impatient
         )
         created = deaf.create(wanted)
         zeros = np.zeros(blocks * block // 4, np.float32)
-        stream = fill(deaf, created, zeros, blocks)
+        stream = initialize(deaf, created, zeros, blocks)
         assert stream is None
         opened = deaf.call("DescribeModel", pb.DescribeModelRequest(name="deaf"))
         claim = deaf.claim_rank(opened, 0)
@@ -182,8 +195,8 @@ def test_a_worker_that_reads_no_replies_is_ended_and_the_model_goes_on(impatient
         again.cancel()
 
 
-def fill(client: Client, model: pb.ModelDescription, values: np.ndarray, blocks: int) -> None:
-    """Initial values of blocks of any size."""
+def initialize(client: Client, model: pb.ModelDescription, values: np.ndarray, blocks: int) -> None:
+    """Initialize and open a model with any block size."""
     identity = {"model": model.model, "generation": model.generation}
     claim = client.command("ClaimInitialization", pb.ClaimInitializationRequest, **identity)
     stream: Stream = client.stream(model, 1, initialization_epoch=claim.epoch, method="Initialize")
@@ -194,10 +207,11 @@ def fill(client: Client, model: pb.ModelDescription, values: np.ndarray, blocks:
     client.command("OpenModel", pb.OpenModelRequest, **identity, epoch=claim.epoch)
 
 
-# --- that the checks can fail
+# --- The benchmark's own checks
 
 
-def test_what_the_checks_rest_on() -> None:
+def test_overload_checks_fail_on_bad_report() -> None:
+    """The helpers compute slopes, leader changes and retry counts correctly. A bad report fails every check."""
     assert slope([(0.0, 5.0), (1.0, 7.0), (2.0, 9.0)]) == pytest.approx(2.0)
     assert slope([(1.0, 5.0)]) == 0.0
     assert changes([{1: (1, 1), 2: (1, 2)}, {1: (1, 1)}, {1: (1, 1), 2: (1, 2)}]) == 0
