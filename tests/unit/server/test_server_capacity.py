@@ -15,7 +15,7 @@ from paramserver.server.memory import capacity
         ("5:cpu:/x\n4:memory:/hidden\n", {"memory/memory.limit_in_bytes": "4096\n"}),
     ],
 )
-def test_the_lowest_limit_of_a_cgroup_counts(tmp_path, own, limits):
+def test_memory_capacity_is_the_lowest_cgroup_limit(tmp_path, own, limits):
     assert capacity(tmp_path) > 4096
     for name, text in {"proc/self/cgroup": own, **{f"sys/fs/cgroup/{at}": one for at, one in limits.items()}}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -14,11 +14,11 @@ from paramserver.server.security.tokens import Tokens
 
 NOW_S, DAY_S = 1_800_000_000, 86_400
 TOKEN = AccessToken("3f2a9c01", hashlib.sha256(b"secret").digest(), TokenRole.WORKER, ends_s=NOW_S + 3600)
-SHOWN = "Bearer pst_3f2a9c01_secret"
+AUTHORIZATION = "Bearer pst_3f2a9c01_secret"
 
 
 def tokens_at(local_s: float, **peers: float | None) -> Tokens:
-    """On one of the nodes a, b and this one, which has read the clocks in `peers`."""
+    """Return the tokens of a node whose clock shows `local_s`. `peers` has the times that nodes a and b reported."""
     wall = ClusterClock(lambda: local_s, lambda: 0.0)
     wall._peers, wall._offsets = lambda: ("a", "b"), peers
     tokens = Tokens(wall=wall)
@@ -28,7 +28,7 @@ def tokens_at(local_s: float, **peers: float | None) -> Tokens:
 
 def test_a_clock_that_is_ahead_does_not_expire_a_token() -> None:
     tokens = tokens_at(NOW_S + DAY_S, a=NOW_S, b=NOW_S)
-    assert tokens.holder(SHOWN, "host").token == TOKEN.token
+    assert tokens.holder(AUTHORIZATION, "host").token == TOKEN.token
     (alarm,) = tokens.wall.alarms()
     assert "1 day, 0:00:00 ahead of the other nodes" in alarm
     assert not list(tokens_at(NOW_S, a=NOW_S + DAY_S, b=NOW_S).wall.alarms())
@@ -39,22 +39,24 @@ def test_a_clock_that_is_ahead_does_not_expire_a_token() -> None:
     [tokens_at(NOW_S, a=NOW_S + DAY_S, b=NOW_S + DAY_S), tokens_at(NOW_S + DAY_S, a=None, b=None)],
     ids=["own clock is behind", "peers of an older version"],
 )
-def test_a_token_still_expires(tokens: Tokens) -> None:
+def test_token_expires_with_a_slow_local_clock_or_older_peers(tokens: Tokens) -> None:
     with pytest.raises(Refusal, match="has expired") as caught:
-        tokens.holder(SHOWN, "host")
+        tokens.holder(AUTHORIZATION, "host")
     assert caught.value.reason is Reason.UNTRUSTED
 
 
-def test_a_server_that_knows_only_its_own_clock_lets_the_client_retry() -> None:
+def test_expiry_is_retryable_before_clocks_have_been_compared() -> None:
     with pytest.raises(Refusal, match="not yet compared its clock") as caught:
-        tokens_at(NOW_S + DAY_S).holder(SHOWN, "host")
+        tokens_at(NOW_S + DAY_S).holder(AUTHORIZATION, "host")
     assert caught.value.retryable
 
 
-def test_a_running_call_follows_a_corrected_time() -> None:
+def test_running_calls_deadline_follows_a_clock_correction() -> None:
+    """A fast local clock leaves a token 100 s. Once the peers' clocks are known, the call's deadline is extended."""
+
     async def story() -> None:
         tokens = tokens_at(NOW_S + 3500)
-        caller, loop = tokens.holder(SHOWN, "host"), asyncio.get_running_loop()
+        caller, loop = tokens.holder(AUTHORIZATION, "host"), asyncio.get_running_loop()
         async with asyncio.timeout(None) as until:
             with tokens.running(caller, until):
                 await asyncio.sleep(0)

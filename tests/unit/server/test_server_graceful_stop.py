@@ -1,4 +1,4 @@
-"""How long a node that stops waits for its leaderships to go."""
+"""How long a stopping node waits for its leadership transfers."""
 
 import asyncio
 from types import SimpleNamespace
@@ -14,7 +14,11 @@ TRANSFER_S = 1.5
 
 
 @pytest.mark.parametrize(("patience", "waited_s"), [(1, 1.0), (3, TRANSFER_S)])
-def test_over_long_links_a_hand_over_gets_more_time(patience: float, waited_s: float) -> None:
+def test_leadership_transfer_gets_more_time_on_high_latency_links(patience: float, waited_s: float) -> None:
+    """A transfer takes 1.5 s. The node normally stops waiting after 1 s, but waits for the transfer when its
+    timeouts are tripled.
+    """
+
     async def stop() -> None:
         loop = asyncio.get_running_loop()
         core = SimpleNamespace(role=Role.LEADER, configuration=SimpleNamespace(voters=(1, 2)), match={})

@@ -1,4 +1,7 @@
-"""Orders that make and delete replicas at a node: one at a time for a group, and begun means ended, whoever waits."""
+"""Requests that create and delete a node's replicas, and updates of its node directory.
+
+Each group runs one request at a time. A request finishes even if its caller cancels.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ LEARNER = Configuration(voters=(1, 2, 3), learners=(), homes=(Home(NEW, 4, b"u" 
 
 @dataclass
 class SlowRuntime:
-    """Its outcomes are given by the test."""
+    """A mock runtime whose operations finish when the test calls the callbacks in `waiting`."""
 
     creations: dict[int, Any] = field(default_factory=dict)
     groups: dict[int, Any] = field(default_factory=dict)
@@ -65,7 +68,7 @@ class Joined:
 
 
 @dataclass
-class Bench:
+class Harness:
     runtime: SlowRuntime = field(default_factory=SlowRuntime)
     made: list[tuple[int, int]] = field(default_factory=list)
     gone: list[int] = field(default_factory=list)
@@ -90,40 +93,44 @@ class Bench:
         return object(), object()
 
 
-async def turns() -> None:
+async def run_pending_tasks() -> None:
     for _ in range(5):
         await asyncio.sleep(0)
 
 
-def test_order_that_was_given_up_is_carried_out_once_all_the_same() -> None:
-    """A requester that goes away must not leave a replica that runs and that nobody knows of."""
+def test_cancelled_create_still_completes_exactly_once() -> None:
+    """The caller cancels and retries. One replica is created and registered, so none runs untracked."""
 
     async def scenario() -> None:
-        bench = Bench()
+        bench = Harness()
         bench.hosting.begin()
         first = asyncio.ensure_future(bench.hosting.create(1, NEW, LEARNER))
-        await turns()
+        await run_pending_tasks()
         first.cancel()
         again = asyncio.ensure_future(bench.hosting.create(1, NEW, LEARNER))
-        await turns()
+        await run_pending_tasks()
         assert bench.runtime.asked == [("create", 1, NEW)]
         assert bench.made == [(1, NEW)]
         bench.runtime.waiting.pop()("made")
         await again
         assert bench.groups.hosted[1].replica == NEW
         assert bench.gone == []
-        await bench.hosting.create(1, NEW, LEARNER)  # once more: it is there
+        await bench.hosting.create(1, NEW, LEARNER)  # The replica already exists.
         assert len(bench.runtime.asked) == 1
 
     asyncio.run(scenario())
 
 
-def test_another_order_for_the_group_comes_later() -> None:
+def test_concurrent_request_for_the_same_group_is_rejected() -> None:
+    """While a replica is being created, other create and delete requests fail. When that creation fails, it is
+    cleaned up.
+    """
+
     async def scenario() -> None:
-        bench = Bench()
+        bench = Harness()
         bench.hosting.begin()
         first = asyncio.ensure_future(bench.hosting.create(1, NEW, LEARNER))
-        await turns()
+        await run_pending_tasks()
         with pytest.raises(Refusal, match="another replica") as caught:
             await bench.hosting.create(1, NEW + 1, LEARNER)
         assert caught.value.retryable
@@ -138,29 +145,31 @@ def test_another_order_for_the_group_comes_later() -> None:
     asyncio.run(scenario())
 
 
-def test_deletion_that_was_given_up_leaves_an_empty_room() -> None:
+def test_cancelled_delete_still_removes_the_replica() -> None:
+    """The caller cancels before the runtime has finished the deletion. The node still unregisters the replica."""
+
     async def scenario() -> None:
-        bench = Bench()
+        bench = Harness()
         bench.hosting.begin()
         made = asyncio.ensure_future(bench.hosting.create(1, NEW, LEARNER))
-        await turns()
+        await run_pending_tasks()
         bench.runtime.waiting.pop()("made")
         await made
         deletion = asyncio.ensure_future(bench.hosting.delete(1, NEW))
-        await turns()
+        await run_pending_tasks()
         deletion.cancel()
-        await turns()
+        await run_pending_tasks()
         bench.runtime.waiting.pop()("deleted")
-        await turns()
+        await run_pending_tasks()
         assert bench.gone == [1]
         assert bench.groups.hosted == {}
 
     asyncio.run(scenario())
 
 
-def test_order_to_a_node_that_starts_comes_later() -> None:
+def test_starting_node_rejects_create_with_a_retryable_error() -> None:
     async def scenario() -> None:
-        bench = Bench()
+        bench = Harness()
         with pytest.raises(Refusal, match="node 4 is starting") as caught:
             await bench.hosting.create(1, NEW, LEARNER)
         assert caught.value.retryable
@@ -172,9 +181,11 @@ def nodes(*states: tuple[int, NodeState]) -> tuple[NodeRecord, ...]:
     return tuple(NodeRecord(node, f"h:{node}", b"u" * 16 if node == 4 else bytes(16), state) for node, state in states)
 
 
-def test_directory_says_who_is_to_lead_nothing() -> None:
+def test_nodes_marked_no_leaders_are_avoided_as_leaders() -> None:
+    """A node directory update marks nodes 2 and 3. The consensus runtime receives exactly those as nodes to avoid."""
+
     async def scenario() -> None:
-        bench = Bench()
+        bench = Harness()
         states = (
             (1, NodeState.ACTIVE),
             (2, NodeState.NO_LEADERS),
@@ -189,7 +200,7 @@ def test_directory_says_who_is_to_lead_nothing() -> None:
 
 def test_node_remembers_that_it_was_removed() -> None:
     async def scenario() -> None:
-        bench = Bench()
+        bench = Harness()
         node = pb.NodeDescription(node=4, address="h:4", node_uuid=b"u" * 16, state=pb.NODE_REMOVED)
         await bench.hosting.remember(pb.Directory(version=3, nodes=[node]))
         assert bench.hosting.removed
@@ -197,14 +208,16 @@ def test_node_remembers_that_it_was_removed() -> None:
     asyncio.run(scenario())
 
 
-def test_a_full_disk_does_not_keep_a_node_from_hearing_what_group_0_tells(caplog: pytest.LogCaptureFixture) -> None:
-    """The order to lead nothing is the way out of a full disk."""
+def test_node_directory_update_is_applied_despite_a_full_disk(caplog: pytest.LogCaptureFixture) -> None:
+    """Saving the update fails, but the node still learns that it is draining. Operators need this to recover from a
+    full disk.
+    """
 
     def no_space(told: pb.Directory) -> None:
         raise StorageFull("no space for data/directory")
 
     async def scenario() -> None:
-        bench = Bench(save=no_space)
+        bench = Harness(save=no_space)
         bench.hosting.begin()
         nodes = tuple(NodeRecord(node, f"h:{node}", b"u" * 16) for node in (1, 2, 3))
         me = NodeRecord(4, "h:4", b"u" * 16, NodeState.DRAINING)
@@ -217,12 +230,14 @@ def test_a_full_disk_does_not_keep_a_node_from_hearing_what_group_0_tells(caplog
     assert "Traceback" not in caplog.text
 
 
-def test_node_remembers_that_an_upgraded_leader_repeats_itself() -> None:
-    """Otherwise, started again while it is cut off, it would honour its tokens for ever."""
+def test_node_persists_that_the_leader_sends_periodic_updates() -> None:
+    """The `repeats` flag is saved once, when it changes. Otherwise, a node that restarts during a partition would
+    trust its tokens forever.
+    """
     saved: list[pb.Directory] = []
 
     async def scenario() -> None:
-        bench = Bench(save=saved.append)
+        bench = Harness(save=saved.append)
         for repeats in (False, True, True):
             await bench.hosting.directory(2, nodes((4, NodeState.ACTIVE)), {}, repeats=repeats)
 

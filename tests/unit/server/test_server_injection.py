@@ -1,4 +1,4 @@
-"""Fault injection: what each fault does to one server's disk and clock, who may turn it on, and that it is off."""
+"""Fault injection for a server's disk and clock, and the socket that controls it."""
 
 from __future__ import annotations
 
@@ -43,14 +43,15 @@ def disk(faults: DiskFaults) -> FaultyFileSystem:
 
 @pytest.fixture
 def injection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Injection]:
-    """Its clock would replace that of the tests."""
+    """Provide an `Injection` that does not replace the test process's clock."""
     monkeypatch.setattr(ClockFaults, "install", lambda self: None)
-    made = Injection(str(tmp_path / "faults.socket"))
-    yield made
-    made.close()
+    instance = Injection(str(tmp_path / "faults.socket"))
+    yield instance
+    instance.close()
 
 
-def test_without_faults_a_file_is_what_it_was_told(disk: FaultyFileSystem, tmp_path: Path) -> None:
+def test_file_system_works_normally_without_faults(disk: FaultyFileSystem, tmp_path: Path) -> None:
+    """With no fault set, the wrapper passes writes, syncs, renames and reads through to the real file system."""
     disk.mkdir(str(tmp_path / "a" / "b"))
     path = str(tmp_path / "a" / "b" / "file")
     file = disk.open(path, create=True)
@@ -67,9 +68,10 @@ def test_without_faults_a_file_is_what_it_was_told(disk: FaultyFileSystem, tmp_p
     assert disk.boot_id() == OsFileSystem().boot_id()
 
 
-def test_a_slow_disk_takes_so_long_for_each_write_and_sync_and_heals_at_once(
+def test_slow_disk_delays_writes_and_syncs_until_healed(
     disk: FaultyFileSystem, faults: DiskFaults, tmp_path: Path
 ) -> None:
+    """Each write and sync takes at least 30 ms. Clearing the fault releases a sync that is waiting out a 60 s delay."""
     file = disk.open(str(tmp_path / "file"), create=True)
     faults.set(slow_ms=30)
     for write in (lambda: file.pwrite([b"x"], 0), file.datasync, lambda: disk.sync_directory(str(tmp_path))):
@@ -90,9 +92,10 @@ def test_a_slow_disk_takes_so_long_for_each_write_and_sync_and_heals_at_once(
     file.close()
 
 
-def test_a_full_disk_refuses_what_allocates_and_nothing_else(
+def test_full_disk_fails_only_operations_that_allocate(
     disk: FaultyFileSystem, faults: DiskFaults, tmp_path: Path
 ) -> None:
+    """Growing a file or creating a file or directory raises ENOSPC. Overwriting, syncing and renaming still work."""
     file = disk.open(str(tmp_path / "file"), create=True)
     file.preallocate(10)
     faults.set(full=True)
@@ -116,7 +119,7 @@ def test_a_full_disk_refuses_what_allocates_and_nothing_else(
     file.close()
 
 
-def test_a_directory_that_finds_no_space_leaves_the_one_before(
+def test_failed_save_keeps_the_previous_node_directory(
     disk: FaultyFileSystem, faults: DiskFaults, tmp_path: Path
 ) -> None:
     directory.save(disk, str(tmp_path), pb.Directory(version=1))
@@ -129,7 +132,7 @@ def test_a_directory_that_finds_no_space_leaves_the_one_before(
     assert directory.load(disk, str(tmp_path)) == pb.Directory(version=3)
 
 
-def test_one_sync_fails_and_no_more(disk: FaultyFileSystem, faults: DiskFaults, tmp_path: Path) -> None:
+def test_injected_sync_error_fails_exactly_one_sync(disk: FaultyFileSystem, faults: DiskFaults, tmp_path: Path) -> None:
     file = disk.open(str(tmp_path / "file"), create=True)
     faults.set(sync_errors=1)
     with pytest.raises(OSError) as caught:
@@ -140,6 +143,7 @@ def test_one_sync_fails_and_no_more(disk: FaultyFileSystem, faults: DiskFaults, 
 
 
 def test_the_wall_clock_jumps_and_drifts_and_heals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Jumps and drift add up to the expected offset. Healing returns the clock to the real time."""
     real_ns = [10**18]
     monkeypatch.setattr(clocks, "_real_ns", lambda: real_ns[0])
     clock = ClockFaults()
@@ -154,7 +158,8 @@ def test_the_wall_clock_jumps_and_drifts_and_heals(monkeypatch: pytest.MonkeyPat
     assert clock.time() == real_ns[0] / 1e9
 
 
-def test_installed_it_is_the_clock_of_the_process_but_not_of_grpc_and_not_the_monotonic_one(tmp_path: Path) -> None:
+def test_clock_fault_does_not_affect_grpc_or_monotonic_time(tmp_path: Path) -> None:
+    """A two-hour jump shifts `time.time` and `time.time_ns`, but not gRPC deadlines or `time.monotonic`."""
     script = """
 import grpc.aio._utils, time
 from paramserver.server.fault_injection.clock import ClockFaults
@@ -171,6 +176,7 @@ assert grpc.aio._utils._timeout_to_deadline(1.0) - before < 60
 
 
 def test_the_harness_turns_faults_on_and_off(injection: Injection, tmp_path: Path) -> None:
+    """Faults set through the owner-only socket appear in the state and in the alarm. `heal` clears all of them."""
     faults = NodeFaults(1, str(tmp_path / "faults.socket"))
     assert (tmp_path / "faults.socket").stat().st_mode & 0o777 == 0o600
     faults.disk(slow_ms=5)
@@ -186,13 +192,14 @@ def test_the_harness_turns_faults_on_and_off(injection: Injection, tmp_path: Pat
     assert "for tests only; active faults: none" in injection.alarm()
 
 
-def test_a_stall_stops_the_interpreter_or_the_loop_alone(injection: Injection, tmp_path: Path) -> None:
+def test_stall_pauses_the_interpreter_or_the_event_loop(injection: Injection, tmp_path: Path) -> None:
+    """A 0.2 s interpreter stall pauses the test's thread. A loop stall delays a coroutine by at least 0.2 s."""
     faults = NodeFaults(1, str(tmp_path / "faults.socket"))
     started_s = time.monotonic()
     faults.stall(0.2)
     latest_s = started_s + 30
     gap_s, seen_s = 0.0, started_s
-    while gap_s < 0.15 and seen_s < latest_s:  # this thread stands still meanwhile
+    while gap_s < 0.15 and seen_s < latest_s:  # The stall pauses this thread too.
         time.sleep(0.001)
         now_s = time.monotonic()
         gap_s, seen_s = max(gap_s, now_s - seen_s), now_s
@@ -224,7 +231,7 @@ def test_a_stall_stops_the_interpreter_or_the_loop_alone(injection: Injection, t
         ({}, "KeyError: 'op'"),
     ],
 )
-def test_what_cannot_be_is_refused(
+def test_invalid_fault_request_is_rejected(
     injection: Injection, tmp_path: Path, request_: dict[str, object], words: str
 ) -> None:
     faults = NodeFaults(1, str(tmp_path / "faults.socket"))
@@ -234,9 +241,7 @@ def test_what_cannot_be_is_refused(
     assert faults.state().slow_ms == 0
 
 
-def test_a_socket_of_an_earlier_life_is_replaced_and_another_file_is_not(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stale_socket_is_replaced_but_a_regular_file_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClockFaults, "install", lambda self: None)
     path = tmp_path / "faults.socket"
     control._listen(str(path)).close()  # a killed process leaves it
@@ -248,7 +253,10 @@ def test_a_socket_of_an_earlier_life_is_replaced_and_another_file_is_not(
     assert path.read_text() == "mine"
 
 
-def test_it_is_off_unless_asked_for_and_refused_where_others_could_reach_it() -> None:
+def test_fault_injection_is_off_by_default_and_requires_loopback() -> None:
+    """Validation rejects fault injection with a non-loopback client or peer address, and with a socket path that is
+    too long.
+    """
     members = {1: "127.0.0.1:7001"}
     assert NodeConfig(node=1, members=members, data_dir="d").fault_injection == ""
     assert NodeConfig(node=1, members=members, data_dir="d", fault_injection="s").validate() == []

@@ -1,4 +1,7 @@
-"""What the faults of lanes do to frames. Frames fit into the kernel's buffers, so one thread plays both ends."""
+"""Injected faults on data connections (lanes).
+
+The frames fit in the kernel's buffers, so one thread can drive both ends.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ def faults() -> LaneFaults:
 
 @pytest.fixture
 def connect(faults: LaneFaults) -> Iterator[Connect]:
-    """Makes the worker's end and the server's."""
+    """Provide a function that returns the worker's and the server's end of a new lane."""
     with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as stack:
 
         def both() -> tuple[Lane, Lane]:
@@ -46,16 +49,21 @@ def passes(sender: Lane, receiver: Lane, payload: bytes = BLOCK) -> bool:
     return receiver.receive() == (b"header", memoryview(payload))
 
 
-def used(connect: Connect, direction: str) -> tuple[Lane, Lane]:
-    """Sender and receiver in that direction, of a lane that has carried a block."""
+def active_lane(connect: Connect, direction: str) -> tuple[Lane, Lane]:
+    """Open a lane and send one block over it. Return the sender and the receiver for `direction`."""
     worker, server = connect()
     assert passes(worker, server)
     return (worker, server) if direction == TO_SERVER else (server, worker)
 
 
 @pytest.mark.parametrize("direction", [TO_SERVER, TO_WORKER])
-def test_a_cut_waits_for_a_block_and_ends_within_it(faults: LaneFaults, connect: Connect, direction: str) -> None:
-    sender, receiver = used(connect, direction)
+def test_cut_breaks_the_lane_in_the_middle_of_the_next_block(
+    faults: LaneFaults, connect: Connect, direction: str
+) -> None:
+    """Empty frames and the opposite direction are unaffected. The next block is truncated, and its receiver raises
+    LaneBroken.
+    """
+    sender, receiver = active_lane(connect, direction)
     assert faults.set(how=CUT, direction=direction) == 1
     assert passes(receiver, sender)
     assert passes(sender, receiver, b"")
@@ -70,8 +78,8 @@ def test_a_cut_waits_for_a_block_and_ends_within_it(faults: LaneFaults, connect:
     assert faults.state()["lanes_struck"] == 1
 
 
-def test_what_a_worker_sends_is_lost_and_the_other_direction_lives(faults: LaneFaults, connect: Connect) -> None:
-    worker, server = used(connect, TO_SERVER)
+def test_dead_lane_drops_data_in_one_direction_only(faults: LaneFaults, connect: Connect) -> None:
+    worker, server = active_lane(connect, TO_SERVER)
     faults.set(how=DEAD, direction=TO_SERVER)
     worker.send(b"header", BLOCK)
     worker.finish()
@@ -80,8 +88,8 @@ def test_what_a_worker_sends_is_lost_and_the_other_direction_lives(faults: LaneF
     assert faults.state()["lanes_struck"] == 1
 
 
-def test_only_a_lane_that_lost_bytes_ends_when_it_heals(faults: LaneFaults, connect: Connect) -> None:
-    (server, worker), idle = used(connect, TO_WORKER), used(connect, TO_WORKER)
+def test_healing_closes_only_lanes_that_lost_data(faults: LaneFaults, connect: Connect) -> None:
+    (server, worker), idle = active_lane(connect, TO_WORKER), active_lane(connect, TO_WORKER)
     assert faults.set(how=DEAD, direction=TO_WORKER) == 2
     server.send(b"header", BLOCK)
     assert passes(worker, server)
@@ -92,11 +100,14 @@ def test_only_a_lane_that_lost_bytes_ends_when_it_heals(faults: LaneFaults, conn
 
 
 @pytest.mark.parametrize("direction", [TO_SERVER, TO_WORKER])
-def test_a_trickle_waits_for_each_piece_and_loses_nothing(
+def test_trickle_limits_the_rate_without_losing_data(
     faults: LaneFaults, connect: Connect, direction: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """At 1,000 bytes per second, a 4 KiB block arrives intact after about 4 s of mocked waits. Healing ends the
+    delays.
+    """
     waits: list[float] = []
-    ends = used(connect, direction)
+    ends = active_lane(connect, direction)
     faults.set(how=TRICKLE, direction=direction, bytes_per_s=1000)
     assert faults._fault is not None
     monkeypatch.setattr(faults._fault.healed, "wait", waits.append)
@@ -107,9 +118,9 @@ def test_a_trickle_waits_for_each_piece_and_loses_nothing(
     assert sum(waits) * 1000 == pytest.approx(len(BLOCK), abs=PIECE_BYTES)
 
 
-def test_closed_unused_and_later_lanes_are_spared(faults: LaneFaults, connect: Connect) -> None:
-    used(connect, TO_SERVER)[1].close()
+def test_fault_skips_closed_unused_and_newer_lanes(faults: LaneFaults, connect: Connect) -> None:
+    active_lane(connect, TO_SERVER)[1].close()
     unused = connect()
     assert faults.set(how=CUT, direction=TO_SERVER) == 0
     assert passes(*unused)
-    assert passes(*used(connect, TO_SERVER))
+    assert passes(*active_lane(connect, TO_SERVER))

@@ -40,7 +40,7 @@ def test_without_tls_the_server_exits_and_names_the_cause(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(process, "log_to_stderr", lambda: None)
-    monkeypatch.setattr(process, "keep_memory", lambda: pytest.fail("the server went on to start"))
+    monkeypatch.setattr(process, "keep_memory", lambda: pytest.fail("the server must not start"))
     monkeypatch.setenv("GRPC_VERBOSITY", "ERROR")
     assert process.run(PLAIN) == process.EXIT_CONFIGURATION
     message = capsys.readouterr().err
@@ -59,9 +59,10 @@ def test_without_tls_the_server_exits_and_names_the_cause(
         ({"listen": "0.0.0.0:7101", "metrics_listen": "ps-1:7191"}, "--metrics-listen"),
     ],
 )
-def test_where_loopback_may_be_intended_the_server_warns(
+def test_server_warns_when_loopback_may_be_intended(
     changes: dict[str, Any], flag: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The configuration is unchanged, and one warning names the resolved address and the flag to pass."""
     config = replace(SECURED, **changes)
     assert reachable(config) == config
     (warning,) = caplog.messages
@@ -70,6 +71,6 @@ def test_where_loopback_may_be_intended_the_server_warns(
 
 
 @pytest.mark.parametrize("own", ["ps-2:7102", "localhost:7101", "127.0.0.1:7101"])
-def test_other_addresses_are_left_alone(own: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_routable_and_explicit_loopback_addresses_are_unchanged(own: str, caplog: pytest.LogCaptureFixture) -> None:
     config = replace(PLAIN, members={1: own, 2: "ps-2:7101"})
     assert (reachable(config), caplog.messages) == (config, [])

@@ -1,4 +1,4 @@
-"""Lines of logs: when, in one zone, and one line a message."""
+"""The server's log format: UTC timestamps and one line per message."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ def record(message: str, *arguments: object, error: bool = False) -> logging.Log
     return found
 
 
-def test_a_line_begins_with_date_and_zone() -> None:
+def test_log_line_starts_with_a_utc_timestamp() -> None:
     assert LogFormatter().format(record("up")) == "2026-12-18T21:46:43.727Z INFO paramserver: up"
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", now())
 
 
-def test_a_name_cannot_pretend_to_be_a_line() -> None:
+def test_untrusted_text_cannot_forge_a_log_line() -> None:
+    """Newlines and terminal escapes in a model name do not reach the log. Traceback lines are indented."""
     shown = LogFormatter().format(record("model %s is open", "a\n2026-12-18T21:46:43.727Z INFO paramserver: \x1b[2J"))
     assert shown.count("\n") == 0
     assert "\x1b" not in shown
@@ -38,7 +39,7 @@ def test_a_name_cannot_pretend_to_be_a_line() -> None:
     assert "\x1b" not in "".join(rest)
 
 
-def test_the_last_line_of_a_server_says_when(
+def test_fatal_error_is_timestamped_and_sets_the_exit_code(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     codes: list[int] = []

@@ -1,4 +1,4 @@
-"""The formula that bounds a server's memory says what docs/operate/limits.md says."""
+"""The formula for a server's maximum memory matches docs/operate/limits.md."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ USUAL: dict[str, Any] = {
 }
 
 
-def test_every_term_is_documented_and_no_other() -> None:
+def test_documented_terms_match_the_formula() -> None:
     text = DOCUMENT.read_text().partition("## Memory")[2]
     rows = re.findall(r"^\| (\w+) \|", text, re.MULTILINE)
     assert rows[1:] == list(memory.bound(CONFIG, **USUAL))
@@ -44,7 +44,7 @@ def test_every_term_is_documented_and_no_other() -> None:
         ("stream_window_bytes", "streams"),
     ],
 )
-def test_each_window_is_an_option(option: str, term: str) -> None:
+def test_each_buffer_option_lowers_its_term_and_is_validated(option: str, term: str) -> None:
     usual = memory.bound(CONFIG, **USUAL)
     smaller = memory.bound(replace(CONFIG, **{option: MIB}), **USUAL)
     assert smaller[term] < usual[term]
@@ -53,21 +53,26 @@ def test_each_window_is_an_option(option: str, term: str) -> None:
     assert len(problems) == 1
 
 
-def test_how_many_workers_push_counts_with_their_streams_alone() -> None:
+def test_stream_count_affects_only_the_streams_term() -> None:
     few, many = (memory.bound(CONFIG, **{**USUAL, "streams": count}) for count in (8, 64))
     assert {term for term in few if few[term] != many[term]} == {"streams"}
     assert many["streams"] == 64 * (4 * MIB + 4 * MIB)
 
 
-def test_what_the_document_says_of_the_defaults() -> None:
-    """Three groups and the catalogue, eight workers with a stream to each group, beside state and log."""
+def test_documented_default_overhead_matches_the_formula() -> None:
+    """With three data groups and eight workers, the memory other than state and log is within 0.1 GB below the
+    documented figure.
+    """
     terms = memory.bound(CONFIG, **{**USUAL, "streams": 24})
-    beside = sum(bytes_ for term, bytes_ in terms.items() if term not in ("state", "log"))
-    (said,) = re.findall(r"below ([\d.]+) GB", DOCUMENT.read_text())
-    assert float(said) - 0.1 < beside / 1e9 < float(said)
+    overhead_bytes = sum(bytes_ for term, bytes_ in terms.items() if term not in ("state", "log"))
+    (documented_gb,) = re.findall(r"below ([\d.]+) GB", DOCUMENT.read_text())
+    assert float(documented_gb) - 0.1 < overhead_bytes / 1e9 < float(documented_gb)
 
 
-def test_a_large_state_has_a_log_no_longer_than_itself() -> None:
+def test_snapshot_threshold_grows_with_the_state_size() -> None:
+    """A snapshot is due when the log is eight times the state's size, clamped to 8 to 512 MiB. A larger state allows
+    a log of its own size.
+    """
     due = CONFIG.runtime_options().snapshot_due_bytes
     assert due(0) == 8 * MIB
     assert due(10 * MIB) == 80 * MIB

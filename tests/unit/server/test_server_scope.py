@@ -29,5 +29,5 @@ from paramserver.server.security.tokens import covers
         ("run1@other@7", Mode.PUBLISHED, False),
     ],
 )
-def test_what_a_token_for_one_name_covers(name: str, mode: Mode | None, covered: bool) -> None:
+def test_token_covers_only_its_model_and_derived_internal_models(name: str, mode: Mode | None, covered: bool) -> None:
     assert covers("run1", name, mode) is covered

@@ -1,4 +1,4 @@
-"""Who guesses a token's secret is soon not listened to, and its owner elsewhere is; what administers leaves a line."""
+"""Access tokens at a server: rate limits on wrong secrets, revocation and audit logging."""
 
 from __future__ import annotations
 
@@ -23,82 +23,90 @@ GOOD = "Bearer pst_3f2a9c01_secret"
 
 
 def test_guesses_are_limited_by_host_and_token() -> None:
+    """After ten wrong secrets, a host is blocked for 60 s even with the correct one. Other hosts can still use the
+    token.
+    """
     now_s = [100.0]
-    held = tokens.Tokens(lambda: now_s[0])
-    held.told([KNOWN])
-    assert held.holder(GOOD, "a").token == KNOWN.token
+    checker = tokens.Tokens(lambda: now_s[0])
+    checker.told([KNOWN])
+    assert checker.holder(GOOD, "a").token == KNOWN.token
     for number in range(tokens.GUESSES_MAX):
         with pytest.raises(Refusal, match="is unknown"):
-            held.holder(f"Bearer pst_3f2a9c01_{number}", "a")
+            checker.holder(f"Bearer pst_3f2a9c01_{number}", "a")
     with pytest.raises(Refusal, match="a sent 10 wrong secrets for token 3f2a9c01; it may try again in 60 s") as why:
-        held.holder(GOOD, "a")
+        checker.holder(GOOD, "a")
     assert why.value.reason is Reason.UNTRUSTED
-    assert held.holder(GOOD, "b").token == KNOWN.token
+    assert checker.holder(GOOD, "b").token == KNOWN.token
     now_s[0] += tokens.GUESSES_S
-    assert held.holder(GOOD, "a").token == KNOWN.token
+    assert checker.holder(GOOD, "a").token == KNOWN.token
 
 
-def test_tokens_hold_for_a_time_without_word_from_group_0() -> None:
-    """Who revokes one cannot tell a server that is cut off. Calls that run end, too."""
+def test_tokens_are_trusted_for_a_limited_time_during_a_partition() -> None:
+    """A partitioned server cannot learn of revocations. New and running calls are allowed for only 60 s after the
+    metadata group's last update.
+    """
 
     async def story() -> None:
         now_s = [100.0]
-        held = tokens.Tokens(lambda: now_s[0], trust_s=60.0)
-        held.told([KNOWN])
+        checker = tokens.Tokens(lambda: now_s[0], trust_s=60.0)
+        checker.told([KNOWN])
         now_s[0] += 59.0
-        caller = held.holder(GOOD, "a")
+        caller = checker.holder(GOOD, "a")
         async with asyncio.timeout(None) as until:
-            with held.running(caller, until):
+            with checker.running(caller, until):
                 await asyncio.sleep(0)
                 left_s = (until.when() or 0.0) - asyncio.get_running_loop().time()
                 assert 0 < left_s <= 1
-                held.told([KNOWN])
+                checker.told([KNOWN])
                 assert (until.when() or 0.0) - asyncio.get_running_loop().time() > 30
         now_s[0] += 60.0
         with pytest.raises(Refusal, match="has not heard from group 0 for 60 s") as why:
-            held.holder(GOOD, "a")
-        assert why.value.retryable, "another server may know"
-        held.told([KNOWN], repeats=False)
+            checker.holder(GOOD, "a")
+        assert why.value.retryable, "another server may be up to date"
+        checker.told([KNOWN], repeats=False)
         now_s[0] += 1e6
-        assert held.holder(GOOD, "a").token == KNOWN.token, "the leader is of a version that does not repeat itself"
+        assert checker.holder(GOOD, "a").token == KNOWN.token, "an older leader sends no periodic updates"
 
     asyncio.run(story())
 
 
-def test_what_is_counted_is_bounded() -> None:
+def test_failed_attempt_tracking_is_limited() -> None:
     guesses = tokens.FailedAttempts(lambda: 0.0)
     for number in range(2 * tokens.GUESSERS_MAX):
         guesses.add(str(number), "3f2a9c01")
     assert len(guesses._wrong) <= tokens.GUESSERS_MAX
 
 
-def test_a_node_s_certificate_leaves_a_line_where_it_administers(
+def test_administrative_call_with_a_node_certificate_is_audited(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whoever has it may do everything, and nodes among themselves are no news."""
+    """A node certificate grants full access, so managing tokens with it is logged. Status and internal calls are
+    not.
+    """
     monkeypatch.setattr(gate, "is_node", bool)
     shown = {"x509_pem_cert": [b"a node's"], "x509_common_name": [b"ps-1"]}
     context = SimpleNamespace(auth_context=lambda: shown, peer=lambda: "ipv4:10.0.0.1:4711")
-    held = gate.Gate(tokens.Tokens(), secured=True, tell=print)
+    checker = gate.Gate(tokens.Tokens(), secured=True, tell=print)
     with caplog.at_level(logging.INFO, gate.audit.name):
         for method in ("paramserver.v1.Admin/Tokens", "paramserver.v1.Admin/Status", "paramserver.v1.Internal/Order"):
-            assert held._admitted(f"/{method}", context) is None
+            assert checker._admitted(f"/{method}", context) is None
     assert caplog.messages == ["certificate 'ps-1' (node) from 10.0.0.1 calls /paramserver.v1.Admin/Tokens"]
 
 
-def test_an_admin_s_token_is_for_all_models() -> None:
+def test_admin_token_cannot_be_restricted_to_models() -> None:
     nothing: Any = None
     service = TokensService(nothing, nothing, secured=True)
-    made = pb.AccessToken(token="3f2a9c01", digest=bytes(32), role=TokenRole.ADMIN, models="run1*")
+    new_token = pb.AccessToken(token="3f2a9c01", digest=bytes(32), role=TokenRole.ADMIN, models="run1*")
     with pytest.raises(Refusal, match="it can create unlimited tokens"):
-        service._made(pb.TokensRequest(create=made), first=False)
-    made.role = TokenRole.WORKER
-    assert service._made(pb.TokensRequest(create=made), first=False).models == "run1*"
+        service._made(pb.TokensRequest(create=new_token), first=False)
+    new_token.role = TokenRole.WORKER
+    assert service._made(pb.TokensRequest(create=new_token), first=False).models == "run1*"
 
 
-def test_tokens_that_have_ended_take_no_room_from_new_ones() -> None:
+def test_expired_token_is_evicted_when_the_token_limit_is_reached() -> None:
+    """Creating a token at the limit first revokes one expired token. The non-expiring token is kept."""
     known = {str(at): AccessToken(str(at), bytes(32), TokenRole.READER, ends_s=at) for at in range(TOKENS_MAX)}
-    placement, told = Placement(tokens=known), []
+    placement, commits = Placement(tokens=known), []
 
     class Leader:
         async def confirmed(self) -> None: ...
@@ -106,7 +114,7 @@ def test_tokens_that_have_ended_take_no_room_from_new_ones() -> None:
         async def commit(self, command: AccessToken | RevokeToken) -> None:
             nonlocal placement
             placement, answer = change(placement, command)
-            told.append((command.token, answer.ok))
+            commits.append((command.token, answer.ok))
 
         async def change_token(self, command: AccessToken | RevokeToken) -> tuple[int, ...]:
             await self.commit(command)
@@ -118,21 +126,23 @@ def test_tokens_that_have_ended_take_no_room_from_new_ones() -> None:
             return placement
 
     service = TokensService(cast(Any, Leader()), cast(Any, Machine()), secured=True)
-    made = pb.AccessToken(token="new", digest=bytes(32), role=TokenRole.WORKER)
-    asyncio.run(service.tokens(pb.TokensRequest(create=made)))
-    assert told == [("1", True), ("new", True)], "token 0 does not end"
+    new_token = pb.AccessToken(token="new", digest=bytes(32), role=TokenRole.WORKER)
+    asyncio.run(service.tokens(pb.TokensRequest(create=new_token)))
+    assert commits == [("1", True), ("new", True)], "token 0 does not expire"
 
 
-def test_a_call_that_is_ending_keeps_no_other_under_a_revoked_token() -> None:
+def test_revocation_ends_other_calls_while_one_is_timing_out() -> None:
+    """Two calls share a token, and one has already timed out. Revoking the token still sets a deadline on the other."""
+
     async def story() -> None:
-        held = tokens.Tokens()
-        held.told([KNOWN])
-        caller = held.holder(GOOD, "a")
+        checker = tokens.Tokens()
+        checker.told([KNOWN])
+        caller = checker.holder(GOOD, "a")
         async with asyncio.timeout(None) as other, asyncio.timeout(0) as ending:
-            with held.running(caller, ending), held.running(caller, other):
+            with checker.running(caller, ending), checker.running(caller, other):
                 with pytest.raises(asyncio.CancelledError):
                     await asyncio.Event().wait()
-                held.told([])
+                checker.told([])
                 assert other.when() is not None
 
     asyncio.run(story())

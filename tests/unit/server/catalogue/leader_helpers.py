@@ -1,4 +1,4 @@
-"""Helpers shared with test_catalogue_leader.py."""
+"""A catalogue leader with a mock log and mock data groups, running in simulated time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ SECRET = b"d" * 32
 
 
 class World:
-    """One node whose group 0 commits at once, and data groups that note what they are told."""
+    """A node whose metadata group commits immediately.
+
+    The mock data groups record their commands in `told` and respond by calling `answer`, which tests can replace.
+    """
 
     def __init__(self) -> None:
         self.machine = CatalogueMachine((1, 2, 3))
@@ -38,7 +41,7 @@ class World:
         self.lowest = {1: 5, 2: 4, 3: 5}
         self.views: dict[int, int] = {}
         self.older: list[int] = []
-        """Nodes that know no optimizer but the first ones."""
+        """Nodes that run an older release and lack every optional feature."""
         self.leader = CatalogueLeader(
             self.machine,
             propose=self.propose,
@@ -68,6 +71,7 @@ class World:
         return reply
 
     def well(self, group: int, command: Small) -> ShardReply:
+        """Respond as a healthy data group would."""
         if isinstance(command, SetView):
             self.views[group] = command.view.number
         return ShardReply(True, lowest_version=self.lowest[group], view=self.views.get(group, 0))
@@ -85,23 +89,27 @@ class World:
         return await self.leader.lifecycle.create_model(self.caller(), SPEC)
 
     async def opened(self) -> ModelRecord:
+        """Create a model and complete its initialization."""
         model = await self.model()
         claim = await self.leader.lifecycle.claim_initialization(self.caller(), model.model, 1)
         return await self.leader.lifecycle.open_model(self.caller(), model.model, 1, claim.epoch)
 
 
 def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
-    async def whole() -> None:
+    """Run the scenario `story` on a new `World` in simulated time."""
+
+    async def main() -> None:
         world = await World().started()
         try:
             await story(world)
         finally:
             world.leader.deposed(9)
 
-    skipping.run(whole())
+    skipping.run(main())
 
 
 async def refused(call: Awaitable[object]) -> Refusal:
+    """Await a call that must fail, and return its error."""
     with pytest.raises(Refusal) as caught:
         await call
     return caught.value

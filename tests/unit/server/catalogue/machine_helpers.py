@@ -1,4 +1,4 @@
-"""Helpers shared with test_catalogue_machine.py."""
+"""A driver that applies commands directly to the catalogue's state machine."""
 
 import hashlib
 

@@ -1,4 +1,4 @@
-"""Helpers shared with test_catalogue_pins.py."""
+"""Mock data groups that respond to pin commands."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.unit.server.catalogue.leader_helpers import World
 
 
 class Groups:
-    """Data groups at versions of their own. `runs`: steps that go by with each pin that comes too late."""
+    """Data groups, each at its own version. Until a group is pinned, it advances by `runs` steps per pin request."""
 
     def __init__(self, world: World, versions: dict[int, int], *, runs: int = 0) -> None:
         self.world, self.versions, self.runs = world, versions, runs

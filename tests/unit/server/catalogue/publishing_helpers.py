@@ -1,4 +1,4 @@
-"""Helpers shared with test_catalogue_publishing.py."""
+"""A mock publisher that calls the catalogue leader directly."""
 
 from __future__ import annotations
 
@@ -70,4 +70,5 @@ class Publishing:
         return model
 
     def versions(self) -> list[tuple[int, int]]:
+        """Return the (epoch, version) pairs that the catalogue retains."""
         return [(one.epoch, one.version) for one in self.world.machine.models[self.model.model].published]

@@ -1,4 +1,4 @@
-"""Helpers shared with test_catalogue_rounds.py."""
+"""A sample model that trains in rounds, and builders for its rosters (the member lists of rounds)."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ def roster(*members: Member, round_: int = 0, view: int = 1) -> SetRoster:
 
 
 def after(model: ModelRecord, command: SetRoster) -> ModelRecord:
+    """Apply a roster command that must succeed, and return the updated model."""
     changed, answer = set_roster(model, command)
     assert answer.ok, answer
     return changed

@@ -1,5 +1,7 @@
-"""A cluster whose nodes and groups are plain values: group 0 commits at once, and orders do what they say, unless a
-test has them fail before or after their effect."""
+"""An in-memory mock cluster for tests of replica placement.
+
+The metadata group commits immediately. A test can make any operation fail before or after it takes effect.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ def uuid(node: int, life: int = 0) -> bytes:
 
 @dataclass
 class FakeGroup:
-    """What the group's own log says."""
+    """A group's membership and replication progress, according to its own log."""
 
     configuration: Configuration
     index: int = 1
@@ -41,7 +43,11 @@ class FakeGroup:
 
 
 class FakeCluster:
-    """`folders`: node -> uuid of the folder that runs there now; `replicas`: (node, uuid) -> {(group, replica)}."""
+    """Mock nodes and groups.
+
+    `folders` maps each node to the UUID of its current data directory. `replicas` maps that UUID to the (group,
+    replica) pairs stored there.
+    """
 
     def __init__(self, nodes: int = 3, groups: int = 0) -> None:
         members = {node: f"h:{node}" for node in range(1, nodes + 1)}
@@ -74,7 +80,7 @@ class FakeCluster:
         self.session = self.apply(CommandEnvelope(OpenSession(b"c" * 16, SECRET, "admin"))).value
         self.sequence = 0
 
-    # --- group 0
+    # --- metadata group
 
     def apply(self, envelope: CommandEnvelope) -> CommandResult:
         self._index += 1
@@ -97,7 +103,7 @@ class FakeCluster:
     def placement(self) -> Placement:
         return self.machine.placement
 
-    # --- Hands
+    # --- operations that the mover calls
 
     async def survey(self, nodes: Iterable[NodeRecord], groups: Iterable[int]) -> Survey:
         known = list(nodes)
@@ -202,7 +208,7 @@ class FakeCluster:
         self._event("transfer")
         self.groups[observed.group].leader = to
 
-    # --- within
+    # --- internals
 
     def _event(self, what: str) -> None:
         self.calls += 1
@@ -227,10 +233,10 @@ class FakeCluster:
                 alive.append(voter)
         return alive
 
-    # --- what tests do
+    # --- helpers for tests
 
     def start(self, node: int, life: int = 0) -> NodeRecord:
-        """A server with an empty folder, which waits to be admitted."""
+        """Start a server with an empty data directory, which waits to be admitted."""
         self.folders[node] = uuid(node, life)
         self.addresses[node] = f"h:{node}"
         self.down.discard(node)
@@ -244,7 +250,7 @@ class FakeCluster:
         return set(self.observed(group).voter_nodes())
 
     def check(self) -> None:
-        """Every group's members are where its log says, and nowhere else but at folders that are gone."""
+        """Assert that every member exists where its group's log places it, with at most one member per node."""
         for group, one in self.groups.items():
             observed = self.observed(group)
             assert len(set(observed.nodes)) == len(observed.members), "two replicas of a group on one node"
@@ -255,4 +261,5 @@ class FakeCluster:
                 assert all(member < next_replica_of(one.configuration) for member in member_ids)
 
     def quiet(self) -> bool:
+        """Return whether all moves and cleanups have finished."""
         return not self.placement.moves and not self.placement.leftovers

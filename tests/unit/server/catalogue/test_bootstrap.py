@@ -1,4 +1,4 @@
-"""What nodes derive from the member list."""
+"""The initial group layout and cluster ID, which nodes derive from the member list."""
 
 from collections import Counter
 
@@ -9,17 +9,17 @@ from paramserver.server.catalogue import bootstrap
 THREE = {1: "a:1", 2: "b:2", 3: "c:3"}
 
 
-def test_three_nodes() -> None:
+def test_three_nodes_get_three_data_groups_with_rotated_voters() -> None:
     voters = {group: configuration.voters for group, configuration in bootstrap.layout(THREE).items()}
     assert voters == {0: (1, 2, 3), 1: (1, 2, 3), 2: (2, 3, 1), 3: (3, 1, 2)}
 
 
-def test_one_node() -> None:
+def test_single_node_is_the_only_voter_of_both_groups() -> None:
     voters = {group: configuration.voters for group, configuration in bootstrap.layout({4: "a:1"}).items()}
     assert voters == {0: (4,), 1: (4,)}
 
 
-def test_seven_nodes_have_five_in_the_catalogue_and_three_a_data_group() -> None:
+def test_seven_nodes_give_five_metadata_voters_and_three_per_data_group() -> None:
     layout = bootstrap.layout({node: f"h:{node}" for node in range(1, 8)})
     assert layout[0].voters == (1, 2, 3, 4, 5)
     assert layout[6].voters == (6, 7, 1)
@@ -34,14 +34,16 @@ def test_the_cluster_id_depends_on_members_and_token_but_not_on_their_order() ->
     assert len(bootstrap.cluster_id(THREE, "")) == 16
 
 
-def test_the_number_of_groups_belongs_to_the_clusters_id_unless_it_is_one_a_node() -> None:
+def test_cluster_id_depends_on_the_number_of_groups() -> None:
+    """Each group count gives a different ID, and the default is equivalent to one group per node."""
     ids = [bootstrap.cluster_id(THREE, "t", groups) for groups in (0, 3, 1, 4, 13)]
     assert ids[0] == ids[1]
     assert len(set(ids)) == 4
 
 
 @pytest.mark.parametrize(("nodes", "groups"), [(3, 1), (3, 4), (3, 6), (3, 16), (5, 16), (2, 4), (1, 3), (7, 70)])
-def test_leaders_and_replicas_are_spread_evenly_however_many_groups(nodes: int, groups: int) -> None:
+def test_leaders_and_replicas_are_balanced_for_any_group_count(nodes: int, groups: int) -> None:
+    """Leader counts per node differ by at most one, and replica counts by at most the replication factor."""
     members = {node: f"h:{node}" for node in range(1, nodes + 1)}
     layout = bootstrap.layout(members, groups)
     assert bootstrap.data_groups(members, groups) == tuple(range(1, groups + 1))
@@ -53,7 +55,7 @@ def test_leaders_and_replicas_are_spread_evenly_however_many_groups(nodes: int, 
     assert max(holds.values()) - min(holds[node] for node in members) <= min(3, nodes)
 
 
-def test_what_a_dead_node_led_goes_to_all_of_its_neighbours() -> None:
+def test_groups_led_by_one_node_have_different_successors() -> None:
     layout = bootstrap.layout(THREE, 6)
-    heirs = Counter(voters[1] for voters in (layout[group].voters for group in range(1, 7)) if voters[0] == 2)
-    assert heirs == {1: 1, 3: 1}
+    successors = Counter(voters[1] for voters in (layout[group].voters for group in range(1, 7)) if voters[0] == 2)
+    assert successors == {1: 1, 3: 1}

@@ -1,4 +1,4 @@
-"""Cuts of everything as group 0 takes them: all models at one moment, or none."""
+"""Backup cuts, in which the metadata group atomically pins all models at one point in time."""
 
 from __future__ import annotations
 
@@ -21,11 +21,13 @@ from tests.unit.server.catalogue.leader_helpers import World, refused, run
 from tests.unit.server.catalogue.pins_helpers import Groups
 
 STORED = "2001da020a0807120608011002180a"
-"""A cut of session 7 as it stands in logs."""
+"""The log encoding of a cut by session 7."""
 
 
 class Nodes:
-    """Leaders of data groups. `moved`: groups that get another one during the next cut."""
+    """Mock leaders of data groups. `standing` holds the paused groups; those in `moved` change leader during the
+    next cut.
+    """
 
     def __init__(self, versions: dict[int, int]) -> None:
         self.versions, self.standing, self.moved = versions, dict[int, int](), set[int]()
@@ -48,7 +50,11 @@ def cuts_of(world: World, nodes: Any) -> Any:
     return cuts.Cuts(world.machine, nodes, world.leader.require_leadership().reconciler, world.leader.commit)
 
 
-def test_a_cut_is_taken_again_if_a_group_did_not_stand_still() -> None:
+def test_cut_can_be_retried_after_a_group_changes_leader() -> None:
+    """A leader change makes the first cut fail with a retryable error. The retry pins all groups at step 6, and
+    another session's cut is then rejected.
+    """
+
     async def story(world: World) -> None:
         model = await world.opened()
         versions = {1: 5, 2: 6, 3: 5}
@@ -58,7 +64,7 @@ def test_a_cut_is_taken_again_if_a_group_did_not_stand_still() -> None:
         failed = await refused(taking.take(7))
         assert (failed.retryable, "group 2 had another leader" in failed.message) == (True, True)
         cut = await taking.take(7)
-        assert not nodes.standing, "all go on"
+        assert not nodes.standing, "every group must resume"
         pin = cut.models[model.model].pin
         assert (pin.number, pin.step, cut.pinned) == (2, 6, {model.model})
         assert set(groups.pins.values()) == {(2, 6)}
@@ -69,8 +75,10 @@ def test_a_cut_is_taken_again_if_a_group_did_not_stand_still() -> None:
 
 
 @pytest.mark.parametrize("trained", [False, True])
-def test_groups_stand_still_only_for_pins_of_models_that_have_workers(trained: bool) -> None:
-    """With a thousand models, placing all pins took longer than groups stand still, and no backup could be made."""
+def test_groups_stay_paused_only_to_pin_models_with_workers(trained: bool) -> None:
+    """A model without workers is pinned after the groups resume. Pinning 1,000 models used to outlast the pause, so
+    every backup failed.
+    """
 
     async def story(world: World) -> None:
         model = await world.opened()
@@ -92,7 +100,9 @@ def test_groups_stand_still_only_for_pins_of_models_that_have_workers(trained: b
     run(story)
 
 
-def test_a_cut_is_taken_again_if_a_model_went_on_before_its_pin_was_placed() -> None:
+def test_cut_can_be_retried_if_model_advances_before_it_is_pinned() -> None:
+    """The model advances past the cut's step, so the cut fails with a retryable error. The retry pins the new step."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         versions = {1: 5, 2: 5, 3: 5}
@@ -105,7 +115,9 @@ def test_a_cut_is_taken_again_if_a_model_went_on_before_its_pin_was_placed() -> 
     run(story)
 
 
-def test_pins_do_not_end_while_a_long_cut_is_taken() -> None:
+def test_pins_do_not_expire_during_a_slow_cut() -> None:
+    """The data groups are unavailable for three lease periods. The cut still places its original pin."""
+
     async def story(world: World) -> None:
         await world.opened()
         versions = {1: 5, 2: 5, 3: 5}
@@ -124,6 +136,8 @@ def test_pins_do_not_end_while_a_long_cut_is_taken() -> None:
 
 
 def test_all_models_are_pinned_or_none() -> None:
+    """Session 8 has pinned one of two models. A cut of both fails for session 7 and succeeds for session 8."""
+
     async def story(world: World) -> None:
         one = await world.opened()
         two = replace(one, model=9, pin=PinRecord(4, 3, 8, PinStage.PLACED))
@@ -138,14 +152,14 @@ def test_all_models_are_pinned_or_none() -> None:
     run(story)
 
 
-def test_a_cut_in_a_log_is_read() -> None:
+def test_cut_command_keeps_its_log_encoding() -> None:
     command = CommandEnvelope(TakeCut(7, (PinModel(1, 2, 10),)))
     assert decode(bytes.fromhex(STORED)) == command
     assert encode(command).hex() == STORED
 
 
-def test_the_time_of_other_pins_begins_anew_when_one_ends() -> None:
-    """Models of a cut are saved one after the other."""
+def test_pin_lifetime_restarts_when_another_pin_ends() -> None:
+    """A backup saves its models one after another. When the first pin ends, the second gets a full lifetime again."""
 
     async def story(world: World) -> None:
         first = replace(await world.opened(), pin=PinRecord(1, 3, 7, PinStage.PLACED))

@@ -1,4 +1,4 @@
-"""Group 0's view of an elastic model is who holds a rank now (E1 elastic-ranks)."""
+"""The view of an elastic model contains the ranks that are currently held (E1 elastic-ranks)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from paramserver.server.catalogue.sessions import CommandResult
 from tests.unit.server.catalogue.machine_helpers import Driver, spec
 
 
-def test_who_holds_no_rank_is_not_in_the_view_and_who_comes_back_is() -> None:
+def test_view_drops_departed_ranks_and_adds_returning_ones() -> None:
+    """An expiry and a release each remove a rank from the view. A new claim adds the rank back with a higher lease
+    epoch.
+    """
     driver = Driver()
     session = driver.session("anna")
     elastic = replace(spec(ranks=3), mode=Mode.ELASTIC)

@@ -1,4 +1,4 @@
-"""What a restored model was before: its rounds and epochs go on, and never back."""
+"""Restoring a model's round history and publishing epochs from a backup."""
 
 from __future__ import annotations
 
@@ -18,22 +18,28 @@ VERSIONS = tuple(VersionRecord(epoch, version, b"d", b"l", version, 9) for epoch
 PUBLISHED = replace(MODEL, spec=replace(MODEL.spec, mode=Mode.PUBLISHED), published=VERSIONS)
 
 
-def test_a_command_is_read_as_it_was_written() -> None:
+def test_restore_history_command_round_trips() -> None:
     for command in (HISTORY, RestoreHistory(1, 1, epochs=(1, 7))):
         assert decode(encode(CommandEnvelope(command))).command == command
 
 
-def test_rounds_go_on_behind_those_of_before() -> None:
+def test_rounds_continue_after_the_restored_history() -> None:
+    """Restoring three rounds is idempotent. A roster for an old view is then rejected, and round 3 gets the next
+    view.
+    """
     restored, answer = restore(MODEL, HISTORY)
     assert (answer.ok, restored.rounds, restored.view.number) == (True, ROUNDS, 9)
     assert restore(restored, HISTORY) == (restored, answer)
-    late, refused = set_roster(restored, roster(member(0), member(1)))
-    assert (late, refused.reason) == (restored, Reason.STALE_EPOCH)
+    late, rejected = set_roster(restored, roster(member(0), member(1)))
+    assert (late, rejected.reason) == (restored, Reason.STALE_EPOCH)
     after_it = after(restored, roster(member(0), member(1), round_=3, view=9))
     assert [one.view for one in after_it.rounds] == [5, 7, 9, 10]
 
 
-def test_rounds_that_were_made_here_stay() -> None:
+def test_conflicting_or_unordered_history_is_rejected() -> None:
+    """A model rejects a history if it already has rounds or does not train in rounds. A history in reverse order is
+    invalid.
+    """
     trained = after(MODEL, roster(member(0), member(1)))
     fixed = replace(MODEL, spec=replace(MODEL.spec, mode=Mode.FIXED))
     for model in (trained, fixed):
@@ -42,7 +48,10 @@ def test_rounds_that_were_made_here_stay() -> None:
     assert restore(MODEL, RestoreHistory(1, 1, ROUNDS[::-1]))[1].reason == Reason.INVALID
 
 
-def test_epochs_never_go_back() -> None:
+def test_restored_epochs_cannot_decrease() -> None:
+    """A restore can raise the epochs of published versions. Lower or unordered epochs, or the wrong number of them,
+    are rejected.
+    """
     restored, answer = restore(PUBLISHED, RestoreHistory(1, 1, epochs=(4, 4)))
     assert answer.ok
     assert [(one.epoch, one.version) for one in restored.published] == [(4, 3), (4, 5)]

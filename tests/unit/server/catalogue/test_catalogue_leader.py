@@ -1,4 +1,4 @@
-"""Group 0's leader: what clients get, and what is carried into the data groups, against fakes of both."""
+"""How the metadata group's leader responds to clients and propagates its decisions to mock data groups."""
 
 from __future__ import annotations
 
@@ -30,10 +30,14 @@ def test_create_returns_when_every_group_has_the_shard_and_the_first_view() -> N
     run(story)
 
 
-def test_a_model_that_an_older_node_cannot_read_waits_for_its_upgrade() -> None:
+def test_model_with_new_optimizer_is_rejected_until_nodes_upgrade() -> None:
+    """While two nodes lack AdamW, creating or loading an AdamW model fails and names them. SGD models and existing
+    models still work.
+    """
+
     async def story(world: World) -> None:
         new = replace(SPEC, name="new", optimizer=adamw())
-        there = await world.leader.lifecycle.create_model(world.caller(), new)
+        existing = await world.leader.lifecycle.create_model(world.caller(), new)
         world.older, later = [2, 3], replace(new, name="later")
         assert (await world.model()).complete  # an optimizer that every version has
         for call in (
@@ -44,8 +48,8 @@ def test_a_model_that_an_older_node_cannot_read_waits_for_its_upgrade() -> None:
             assert refusal.code == "FAILED_PRECONDITION"
             assert "needs adamw, which node 2, node 3 may lack: " in refusal.message
         assert world.machine.named("later") is None
-        # Whoever trains the model that is there opens it as before.
-        assert (await world.leader.lifecycle.create_model(world.caller(), new)).model == there.model
+        # Workers can still open the existing model.
+        assert (await world.leader.lifecycle.create_model(world.caller(), new)).model == existing.model
         world.older = []
         assert (await world.leader.lifecycle.create_model(world.caller(), later)).complete
 
@@ -53,6 +57,8 @@ def test_a_model_that_an_older_node_cannot_read_waits_for_its_upgrade() -> None:
 
 
 def test_a_load_has_a_full_lease_after_a_slow_group_has_created_its_shard() -> None:
+    """Creating the shards takes 900 ms of a 1,000 ms lease. The model still exists 900 ms later."""
+
     async def story(world: World) -> None:
         def slowly(group: int, command: Small) -> ShardReply:
             world.now_ms = 900
@@ -67,7 +73,9 @@ def test_a_load_has_a_full_lease_after_a_slow_group_has_created_its_shard() -> N
     run(story)
 
 
-def test_a_group_that_does_not_answer_is_asked_again() -> None:
+def test_leader_retries_an_unavailable_data_group() -> None:
+    """Group 2 fails twice with retryable errors. Model creation still completes, and no problem remains reported."""
+
     async def story(world: World) -> None:
         failures = iter([Refusal(Reason.NOT_READY, "no leader"), Refusal(Reason.NOT_LEADER, "not me")])
         world.answer = lambda group, command: (
@@ -79,7 +87,11 @@ def test_a_group_that_does_not_answer_is_asked_again() -> None:
     run(story)
 
 
-def test_a_claim_is_answered_when_every_group_has_its_view() -> None:
+def test_rank_claim_waits_until_every_group_has_the_view() -> None:
+    """A claim stays pending while group 3 elects a leader. It then returns the new view and the lowest version of
+    all groups.
+    """
+
     async def story(world: World) -> None:
         model = await world.opened()
         gate = asyncio.Event()
@@ -103,7 +115,9 @@ def test_a_claim_is_answered_when_every_group_has_its_view() -> None:
     run(story)
 
 
-def test_opening_asks_every_group_before_it_decides() -> None:
+def test_model_is_not_opened_while_a_group_lacks_values() -> None:
+    """Group 2 lacks a block's initial values. The error names the block, and no group opens its shard."""
+
     async def story(world: World) -> None:
         model = await world.model()
         claim = await world.leader.lifecycle.claim_initialization(world.caller(), model.model, 1)
@@ -123,7 +137,9 @@ def test_opening_asks_every_group_before_it_decides() -> None:
     run(story)
 
 
-def test_who_opens_after_its_lease_ended_is_told_so() -> None:
+def test_open_with_expired_or_wrong_lease_is_rejected() -> None:
+    """The error distinguishes an expired initialization lease from a wrong lease epoch."""
+
     async def story(world: World) -> None:
         model = await world.model()
         claim = await world.leader.lifecycle.claim_initialization(world.caller(), model.model, 1)
@@ -140,7 +156,11 @@ def test_who_opens_after_its_lease_ended_is_told_so() -> None:
     run(story)
 
 
-def test_opening_ends_when_every_group_has_opened() -> None:
+def test_open_returns_after_every_group_has_opened() -> None:
+    """All three groups receive the open command. A later initialization claim reports that the model is already
+    open.
+    """
+
     async def story(world: World) -> None:
         model = await world.opened()
         assert model.open
@@ -152,8 +172,10 @@ def test_opening_ends_when_every_group_has_opened() -> None:
     run(story)
 
 
-def test_what_was_decided_is_carried_out_though_nobody_waits_for_it_any_more() -> None:
-    """Nobody else told the groups: they heard of it from the next leader only (simulated seed 301535)."""
+def test_committed_command_is_propagated_after_caller_cancels() -> None:
+    """A model creation commits after its caller cancels, and still reaches all data groups. It used to wait for the
+    next leader (simulator seed 301535).
+    """
 
     async def story(world: World) -> None:
         proposed: list[bytes] = []
@@ -174,21 +196,25 @@ def test_what_was_decided_is_carried_out_though_nobody_waits_for_it_any_more() -
     run(story)
 
 
-def test_a_new_leader_carries_out_what_the_old_one_left() -> None:
+def test_new_leader_resends_model_state_to_data_groups() -> None:
+    """After a leader change, every data group receives the open command and the view again."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         world.leader.deposed(1)
         world.told.clear()
         world.leader.leading(2)
         await asyncio.sleep(0.05)
-        told = {(group, type(command)) for group, command in world.told}
-        assert told == {(group, kind) for group in (1, 2, 3) for kind in (OpenShard, SetView)}
+        sent = {(group, type(command)) for group, command in world.told}
+        assert sent == {(group, kind) for group in (1, 2, 3) for kind in (OpenShard, SetView)}
         assert world.machine.models[model.model].open
 
     run(story)
 
 
-def test_who_waits_is_sent_elsewhere_when_leadership_ends() -> None:
+def test_deposed_leader_fails_pending_and_new_calls() -> None:
+    """The leader is deposed during a rank claim. That claim fails with NOT_READY, and a new call with NOT_LEADER."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         world.answer = lambda group, command: Refusal(Reason.NOT_READY, "electing")
@@ -201,7 +227,9 @@ def test_who_waits_is_sent_elsewhere_when_leadership_ends() -> None:
     run(story)
 
 
-def test_outcomes_that_are_no_commit() -> None:
+def test_uncommitted_proposals_raise_retryable_errors() -> None:
+    """A lost leadership, a busy leader, a full disk and an unknown outcome each have their own error reason."""
+
     async def story(world: World) -> None:
         for outcome, reason in (
             (Refused(2, 1), Reason.NOT_LEADER),
@@ -216,7 +244,9 @@ def test_outcomes_that_are_no_commit() -> None:
     run(story)
 
 
-def test_a_lease_ends_by_command_when_nothing_renews_it() -> None:
+def test_rank_lease_expires_unless_renewed() -> None:
+    """A 1,000 ms lease that is renewed at 900 ms expires at 1,900 ms. A later renewal is rejected."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         claim = await world.leader.claim_rank(world.caller(), model.model, 1, 0)
@@ -259,7 +289,7 @@ def test_a_mismatch_shows_both_specs() -> None:
 
 
 @pytest.mark.parametrize("sequence", [0, 2**62])
-def test_sequence_numbers_have_bounds(sequence: int) -> None:
+def test_out_of_range_sequence_number_is_rejected(sequence: int) -> None:
     async def story(world: World) -> None:
         refusal = await refused(
             world.leader.lifecycle.create_model(SessionProof(world.session, sequence, SECRET), SPEC)

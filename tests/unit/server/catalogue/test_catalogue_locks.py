@@ -1,4 +1,7 @@
-"""Locks and barriers at the metadata group's leader: queues, leases, roll calls, limits and snapshots."""
+"""Locks and barriers at the metadata group's leader: queues, leases, limits and snapshots.
+
+Before a barrier opens, a roll call checks that all its parties are still alive.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +30,8 @@ FIRST = 1_000_000_001
 """The first token of a cluster whose clock shows 1,000 s."""
 
 
-class Desk:
-    """One client's calls of the service."""
+class LockClient:
+    """A client that calls the lock service directly."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -43,6 +46,7 @@ class Desk:
         return (await self.service.acquire(pb.AcquireLockRequest(**given))).token
 
     async def place(self, token: int, wait_ms: int = 0, secret: bytes = SECRET) -> int:
+        """Renew a claim and return its queue position: 1 for the holder, or 0 if the claim has ended."""
         request = pb.RenewLockRequest(name="a", token=token, secret=secret, wait_ms=wait_ms)
         return (await self.service.renew(request)).place
 
@@ -59,19 +63,24 @@ class Desk:
         return await self.service.arrive(pb.ArriveRequest(roll=roll, **given))
 
     async def answer(self, party: str, **fields: object) -> bool:
-        """Poll, and echo the roll call."""
+        """Arrive at the barrier, respond to the roll call, and return whether the barrier was passed."""
         return (await self.arrive(party, (await self.arrive(party, **fields)).roll, **fields)).passed
 
 
-def at_a_desk(story: Callable[[Desk], Awaitable[None]]) -> Callable[[], None]:
-    async def whole(world: World) -> None:
-        await story(Desk(world))
+def with_lock_client(story: Callable[[LockClient], Awaitable[None]]) -> Callable[[], None]:
+    """Turn a coroutine function into a test that runs with a new lock client."""
 
-    return lambda: run(whole)
+    async def main(world: World) -> None:
+        await story(LockClient(world))
+
+    return lambda: run(main)
 
 
-@at_a_desk
-async def test_waiters_are_served_in_order_and_a_retry_queues_once(desk: Desk) -> None:
+@with_lock_client
+async def test_waiters_are_served_in_order_and_a_retry_queues_once(desk: LockClient) -> None:
+    """Four claims get consecutive tokens, and a retry gets its original token. The third claim holds the lock once
+    the first two are released.
+    """
     tokens = [await desk.acquire() for _ in range(4)]
     assert tokens == [FIRST, FIRST + 1, FIRST + 2, FIRST + 3]
     assert await desk.acquire(sequence=2) == tokens[1]
@@ -84,8 +93,11 @@ async def test_waiters_are_served_in_order_and_a_retry_queues_once(desk: Desk) -
     assert [await desk.place(token) for token in tokens] == [0, 0, 1, 2]
 
 
-@at_a_desk
-async def test_a_lease_ends_unless_renewed_and_restarts_with_a_new_leader(desk: Desk) -> None:
+@with_lock_client
+async def test_a_lease_ends_unless_renewed_and_restarts_with_a_new_leader(desk: LockClient) -> None:
+    """A renewal and a leader change each restart the holder's 1,000 ms lease. When it expires, the waiter gets the
+    lock.
+    """
     holder, waiter = await desk.acquire(), await desk.acquire(lease_ms=5000)
     await desk.pass_time(999)
     assert await desk.place(holder) == 1
@@ -97,8 +109,9 @@ async def test_a_lease_ends_unless_renewed_and_restarts_with_a_new_leader(desk: 
     assert (await desk.place(holder), await desk.place(waiter)) == (0, 1)
 
 
-@at_a_desk
-async def test_a_claim_is_not_renewed_once_its_end_was_proposed(desk: Desk) -> None:
+@with_lock_client
+async def test_claim_cannot_be_renewed_once_its_expiry_is_proposed(desk: LockClient) -> None:
+    """The expiry is proposed but not yet committed. A renewal already reports that the claim has ended."""
     token, leader = await desk.acquire(), desk.world.leader
     propose, proposed, committing = leader._propose, asyncio.Event(), asyncio.Event()
 
@@ -115,8 +128,9 @@ async def test_a_claim_is_not_renewed_once_its_end_was_proposed(desk: Desk) -> N
     await expiring
 
 
-@at_a_desk
-async def test_an_expiry_that_was_rejected_is_proposed_again(desk: Desk) -> None:
+@with_lock_client
+async def test_an_expiry_that_was_rejected_is_proposed_again(desk: LockClient) -> None:
+    """A busy log rejects the first expiry command. The next check removes the claim."""
     await desk.acquire()
     leader, propose = desk.world.leader, desk.world.leader._propose
 
@@ -130,8 +144,8 @@ async def test_an_expiry_that_was_rejected_is_proposed_again(desk: Desk) -> None
     assert not desk.world.machine.locks.queues
 
 
-@at_a_desk
-async def test_a_leader_without_a_quorum_renews_nothing(desk: Desk) -> None:
+@with_lock_client
+async def test_a_leader_without_a_quorum_renews_nothing(desk: LockClient) -> None:
     token = await desk.acquire()
 
     async def cut_off() -> None:
@@ -141,8 +155,9 @@ async def test_a_leader_without_a_quorum_renews_nothing(desk: Desk) -> None:
     assert (await refused(desk.place(token))).reason is Reason.UNCONFIRMED
 
 
-@at_a_desk
-async def test_bad_requests_change_nothing(desk: Desk) -> None:
+@with_lock_client
+async def test_bad_requests_change_nothing(desk: LockClient) -> None:
+    """Wrong secrets and invalid arguments are rejected, and all locks and barriers are unchanged."""
     token = await desk.acquire()
     before = desk.world.machine.locks
     for call in (desk.place(token, secret=b"x" * 32), desk.release(token, secret=b"x" * 32)):
@@ -163,19 +178,23 @@ async def test_bad_requests_change_nothing(desk: Desk) -> None:
     assert (desk.world.machine.locks, desk.world.leader.barriers.meetings) == (before, {})
 
 
-@at_a_desk
-async def test_only_the_first_use_needs_every_node(desk: Desk) -> None:
+@with_lock_client
+async def test_only_first_use_requires_all_nodes_to_support_locks(desk: LockClient) -> None:
+    """Locks and barriers are rejected while node 3 may run an older release. After the first lock, that check is
+    skipped.
+    """
     desk.world.older = [3]
     for call in (desk.acquire(), desk.arrive("p"), desk.service.raise_tokens(7)):
         assert "node 3 may run an older version" in (await refused(call)).message
     desk.world.older = []
     await desk.acquire()
-    desk.world.older = [3]  # it is down, and this server has restarted
+    desk.world.older = [3]  # Node 3 is down, and this server has restarted.
     assert await desk.acquire() == FIRST + 1
 
 
-@at_a_desk
-async def test_tokens_ignore_the_clock_after_the_first_and_never_fall(desk: Desk) -> None:
+@with_lock_client
+async def test_tokens_ignore_the_clock_after_the_first_and_never_fall(desk: LockClient) -> None:
+    """Clock jumps do not affect later tokens. `raise_tokens` can raise the counter but cannot lower it."""
     await desk.acquire()
     desk.clock_s = 1e9
     assert await desk.acquire() == FIRST + 1
@@ -193,8 +212,11 @@ def test_a_restore_allows_for_one_token_per_microsecond_since_the_backup() -> No
         lock_token_floor(manifest, 99)
 
 
-@at_a_desk
-async def test_a_party_that_died_does_not_count_with_its_replacement(desk: Desk) -> None:
+@with_lock_client
+async def test_a_party_that_died_does_not_count_with_its_replacement(desk: LockClient) -> None:
+    """A party arrives and dies. The two-party barrier opens only when its replacement and another live party respond
+    to the roll call.
+    """
     assert not await desk.answer("dead")
     assert not await desk.answer("replacement")
     assert not await desk.answer("other")
@@ -202,16 +224,17 @@ async def test_a_party_that_died_does_not_count_with_its_replacement(desk: Desk)
     assert [(await desk.arrive("late", step=step)).passed for step in (4, 5, 6)] == [True, True, False]
 
 
-@at_a_desk
-async def test_a_call_that_is_repeated_after_a_timeout_is_reported_once(desk: Desk) -> None:
+@with_lock_client
+async def test_a_call_that_is_repeated_after_a_timeout_is_reported_once(desk: LockClient) -> None:
     await desk.arrive("other", parties=3)
     await desk.answer("first call", parties=3, client="rank")
     response = await desk.arrive("second call", parties=3, client="rank")
     assert (response.arrived, response.clients) == (2, "other, rank")
 
 
-@at_a_desk
-async def test_a_party_at_a_later_step_counts_for_an_earlier_one(desk: Desk) -> None:
+@with_lock_client
+async def test_a_party_at_a_later_step_counts_for_an_earlier_one(desk: LockClient) -> None:
+    """One party waits at step 6 and one at step 5. Only step 5 is passed."""
     await desk.arrive("ahead", step=6)
     await desk.answer("behind")
     assert not await desk.answer("ahead", step=6)
@@ -219,8 +242,9 @@ async def test_a_party_at_a_later_step_counts_for_an_earlier_one(desk: Desk) -> 
     assert desk.world.machine.locks.barriers["b"].step == 5
 
 
-@at_a_desk
-async def test_parties_that_disagree_are_rejected_until_the_other_has_left(desk: Desk) -> None:
+@with_lock_client
+async def test_barrier_rejects_conflicting_party_counts(desk: LockClient) -> None:
+    """A different party count is rejected while another party is waiting, and also after the step has been passed."""
     await desk.arrive("first", parties=3)
     assert "parties=2 at step 5, but first is waiting" in (await refused(desk.arrive("second"))).message
     desk.world.now_ms += barriers.SILENCE_MS + 1
@@ -231,11 +255,14 @@ async def test_parties_that_disagree_are_rejected_until_the_other_has_left(desk:
 
 
 def test_claims_parties_and_passed_barriers_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With limits of two, a third claim or waiting party is rejected, and the least recently passed barrier is
+    forgotten.
+    """
     for module, limit in ((records, "CLAIMS_MAX"), (records, "BARRIERS_MAX"), (barriers, "WAITING_MAX")):
         monkeypatch.setattr(module, limit, 2)
 
-    @at_a_desk
-    async def story(desk: Desk) -> None:
+    @with_lock_client
+    async def story(desk: LockClient) -> None:
         token, _ = await desk.acquire(), await desk.acquire("other")
         assert (await refused(desk.acquire("third"))).reason is Reason.TOO_LARGE
         await desk.release(token)
@@ -251,15 +278,19 @@ def test_claims_parties_and_passed_barriers_are_limited(monkeypatch: pytest.Monk
     story()
 
 
-async def stored_state(desk: Desk) -> bytes:
+async def stored_state(desk: LockClient) -> bytes:
     for name in "aac":
         await desk.acquire(name)
     await desk.answer("p", parties=1)
     return b"".join(map(bytes, desk.world.machine.snapshot()))
 
 
-@at_a_desk
-async def test_format_6_is_written_only_with_locks_and_stays_readable(desk: Desk) -> None:
+@with_lock_client
+async def test_format_6_is_written_only_with_locks_and_stays_readable(desk: LockClient) -> None:
+    """Using locks raises the snapshot format from 4 to 6. The snapshot matches the stored fixture, which restores
+    the same claims.
+    """
+
     def format_now() -> int:
         return next(snapshots._records(desk.world.machine.snapshot())).header.format
 

@@ -1,4 +1,4 @@
-"""Group 0's state machine: what each command comes to, and what a command sent again does not do."""
+"""The metadata group's state machine: command results, deduplication of retries, and snapshots."""
 
 import hashlib
 from collections.abc import Callable
@@ -54,19 +54,19 @@ def test_the_same_client_gets_the_same_session(driver: Driver) -> None:
     assert driver.session("bert") == 2
 
 
-def test_a_client_id_with_another_secret_is_refused(driver: Driver) -> None:
+def test_client_id_with_wrong_secret_is_rejected(driver: Driver) -> None:
     driver.session("anna")
     client = hashlib.sha256(b"anna").digest()[:16]
     assert driver.server(OpenSession(client, secret("mallory"), "anna")).reason == Reason.WRONG_SECRET
 
 
-def test_a_command_with_anothers_session_is_refused(driver: Driver, anna: Client) -> None:
+def test_command_with_another_clients_session_is_rejected(driver: Driver, anna: Client) -> None:
     answer = driver.client("mallory", 1, CreateModel(spec()))
     assert answer.reason == Reason.WRONG_SECRET
     assert not driver.machine.models
 
 
-def test_an_unknown_session_is_refused_never_created(driver: Driver) -> None:
+def test_unknown_session_is_rejected_and_not_created(driver: Driver) -> None:
     assert driver.client("anna", 99, CreateModel(spec())).reason == Reason.UNKNOWN_SESSION
     assert driver.machine.session(99) is None
 
@@ -75,7 +75,7 @@ def test_a_client_command_needs_a_session(driver: Driver) -> None:
     assert driver.server(CreateModel(spec())).reason == Reason.UNKNOWN_SESSION
 
 
-def test_a_command_sent_again_has_no_second_effect(driver: Driver, anna: Client) -> None:
+def test_retried_command_returns_first_result_without_reapplying(driver: Driver, anna: Client) -> None:
     anna(CreateModel(spec()))
     first = anna(ClaimRank(1, 1, 0), sequence=100)
     again = anna(ClaimRank(1, 1, 0), sequence=100)
@@ -84,12 +84,13 @@ def test_a_command_sent_again_has_no_second_effect(driver: Driver, anna: Client)
     assert driver.machine.models[1].view.number == first.view
 
 
-def test_a_lower_sequence_that_was_never_seen_still_counts(driver: Driver, anna: Client) -> None:
+def test_unseen_lower_sequence_number_is_accepted(driver: Driver, anna: Client) -> None:
     anna(CreateModel(spec()), sequence=5)
-    assert anna(ClaimRank(1, 1, 0), sequence=4).ok  # overtaken on its way, not a repetition
+    assert anna(ClaimRank(1, 1, 0), sequence=4).ok  # This command was reordered, not retried.
 
 
-def test_a_sequence_whose_answer_is_forgotten_is_refused(driver: Driver, anna: Client) -> None:
+def test_retry_is_rejected_after_its_result_is_evicted(driver: Driver, anna: Client) -> None:
+    """Later commands evict the cached result of sequence number 1. Reusing that number fails and changes nothing."""
     anna(CreateModel(spec()), sequence=1)
     for sequence in range(2, ANSWERS_MAX + 2):
         anna(ClaimRank(1, 1, 0), sequence=sequence)
@@ -100,6 +101,9 @@ def test_a_sequence_whose_answer_is_forgotten_is_refused(driver: Driver, anna: C
 
 
 def test_the_least_recently_used_session_without_a_lease_is_forgotten() -> None:
+    """With room for two sessions, a third evicts the one that holds no rank. The evicted client gets a new session
+    ID when it returns.
+    """
     machine = CatalogueMachine(GROUPS)
     machine._sessions = sessions.Sessions(sessions_max=2)
     driver = Driver(machine)
@@ -124,19 +128,20 @@ def test_creating_again_with_the_same_spec_gives_the_same_id(anna: Client, bert:
 
 
 @pytest.mark.parametrize("other", [spec(rate=0.25), spec(blocks=7), spec(ranks=3)])
-def test_creating_again_with_another_spec_is_refused(anna: Client, other: ModelSpec) -> None:
+def test_creating_again_with_a_different_spec_is_rejected(anna: Client, other: ModelSpec) -> None:
     anna(CreateModel(spec()))
     answer = anna(CreateModel(other))
     assert (answer.reason, answer.value) == (Reason.SPEC_MISMATCH, 1)
 
 
-def test_a_bad_spec_is_refused_in_apply_too(driver: Driver, anna: Client) -> None:
+def test_state_machine_rejects_an_invalid_spec(driver: Driver, anna: Client) -> None:
     assert anna(CreateModel(spec("a/b"))).reason == Reason.INVALID
     assert not driver.machine.models
 
 
 @pytest.mark.parametrize("blocks", [1, 2, 3, 4, 7, 100])
 def test_shards_cover_all_blocks_once_in_order(driver: Driver, anna: Client, blocks: int) -> None:
+    """The shards are contiguous ranges in distinct groups, and their sizes differ by at most one block."""
     anna(CreateModel(spec(blocks=blocks)))
     shards = driver.machine.models[1].shards
     covered = [block for shard in shards for block in range(shard.first_block, shard.first_block + shard.blocks)]
@@ -167,12 +172,12 @@ def test_a_model_is_complete_when_every_group_has_its_shard(driver: Driver, anna
 def test_one_client_at_a_time_sends_initial_values(driver: Driver, anna: Client, bert: Client) -> None:
     anna(CreateModel(spec()))
     assert anna(ClaimInitialization(1, 1)).value == 1
-    refused = bert(ClaimInitialization(1, 1))
-    assert (refused.ok, refused.holder) == (False, 1)
-    assert anna(ClaimInitialization(1, 1)).value == 2, "a restarted client goes on under a higher epoch"
+    rejected = bert(ClaimInitialization(1, 1))
+    assert (rejected.ok, rejected.holder) == (False, 1)
+    assert anna(ClaimInitialization(1, 1)).value == 2, "a restarted client resumes with a higher epoch"
 
 
-def test_after_its_lease_expired_another_client_sends_them(driver: Driver, anna: Client, bert: Client) -> None:
+def test_another_client_initializes_after_the_lease_expires(driver: Driver, anna: Client, bert: Client) -> None:
     anna(CreateModel(spec()))
     anna(ClaimInitialization(1, 1))
     assert driver.server(ExpireLease(1, 0, 1, initialization=True)).ok
@@ -181,7 +186,7 @@ def test_after_its_lease_expired_another_client_sends_them(driver: Driver, anna:
     assert bert(ModelOpened(1, 1, 2)).ok
 
 
-def test_expiry_of_the_initialization_lease_is_refused_when_its_epoch_moved_on(driver: Driver, anna: Client) -> None:
+def test_initialization_lease_expiry_with_stale_epoch_is_rejected(driver: Driver, anna: Client) -> None:
     anna(CreateModel(spec()))
     anna(ClaimInitialization(1, 1))
     anna(ClaimInitialization(1, 1))
@@ -190,17 +195,20 @@ def test_expiry_of_the_initialization_lease_is_refused_when_its_epoch_moved_on(d
 
 
 def test_an_open_model_gives_no_initialization_lease(driver: Driver, anna: Client, bert: Client) -> None:
+    """Once the model is open, every initialization claim fails. Repeating the open command succeeds only with the
+    original epoch.
+    """
     anna(CreateModel(spec()))
     anna(ClaimInitialization(1, 1))
     anna(ModelOpened(1, 1, 1))
     assert driver.machine.models[1].open
     for client in (anna, bert):
         assert client(ClaimInitialization(1, 1)).reason == Reason.ALREADY_OPEN
-    assert anna(ModelOpened(1, 1, 1)).ok, "told twice"
+    assert anna(ModelOpened(1, 1, 1)).ok, "opening is idempotent"
     assert anna(ModelOpened(1, 1, 2)).reason == Reason.ALREADY_OPEN
 
 
-def test_only_the_holder_of_the_lease_opens(anna: Client, bert: Client) -> None:
+def test_only_the_lease_holder_can_open_the_model(anna: Client, bert: Client) -> None:
     anna(CreateModel(spec()))
     anna(ClaimInitialization(1, 1))
     assert bert(ModelOpened(1, 1, 1)).reason == Reason.STALE_LEASE
@@ -221,7 +229,7 @@ def test_each_claim_is_a_new_view(driver: Driver, anna: Client, bert: Client) ->
     assert driver.machine.models[1].view.lease_epochs == (1, 1)
 
 
-def test_the_holder_takes_its_rank_back_at_once_under_a_higher_epoch(driver: Driver, anna: Client) -> None:
+def test_holder_reclaims_its_rank_immediately_with_a_higher_epoch(driver: Driver, anna: Client) -> None:
     anna(CreateModel(spec()))
     anna(ClaimRank(1, 1, 0))
     again = anna(ClaimRank(1, 1, 0))
@@ -229,23 +237,23 @@ def test_the_holder_takes_its_rank_back_at_once_under_a_higher_epoch(driver: Dri
     assert driver.machine.models[1].view.lease_epochs == (2, 0)
 
 
-def test_a_held_rank_names_its_holder(anna: Client, bert: Client) -> None:
+def test_claim_of_a_held_rank_fails_and_names_the_holder(anna: Client, bert: Client) -> None:
     anna(CreateModel(spec()))
     anna(ClaimRank(1, 1, 0))
-    refused = bert(ClaimRank(1, 1, 0))
-    assert (refused.reason, refused.holder) == (Reason.RANK_TAKEN, 1)
+    rejected = bert(ClaimRank(1, 1, 0))
+    assert (rejected.reason, rejected.holder) == (Reason.RANK_TAKEN, 1)
 
 
-def test_an_expired_rank_goes_to_another_under_a_higher_epoch(driver: Driver, anna: Client, bert: Client) -> None:
+def test_another_client_claims_an_expired_rank_with_a_higher_epoch(driver: Driver, anna: Client, bert: Client) -> None:
     anna(CreateModel(spec()))
     anna(ClaimRank(1, 1, 0))
     assert driver.server(ExpireLease(1, 0, 1)).ok
-    assert driver.machine.models[1].view.number == 2, "the step goes on waiting for the rank: no new view"
+    assert driver.machine.models[1].view.number == 2, "the step still waits for the rank, so the view is unchanged"
     assert bert(ClaimRank(1, 1, 0)).value == 2
     assert anna(ClaimRank(1, 1, 0)).reason == Reason.RANK_TAKEN
 
 
-def test_expire_is_refused_when_the_epoch_moved_on(driver: Driver, anna: Client) -> None:
+def test_rank_lease_expiry_with_stale_epoch_is_rejected(driver: Driver, anna: Client) -> None:
     anna(CreateModel(spec()))
     anna(ClaimRank(1, 1, 0))
     anna(ClaimRank(1, 1, 0))
@@ -262,18 +270,18 @@ def test_a_released_rank_is_free(anna: Client, bert: Client) -> None:
 
 
 @pytest.mark.parametrize("rank", [2, 63, 2**31])
-def test_a_rank_outside_the_model_is_refused(anna: Client, rank: int) -> None:
+def test_out_of_range_rank_is_rejected(anna: Client, rank: int) -> None:
     anna(CreateModel(spec()))
     assert anna(ClaimRank(1, 1, rank)).reason == Reason.INVALID
 
 
 @pytest.mark.parametrize("command", [ClaimRank(7, 1, 0), ClaimInitialization(7, 1), ModelOpened(7, 1, 1)])
-def test_an_unknown_model_is_named(anna: Client, command: ClientCommand) -> None:
+def test_unknown_model_is_named_in_the_error(anna: Client, command: ClientCommand) -> None:
     answer = anna(command)
     assert (answer.reason, "7" in answer.message) == (Reason.NOT_FOUND, True)
 
 
-def test_another_generation_is_refused(anna: Client) -> None:
+def test_claim_with_wrong_generation_is_rejected(anna: Client) -> None:
     anna(CreateModel(spec()))
     assert anna(ClaimRank(1, 2, 0)).reason == Reason.STALE_EPOCH
 
@@ -282,11 +290,11 @@ def test_another_generation_is_refused(anna: Client) -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x20", b"\x20\x02abc", b"\x20\x01\xff\xff\xff", b"\x20\x01", b"garbage"])
-def test_bytes_that_are_no_command_are_refused_without_effect(driver: Driver, payload: bytes) -> None:
+def test_malformed_command_is_rejected(driver: Driver, payload: bytes) -> None:
     assert driver.raw(payload).reason == Reason.INVALID
 
 
-def full(driver: Driver) -> CatalogueMachine:
+def populated_machine(driver: Driver) -> CatalogueMachine:
     session = driver.session("anna")
     for name in ("a", "b"):
         driver.client("anna", session, CreateModel(spec(name)))
@@ -302,15 +310,16 @@ def full(driver: Driver) -> CatalogueMachine:
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 100, 1 << 20])
-def test_a_snapshot_holds_all_that_apply_looks_at(driver: Driver, chunk_bytes: int) -> None:
-    machine = full(driver)
+def test_snapshot_restores_the_complete_state(driver: Driver, chunk_bytes: int) -> None:
+    """A snapshot that is read in chunks of any size restores the same models, nodes and sessions."""
+    machine = populated_machine(driver)
     raw = b"".join(bytes(chunk) for chunk in machine.snapshot())
     copy = CatalogueMachine(GROUPS)
     copy.restore(memoryview(raw[i : i + chunk_bytes]) for i in range(0, len(raw), chunk_bytes))
     assert (copy.models, copy.nodes) == (machine.models, machine.nodes)
     assert list(copy._sessions) == list(machine._sessions)
     assert b"".join(bytes(chunk) for chunk in copy.snapshot()) == raw
-    # And it goes on alike: the same commands, new and repeated, give the same answers.
+    # Both machines must also handle further commands and retries identically.
     other = Driver(copy)
     other.sequence = driver.sequence
     for one in (driver, other):
@@ -323,7 +332,8 @@ def test_a_snapshot_holds_all_that_apply_looks_at(driver: Driver, chunk_bytes: i
 
 
 def test_restoring_replaces_everything(driver: Driver) -> None:
-    machine = full(driver)
+    """Restoring an empty snapshot removes all models and nodes and resets the session counter."""
+    machine = populated_machine(driver)
     empty = CatalogueMachine(GROUPS)
     machine.restore(memoryview(bytes(chunk)) for chunk in empty.snapshot())
     assert not machine.models

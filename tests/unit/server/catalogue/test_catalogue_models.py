@@ -1,4 +1,4 @@
-"""Models that are loaded and deleted, as group 0 decides, drives and answers it (M1 ids-never-reused)."""
+"""How the metadata group loads models from checkpoints and deletes them (M1 ids-never-reused)."""
 
 from __future__ import annotations
 
@@ -44,21 +44,23 @@ async def until(found: Callable[[], bool]) -> None:
         if found():
             return
         await asyncio.sleep(0)
-    raise AssertionError("it never came")
+    raise AssertionError("the condition never became true")
 
 
-async def another(world: World) -> int:
+async def open_other_session(world: World) -> int:
     return await world.leader.open_session(b"e" * 16, SECRET, "bert")
 
 
-def told_of(world: World, model: ModelRecord, kind: type) -> list[Small]:
+def commands_sent(world: World, model: ModelRecord, kind: type) -> list[Small]:
     return [command for _, command in world.told if isinstance(command, kind) and command.model == model.model]
 
 
 # --- deletion -------------------------------------------------------------------------------------------------------
 
 
-def test_a_deletion_is_answered_when_every_group_has_let_go() -> None:
+def test_delete_returns_after_every_group_drops_its_shard() -> None:
+    """Group 3 is slow to delete its shard. The call waits for it, and then no record of the model remains."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         slow = asyncio.Event()
@@ -78,14 +80,16 @@ def test_a_deletion_is_answered_when_every_group_has_let_go() -> None:
         assert not world.machine.models
         assert not world.machine.leaving
         assert (
-            told_of(world, model, DeleteShard)
+            commands_sent(world, model, DeleteShard)
             == [DeleteShard(model=model.model, generation=1, settled=model.model + 1)] * 3
         )
 
     run(story)
 
 
-def test_a_name_is_free_at_once_and_an_id_never_is() -> None:
+def test_deleted_name_is_reusable_immediately_with_a_new_id() -> None:
+    """While the shards are still being deleted, a new model takes the same name and gets a higher ID."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         world.answer = lambda group, command: (
@@ -93,18 +97,20 @@ def test_a_name_is_free_at_once_and_an_id_never_is() -> None:
         )
         deleting = asyncio.create_task(world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False))
         await until(lambda: model.model in world.machine.leaving)
-        made = await world.leader.lifecycle.create_model(
+        result = await world.leader.lifecycle.create_model(
             world.caller(), replace(SPEC, tensors=(TensorSpec("other", (5,)),))
         )
-        assert made.model > model.model
-        assert world.machine.named("m") == made
+        assert result.model > model.model
+        assert world.machine.named("m") == result
         world.answer = world.well
         await deleting
 
     run(story)
 
 
-def test_a_deletion_sent_again_is_answered_and_nothing_else_is_deleted() -> None:
+def test_retried_delete_does_not_affect_a_recreated_model() -> None:
+    """A retry succeeds and keeps the new model of the same name. A new request for the old ID fails with NOT_FOUND."""
+
     async def story(world: World) -> None:
         model, caller = await world.opened(), world.caller()
         await world.leader.lifecycle.delete_model(caller, model.model, 1, force=False)
@@ -117,7 +123,9 @@ def test_a_deletion_sent_again_is_answered_and_nothing_else_is_deleted() -> None
     run(story)
 
 
-def test_ranks_that_are_held_keep_a_model_unless_it_is_forced() -> None:
+def test_deleting_a_model_with_held_ranks_requires_force() -> None:
+    """Without force, the error names the rank and its holder. With force, the model is deleted."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         await world.leader.claim_rank(world.caller(), model.model, 1, 1)
@@ -131,7 +139,9 @@ def test_ranks_that_are_held_keep_a_model_unless_it_is_forced() -> None:
     run(story)
 
 
-def test_who_waits_for_a_deleted_model_is_told() -> None:
+def test_pending_create_fails_when_the_model_is_deleted() -> None:
+    """A model is deleted while its creation waits for the data groups. The creator gets NOT_FOUND."""
+
     async def story(world: World) -> None:
         world.answer = lambda _group, _command: Refusal(Reason.NOT_READY, "no leader")
         creating = asyncio.create_task(world.model())
@@ -146,7 +156,11 @@ def test_who_waits_for_a_deleted_model_is_told() -> None:
     run(story)
 
 
-def test_ids_are_settled_up_to_the_lowest_that_is_on_its_way() -> None:
+def test_settled_id_stops_at_the_lowest_model_being_created() -> None:
+    """A model is deleted while an earlier one is still being created. The delete commands mark only the IDs below
+    the earlier model as settled.
+    """
+
     async def story(world: World) -> None:
         world.answer = lambda group, command: (
             Refusal(Reason.NOT_READY, "no leader") if isinstance(command, CreateShard) else world.well(group, command)
@@ -161,7 +175,7 @@ def test_ids_are_settled_up_to_the_lowest_that_is_on_its_way() -> None:
         )
         other = await world.leader.lifecycle.create_model(world.caller(), replace(SPEC, name="other"))
         await world.leader.lifecycle.delete_model(world.caller(), other.model, 1, force=False)
-        assert {one.settled for one in told_of(world, other, DeleteShard)} == {waits}  # type: ignore[union-attr]
+        assert {one.settled for one in commands_sent(world, other, DeleteShard)} == {waits}  # type: ignore[union-attr]
         creating.cancel()
 
     run(story)
@@ -170,7 +184,11 @@ def test_ids_are_settled_up_to_the_lowest_that_is_on_its_way() -> None:
 # --- loading --------------------------------------------------------------------------------------------------------
 
 
-def test_a_load_leaves_the_generation_before_alone_until_it_is_open() -> None:
+def test_load_replaces_previous_generation_only_when_opened() -> None:
+    """The name refers to the old model during the load. Opening the new generation switches the name and deletes the
+    old shards.
+    """
+
     async def story(world: World) -> None:
         before = await world.opened()
         model = await load(world)
@@ -181,12 +199,14 @@ def test_a_load_leaves_the_generation_before_alone_until_it_is_open() -> None:
         assert world.machine.named("m") == opened
         await until(lambda: not world.machine.leaving)
         assert list(world.machine.models) == [model.model]
-        assert len(told_of(world, before, DeleteShard)) == len(before.groups)
+        assert len(commands_sent(world, before, DeleteShard)) == len(before.groups)
 
     run(story)
 
 
-def test_what_is_loaded_has_its_step_and_its_rates() -> None:
+def test_loaded_model_keeps_checkpoint_step_and_learning_rates() -> None:
+    """The checkpoint's step and two learning rate changes reach the catalogue and every shard."""
+
     async def story(world: World) -> None:
         model = await open_(world, await load(world))
         assert (model.generation, model.loaded) == (1, FILE)
@@ -194,12 +214,12 @@ def test_what_is_loaded_has_its_step_and_its_rates() -> None:
             (1, 3, 0.5, RateStage.DONE),
             (2, 9, 0.25, RateStage.DONE),
         ]
-        assert {command.loaded for command in told_of(world, model, CreateShard)} == {FILE}  # type: ignore[union-attr]
+        assert {command.loaded for command in commands_sent(world, model, CreateShard)} == {FILE}  # type: ignore[union-attr]
 
     run(story)
 
 
-def test_another_spec_is_refused_and_the_tensor_is_named() -> None:
+def test_load_with_different_spec_fails_and_names_the_tensor() -> None:
     async def story(world: World) -> None:
         await world.opened()
         other = replace(SPEC, tensors=(TensorSpec("w", (5,)),))
@@ -211,22 +231,24 @@ def test_another_spec_is_refused_and_the_tensor_is_named() -> None:
     run(story)
 
 
-def test_two_loads_at_once() -> None:
+def test_concurrent_load_of_the_same_name_is_rejected() -> None:
+    """During a load, another session can neither load nor create that model. The first load still completes."""
+
     async def story(world: World) -> None:
         model = await load(world)
-        first, world.session = world.session, await another(world)
+        first, world.session = world.session, await open_other_session(world)
         refusal = await refused(load(world))
         assert (refusal.reason, refusal.holder) == (Reason.CONFLICT, f"anna (session {first})")
         assert 0 < refusal.lease_ends_ms <= 1000
-        made = await refused(world.model())
-        assert (made.reason, made.retryable) == (Reason.NOT_READY, True)
+        result = await refused(world.model())
+        assert (result.reason, result.retryable) == (Reason.NOT_READY, True)
         world.session = first
         assert (await open_(world, model)).open
 
     run(story)
 
 
-def test_a_load_that_is_sent_again_is_one() -> None:
+def test_retried_load_creates_only_one_model() -> None:
     async def story(world: World) -> None:
         caller = world.caller()
         first = await world.leader.lifecycle.load_model(caller, SPEC, FILE)
@@ -237,7 +259,9 @@ def test_a_load_that_is_sent_again_is_one() -> None:
     run(story)
 
 
-def test_a_loader_that_is_gone_leaves_the_generation_before() -> None:
+def test_expired_load_keeps_the_previous_generation() -> None:
+    """The loader's lease expires. Its incomplete model is deleted, the old model remains, and a new load can start."""
+
     async def story(world: World) -> None:
         before = await world.opened()
         model = await load(world)
@@ -252,10 +276,14 @@ def test_a_loader_that_is_gone_leaves_the_generation_before() -> None:
     run(story)
 
 
-def test_a_load_is_given_up_but_not_when_it_is_open() -> None:
+def test_only_the_loader_can_abort_a_load_before_it_opens() -> None:
+    """The loader can abort with `loading=True`. Another session, an ordinary deletion and an abort after opening are
+    rejected.
+    """
+
     async def story(world: World) -> None:
         model = await load(world)
-        foreign = await another(world)
+        foreign = await open_other_session(world)
         mine, world.session = world.session, foreign
         other = await refused(
             world.leader.lifecycle.delete_model(world.caller(), model.model, model.generation, force=True, loading=True)
@@ -282,7 +310,7 @@ def test_a_load_is_given_up_but_not_when_it_is_open() -> None:
     run(story)
 
 
-def test_a_load_takes_no_initial_values_of_others() -> None:
+def test_initialization_claim_is_rejected_during_a_load() -> None:
     async def story(world: World) -> None:
         model = await load(world)
         refusal = await refused(
@@ -294,6 +322,10 @@ def test_a_load_takes_no_initial_values_of_others() -> None:
 
 
 def test_a_model_whose_groups_lack_values_is_not_opened() -> None:
+    """The groups report a missing block of a load. Opening fails, and the name still refers to the previous
+    generation.
+    """
+
     async def story(world: World) -> None:
         before, model = await world.opened(), await load(world)
         world.answer = lambda group, command: (
@@ -318,7 +350,7 @@ def test_a_model_whose_groups_lack_values_is_not_opened() -> None:
     ],
     ids=["step", "order", "twice", "rate"],
 )
-def test_a_file_that_cannot_be_is_refused(loaded: CheckpointOrigin) -> None:
+def test_checkpoint_with_invalid_step_or_rates_is_rejected(loaded: CheckpointOrigin) -> None:
     async def story(world: World) -> None:
         refusal = await refused(load(world, loaded))
         assert refusal.reason is Reason.INVALID
@@ -327,17 +359,19 @@ def test_a_file_that_cannot_be_is_refused(loaded: CheckpointOrigin) -> None:
     run(story)
 
 
-# --- bytes ----------------------------------------------------------------------------------------------------------
+# --- serialization --------------------------------------------------------------------------------------------------
 
 
-def test_commands_are_read_back() -> None:
+def test_load_and_delete_commands_round_trip() -> None:
     for command in (LoadModel(SPEC, FILE), DeleteModel(3, 2, force=True), DeleteModel(3, 2, loading=True)):
         envelope = CommandEnvelope(command, 1, 2, b"s" * 32)
         assert decode(encode(envelope)) == envelope
     assert decode(encode(CommandEnvelope(ShardDeleted(3, 2)))).command == ShardDeleted(3, 2)
 
 
-def test_a_snapshot_holds_what_was_loaded_and_what_is_leaving() -> None:
+def test_snapshot_includes_loads_and_pending_deletions() -> None:
+    """A snapshot with a finished load, an unfinished load and an unfinished deletion restores all three."""
+
     async def story(world: World) -> None:
         await open_(world, await load(world))
         await load(world, CheckpointOrigin(8))
@@ -359,15 +393,19 @@ def test_a_snapshot_holds_what_was_loaded_and_what_is_leaving() -> None:
     run(story)
 
 
-def test_what_a_deleted_model_took_is_counted_no_more() -> None:
+def test_deleting_a_model_releases_its_accounted_size() -> None:
+    """Creating and deleting models leaves the size counters unchanged. They reach zero when the last model is
+    deleted.
+    """
+
     async def story(world: World) -> None:
         model = await world.opened()
         held = dict(world.machine._held)
         for _ in range(3):
-            made = await world.leader.lifecycle.create_model(
+            result = await world.leader.lifecycle.create_model(
                 world.caller(), replace(SPEC, name="other", optimizer=sgd(0.2))
             )
-            await world.leader.lifecycle.delete_model(world.caller(), made.model, 1, force=False)
+            await world.leader.lifecycle.delete_model(world.caller(), result.model, 1, force=False)
         assert world.machine._held == held
         await world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False)
         assert set(world.machine._held.values()) == {0}
@@ -379,8 +417,10 @@ def test_what_a_deleted_model_took_is_counted_no_more() -> None:
 # --- names ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_stored_name_is_found_in_whichever_form_it_was_stored() -> None:
-    """Older servers stored names as they came: two that look the same may both be there."""
+def test_name_is_found_in_either_unicode_normal_form() -> None:
+    """Older servers did not normalize names. Either form finds a stored model, and the exact match wins if both
+    forms exist.
+    """
     composed, decomposed = "caf\u00e9", "cafe\u0301"
 
     async def story(world: World) -> None:

@@ -1,4 +1,4 @@
-"""Replicas carried from node to node: each step once, whatever crashed before, and by whichever leader."""
+"""Moving replicas between nodes. Each step takes effect once, even if the metadata group's leader crashes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STEPS_MAX = 20_000
 
 
 class Crash(Exception):
-    """The leader of group 0 dies here."""
+    """Simulates a crash of the metadata group's leader."""
 
 
 @pytest.fixture(autouse=True)
@@ -28,11 +28,11 @@ def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def drive(cluster: FakeCluster, done: Callable[[], bool] | None = None) -> int:
-    """Leaders of group 0, one after the other, until nothing is left to do; how many there were."""
+    """Run movers until the work is done, starting a new one after each crash. Return how many were started."""
     over = done or cluster.quiet
-    lives = 0
+    incarnations = 0
     while True:
-        lives += 1
+        incarnations += 1
         crashed = asyncio.Event()
         real = cluster.before
 
@@ -58,18 +58,19 @@ async def drive(cluster: FakeCluster, done: Callable[[], bool] | None = None) ->
         await asyncio.sleep(0)
         cluster.before = real
         if not crashed.is_set():
-            return lives
+            return incarnations
 
 
-def moved(cluster: FakeCluster, group: int = 1, from_node: int = 3, to_node: int = 4) -> None:
+def request_move(cluster: FakeCluster, group: int = 1, from_node: int = 3, to_node: int = 4) -> None:
     cluster.reshape(Reshape("test", (cluster.start(to_node),)))
     wanted = WantedMove(group, to_node, from_node, from_node, uuid(from_node), cluster.observed(group).next_replica)
     assert cluster.reshape(Reshape("test", (), (wanted,))).ok
 
 
 def test_a_move_adds_a_learner_then_swaps_voters_then_deletes_the_old_replica() -> None:
+    """A replica moves from node 3 to node 4 in two configuration changes, and node 3 keeps a tombstone."""
     cluster = FakeCluster()
-    moved(cluster)
+    request_move(cluster)
     asyncio.run(drive(cluster))
     learner, swapped = cluster.groups[1].log
     assert (learner.voters, learner.learners) == ((1, 2, 3), (FIRST_REPLICA,))
@@ -79,11 +80,13 @@ def test_a_move_adds_a_learner_then_swaps_voters_then_deletes_the_old_replica() 
     cluster.check()
 
 
-def test_every_crash_of_the_driver_is_resumed_by_the_next_leader() -> None:
-    """Fail the n-th thing that is done, for n = 1, 2, 3 ... until no fault fires."""
+def test_next_leader_resumes_a_move_after_a_crash_at_any_step() -> None:
+    """The leader crashes at each operation in turn. The move always completes with exactly two configuration
+    changes.
+    """
     for number in range(1, 1000):
         cluster = FakeCluster()
-        moved(cluster)
+        request_move(cluster)
         count = 0
 
         def fail(what: str, number: int = number) -> None:
@@ -104,9 +107,10 @@ def test_every_crash_of_the_driver_is_resumed_by_the_next_leader() -> None:
     raise AssertionError("faults never ended")
 
 
-def test_a_target_that_is_down_is_waited_for() -> None:
+def test_move_waits_for_an_unavailable_target() -> None:
+    """The target node is down until the third attempt to create the replica. The move then completes."""
     cluster = FakeCluster()
-    moved(cluster)
+    request_move(cluster)
     cluster.down.add(4)
 
     async def story() -> None:
@@ -125,9 +129,12 @@ def test_a_target_that_is_down_is_waited_for() -> None:
     assert cluster.nodes_of(1) == {1, 2, 4}
 
 
-def test_a_learner_that_lags_is_not_promoted_and_the_trouble_says_how_far_it_is() -> None:
+def test_lagging_learner_is_not_promoted_until_it_catches_up() -> None:
+    """The mover reports the learner's progress and keeps the voters unchanged. The move completes once the learner
+    has all entries.
+    """
     cluster = FakeCluster()
-    moved(cluster)
+    request_move(cluster)
     cluster.slow.add(4)
 
     async def story() -> None:
@@ -148,9 +155,10 @@ def test_a_learner_that_lags_is_not_promoted_and_the_trouble_says_how_far_it_is(
     assert cluster.nodes_of(1) == {1, 2, 4}
 
 
-def test_a_cancelled_move_takes_the_learner_out_and_deletes_it() -> None:
+def test_cancelled_move_removes_and_deletes_the_learner() -> None:
+    """A move is cancelled while its learner lags. The group keeps its original voters."""
     cluster = FakeCluster()
-    moved(cluster)
+    request_move(cluster)
     cluster.slow.add(4)
 
     async def story() -> None:
@@ -165,9 +173,9 @@ def test_a_cancelled_move_takes_the_learner_out_and_deletes_it() -> None:
     cluster.check()
 
 
-def test_the_leader_hands_over_before_it_is_taken_out() -> None:
+def test_leadership_moves_when_the_leaders_replica_is_removed() -> None:
     cluster = FakeCluster()
-    moved(cluster, group=3)  # node 3 leads group 3
+    request_move(cluster, group=3)  # node 3 leads group 3
     leaders: list[int] = []
     cluster.before = lambda what: leaders.append(cluster.groups[3].leader) if what == "changed" else None
     asyncio.run(drive(cluster))
@@ -176,6 +184,7 @@ def test_the_leader_hands_over_before_it_is_taken_out() -> None:
 
 
 def test_a_dead_node_is_replaced_by_another_and_removed() -> None:
+    """Node 4 replaces dead node 3 in every group, and no cleanup remains pending for node 3."""
     cluster = FakeCluster()
     fourth = cluster.start(4)
     cluster.reshape(Reshape("add", (fourth,)))
@@ -190,11 +199,14 @@ def test_a_dead_node_is_replaced_by_another_and_removed() -> None:
 
     asyncio.run(story())
     assert all(cluster.nodes_of(group) == {1, 2, 4} for group in cluster.groups)
-    assert not cluster.placement.leftovers, "a folder that never comes back holds nothing to delete"
+    assert not cluster.placement.leftovers, "a lost data directory needs no cleanup"
     cluster.check()
 
 
-def test_a_wiped_node_comes_back_under_its_number_with_new_replicas() -> None:
+def test_wiped_node_rejoins_with_same_id_and_new_replicas() -> None:
+    """Node 3 restarts with an empty data directory and replaces itself. It rejoins every group under a new replica
+    ID.
+    """
     cluster = FakeCluster()
     wiped = cluster.start(3, life=1)
 
@@ -213,7 +225,7 @@ def test_a_wiped_node_comes_back_under_its_number_with_new_replicas() -> None:
     cluster.check()
 
 
-def test_every_node_is_told_of_a_change() -> None:
+def test_every_node_is_notified_of_a_membership_change() -> None:
     cluster = FakeCluster()
     cluster.reshape(Reshape("add", (cluster.start(4),)))
 
@@ -225,11 +237,14 @@ def test_every_node_is_told_of_a_change() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_random_drains_and_replacements_through_crashes_end_whole(seed: int) -> None:
+def test_placement_stays_consistent_under_random_changes_and_crashes(seed: int) -> None:
+    """Nodes are added, drained, replaced and wiped while the leader crashes at random. Every accepted change
+    finishes with a consistent placement.
+    """
     source = random.Random(seed)
     cluster = FakeCluster(source.choice((3, 4, 5)))
     first = len(cluster.folders)
-    lives: dict[int, int] = {}
+    incarnations: dict[int, int] = {}
     crashes = 0
 
     def event(what: str) -> None:
@@ -255,8 +270,8 @@ def test_random_drains_and_replacements_through_crashes_end_whole(seed: int) -> 
                     survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
                     plan = planning.replace_node(cluster.placement, survey, node, fresh)
                 else:
-                    lives[node] = lives.get(node, 0) + 1
-                    fresh = cluster.start(node, lives[node])
+                    incarnations[node] = incarnations.get(node, 0) + 1
+                    fresh = cluster.start(node, incarnations[node])
                     survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
                     plan = planning.replace_node(cluster.placement, survey, node, fresh)
             except Refusal as refusal:
@@ -264,7 +279,7 @@ def test_random_drains_and_replacements_through_crashes_end_whole(seed: int) -> 
                     raise
                 cluster.down.clear()
                 if request == "wipe":
-                    return  # its folder is gone, and nobody can give it another: the others hold what there is
+                    return  # The wiped node cannot be replaced, so the scenario ends.
                 continue
             if plan.reshape is not None:
                 answer = cluster.reshape(plan.reshape)

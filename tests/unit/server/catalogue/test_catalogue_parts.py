@@ -1,5 +1,7 @@
-"""The parts of one whole as group 0 keeps them: they go back together, and stay as long as readers have the whole (P1
-whole-versions)."""
+"""Weights that are published in parts (P1 whole-versions).
+
+The parts roll back together, and are retained as long as the combined version is available to readers.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +18,14 @@ from tests.unit.server.catalogue.publishing_helpers import Publishing
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-parts.snapshot"
 
 
-class Whole:
-    """Two parts of "p", and the whole, whose publisher has part 0, too."""
+class PartPublishers:
+    """Publishers for the two parts of model "p" (`parts`) and for the combined version (`whole`)."""
 
     def __init__(self, world: World) -> None:
         self.parts = [Publishing(world, 0, f"p@part{at}") for at in range(2)]
         self.whole = Publishing(world, 0)
 
-    async def started(self, *versions: int) -> Whole:
+    async def started(self, *versions: int) -> PartPublishers:
         for one in (*self.parts, self.whole):
             one.session = await one.world.leader.open_session(one.name.ljust(16).encode(), SECRET, one.name)
             await one.started()
@@ -40,9 +42,13 @@ class Whole:
         return [one.versions() for one in (self.whole, *self.parts)]
 
 
-def test_all_parts_go_back_with_the_first_call() -> None:
+def test_first_rollback_call_rolls_back_all_parts() -> None:
+    """One part's rollback resets all parts and revokes the other publishers' leases. The other part's matching call
+    changes nothing.
+    """
+
     async def story(world: World) -> None:
-        one = await Whole(world).started(1, 2)
+        one = await PartPublishers(world).started(1, 2)
         first, second = one.parts
         await first.publish(3)
         await second.roll_back(1)
@@ -51,7 +57,7 @@ def test_all_parts_go_back_with_the_first_call() -> None:
         assert (await refused(one.whole.publish(4))).reason is Reason.STALE_LEASE
         await second.publish(2)
         await first.started()
-        assert (await first.roll_back(1)).rollbacks == 1, "it says that it knows, and changes nothing"
+        assert (await first.roll_back(1)).rollbacks == 1, "this call only acknowledges the rollback"
         assert one.versions() == [[(2, 1)], [(2, 1)], [(2, 1), (2, 2)]]
         assert (await second.roll_back(1)).rollbacks == 2
         assert one.versions() == [[(2, 1)], [(2, 1)], [(3, 1)]]
@@ -59,9 +65,13 @@ def test_all_parts_go_back_with_the_first_call() -> None:
     run(story)
 
 
-def test_a_rollback_to_the_newest_version_stops_who_is_ahead() -> None:
+def test_rollback_to_newest_version_blocks_an_upload_in_progress() -> None:
+    """One part has staged version 2 when the other rolls back to version 1. The staged version can no longer be
+    published.
+    """
+
     async def story(world: World) -> None:
-        one = await Whole(world).started(1)
+        one = await PartPublishers(world).started(1)
         first, second = one.parts
         weights = await first.staged(2)
         await second.roll_back(1)
@@ -71,9 +81,13 @@ def test_a_rollback_to_the_newest_version_stops_who_is_ahead() -> None:
     run(story)
 
 
-def test_a_whole_version_has_all_its_parts_for_as_long_as_it_is_there() -> None:
+def test_combined_version_requires_and_retains_all_its_parts() -> None:
+    """A version with a missing part is rejected. A part that runs ahead retains the versions that readers can still
+    get.
+    """
+
     async def story(world: World) -> None:
-        one = await Whole(world).started(1, 2)
+        one = await PartPublishers(world).started(1, 2)
         await one.parts[0].publish(3)
         assert "part 1 of 'p' does not have version 3" in (await refused(one.whole.publish(3, parts=2))).message
         for version in range(4, 9):
@@ -83,9 +97,9 @@ def test_a_whole_version_has_all_its_parts_for_as_long_as_it_is_there() -> None:
     run(story)
 
 
-def test_while_an_older_server_runs_each_part_goes_back_alone() -> None:
+def test_parts_roll_back_separately_while_an_older_server_runs() -> None:
     async def story(world: World) -> None:
-        one = await Whole(world).started(1, 2)
+        one = await PartPublishers(world).started(1, 2)
         world.older = [2]
         await one.parts[1].roll_back(1)
         assert one.versions() == [[(1, 1), (1, 2)], [(1, 1), (1, 2)], [(2, 1)]]
@@ -93,8 +107,10 @@ def test_while_an_older_server_runs_each_part_goes_back_alone() -> None:
     run(story)
 
 
-def test_a_stored_snapshot_is_read() -> None:
-    """As a server wrote it: a whole and two parts that went back to version 1."""
+def test_stored_snapshot_with_parts_round_trips() -> None:
+    """The fixture holds a model and its two parts after a rollback to version 1. It is restored and rewritten byte
+    for byte.
+    """
     copy = CatalogueMachine((1, 2, 3))
     copy.restore(iter([memoryview(STORED.read_bytes())]))
     for name in ("p", "p@part0", "p@part1"):
@@ -111,8 +127,12 @@ async def discard(part: Publishing) -> None:
 
 @pytest.mark.parametrize("visible", [(), (1,)])
 def test_parts_that_readers_cannot_see_are_discarded(visible: tuple[int, ...]) -> None:
+    """Both parts have version 2, but the combined version does not. Discarding removes them and revokes the other
+    publisher's lease; version 2 can then be published again.
+    """
+
     async def story(world: World) -> None:
-        one = await Whole(world).started(*visible)
+        one = await PartPublishers(world).started(*visible)
         first, second = one.parts
         await first.publish(2)
         await second.publish(2)
@@ -129,7 +149,7 @@ def test_parts_that_readers_cannot_see_are_discarded(visible: tuple[int, ...]) -
 
 def test_nothing_is_discarded_while_an_older_server_runs() -> None:
     async def story(world: World) -> None:
-        one = await Whole(world).started(1)
+        one = await PartPublishers(world).started(1)
         await one.parts[1].publish(2)
         world.older = [2]
         assert "node 2 may be unable to discard parts" in (await refused(discard(one.parts[0]))).message

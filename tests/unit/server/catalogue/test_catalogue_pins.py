@@ -1,4 +1,7 @@
-"""Pins of whole models as group 0 decides, drives and ends them (R4 pinned-step, I4 leases-end-by-command)."""
+"""How the metadata group places and ends pins (R4 pinned-step, I4 leases-end-by-command).
+
+A pin keeps one version of a model until it has been saved.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,13 @@ from tests.unit.server.catalogue.leader_helpers import World, refused, run
 from tests.unit.server.catalogue.pins_helpers import Groups
 
 
-def now(world: World, model: ModelRecord) -> ModelRecord:
+def current_record(world: World, model: ModelRecord) -> ModelRecord:
     return world.machine.models[model.model]
 
 
-def test_a_pin_is_answered_when_every_group_has_it_at_one_step() -> None:
+def test_pin_returns_when_all_groups_have_pinned_the_same_step() -> None:
+    """The groups keep advancing while the pin is placed. The leader finds a later step that all of them accept."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 5, 3: 6}, runs=2)
@@ -34,7 +39,9 @@ def test_a_pin_is_answered_when_every_group_has_it_at_one_step() -> None:
     run(story)
 
 
-def test_changes_of_the_rate_that_lie_ahead_are_no_matter_to_a_pin() -> None:
+def test_pin_succeeds_when_the_learning_rate_schedule_is_full() -> None:
+    """The groups have 256 pending learning rate changes. Another change is rejected, but a pin succeeds."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 5, 3: 5})
@@ -53,7 +60,7 @@ def test_changes_of_the_rate_that_lie_ahead_are_no_matter_to_a_pin() -> None:
     run(story)
 
 
-def test_an_idle_model_is_pinned_where_it_stands() -> None:
+def test_idle_model_is_pinned_at_its_current_step() -> None:
     async def story(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
@@ -62,7 +69,9 @@ def test_an_idle_model_is_pinned_where_it_stands() -> None:
     run(story)
 
 
-def test_a_second_pin_of_a_model_and_one_too_many_are_refused() -> None:
+def test_pins_are_limited_per_model_and_per_cluster() -> None:
+    """A second pin of the same model is rejected, and so is a pin beyond the cluster's limit."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
@@ -70,7 +79,7 @@ def test_a_second_pin_of_a_model_and_one_too_many_are_refused() -> None:
         second = await refused(world.leader.changes.pin(world.caller(), model.model, 1, 8))
         assert (second.reason, second.retryable) == (Reason.CONFLICT, False)
         assert "version 7 of model 'm' is being saved" in second.message
-        pinned = now(world, model)
+        pinned = current_record(world, model)
         _, answer = pins.place(await other(pinned), PinModel(9, 1, 3), 1, [pinned] * pins.PINS_MAX)
         assert "the cluster's limit" in answer.message
 
@@ -82,7 +91,9 @@ def test_a_second_pin_of_a_model_and_one_too_many_are_refused() -> None:
     run(story)
 
 
-def test_a_past_step_an_unopened_and_an_unknown_model_are_refused() -> None:
+def test_pin_rejects_past_step_and_unopened_or_unknown_model() -> None:
+    """Each of the three requests fails with its own error. The error for a past step includes the current version."""
+
     async def story(world: World) -> None:
         unopened = await world.model()
         early = await refused(world.leader.changes.pin(world.caller(), unopened.model, 1, None))
@@ -98,22 +109,26 @@ def test_a_past_step_an_unopened_and_an_unknown_model_are_refused() -> None:
 
 
 def test_a_released_pin_ends_in_every_group() -> None:
+    """Releasing a pin unpins all three groups, and the next pin gets a new number."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 5, 3: 5})
         pin = await world.leader.changes.pin(world.caller(), model.model, 1, None)
-        for _ in range(2):  # and again
+        for _ in range(2):  # Releasing is idempotent.
             await world.leader.changes.release_pin(world.caller(), model.model, 1, pin.number)
         while len(groups.ended) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0)
-        assert now(world, model).pinned is None
+        assert current_record(world, model).pinned is None
         assert (await world.leader.changes.pin(world.caller(), model.model, 1, None)).number == 2
 
     run(story)
 
 
-def test_a_pin_ends_with_its_lease_unless_it_is_renewed() -> None:
-    """A lease is 1000 ms in this world."""
+def test_pin_expires_unless_its_lease_is_renewed() -> None:
+    """A pin with a 1,000 ms lease survives while it is renewed every 900 ms. Without renewal, it ends in every
+    group.
+    """
 
     async def story(world: World) -> None:
         model = await world.opened()
@@ -124,10 +139,10 @@ def test_a_pin_ends_with_its_lease_unless_it_is_renewed() -> None:
             world.now_ms += 900
             world.leader.renew(caller, model.model, 0, 0, 0, pin.number)
             await world.leader.expire_due()
-            assert now(world, model).pinned is not None
+            assert current_record(world, model).pinned is not None
         world.now_ms += 1000
         await world.leader.expire_due()
-        assert now(world, model).pinned is None
+        assert current_record(world, model).pinned is None
         with pytest.raises(Refusal) as late:
             world.leader.renew(caller, model.model, 0, 0, 0, pin.number)
         assert late.value.reason is Reason.STALE_LEASE
@@ -137,7 +152,9 @@ def test_a_pin_ends_with_its_lease_unless_it_is_renewed() -> None:
     run(story)
 
 
-def test_no_pin_outlives_its_bound_however_often_it_is_renewed() -> None:
+def test_pin_expires_at_its_maximum_lifetime_despite_renewals() -> None:
+    """A pin that is renewed every 900 ms still ends after `PIN_LIFE_MS`."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
@@ -145,7 +162,7 @@ def test_no_pin_outlives_its_bound_however_often_it_is_renewed() -> None:
         pin = await world.leader.changes.pin(caller, model.model, 1, None)
         await world.leader.expire_due()
         began_ms = world.now_ms
-        while now(world, model).pinned is not None:
+        while current_record(world, model).pinned is not None:
             assert world.now_ms - began_ms <= PIN_LIFE_MS
             world.now_ms += 900
             world.leader.renew(caller, model.model, 0, 0, 0, pin.number)
@@ -155,7 +172,9 @@ def test_no_pin_outlives_its_bound_however_often_it_is_renewed() -> None:
     run(story)
 
 
-def test_a_new_leader_of_group_0_gives_a_pin_a_whole_lease_and_ends_it() -> None:
+def test_new_leader_restarts_the_pin_lease() -> None:
+    """The leader changes 900 ms into a 1,000 ms lease. The pin expires 1,000 ms after that change."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
@@ -164,16 +183,16 @@ def test_a_new_leader_of_group_0_gives_a_pin_a_whole_lease_and_ends_it() -> None
         world.leader.leading(2)
         world.now_ms += 900
         await world.leader.expire_due()
-        assert now(world, model).pinned is not None
+        assert current_record(world, model).pinned is not None
         world.now_ms += 100
         await world.leader.expire_due()
-        assert now(world, model).pinned is None
+        assert current_record(world, model).pinned is None
 
     run(story)
 
 
 @pytest.mark.parametrize("command", [PinModel(1, 2, 7), PinAdvanced(1, 2, 3, 7, PinStage.PLACED), ReleasePin(1, 2, 3)])
-def test_commands_come_back_as_they_were(command: PinModel | PinAdvanced | ReleasePin) -> None:
+def test_pin_commands_round_trip(command: PinModel | PinAdvanced | ReleasePin) -> None:
     assert decode(encode(CommandEnvelope(command))) == CommandEnvelope(command)
 
 
@@ -183,6 +202,6 @@ def test_a_snapshot_holds_the_pin() -> None:
         Groups(world, {1: 5, 2: 5, 3: 5})
         await world.leader.changes.pin(world.caller(), model.model, 1, 7)
         contents = snapshots.read(world.machine.snapshot())
-        assert contents.models[0].pin == now(world, model).pin is not None
+        assert contents.models[0].pin == current_record(world, model).pin is not None
 
     run(story)

@@ -1,4 +1,4 @@
-"""Published versions as group 0 decides them (P1 whole-versions, P2 never-backwards, P3 one-publisher)."""
+"""How the metadata group manages published versions (P1 whole-versions, P2 never-backwards, P3 one-publisher)."""
 
 from __future__ import annotations
 
@@ -38,6 +38,10 @@ def names(world: World) -> set[str]:
 
 
 def test_versions_only_rise_and_two_are_kept() -> None:
+    """Only the newest two versions are retained, and publishing a lower one fails. A layout change or a rollback
+    starts a new epoch.
+    """
+
     async def story(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         for version in (3, 5, 9):
@@ -59,12 +63,16 @@ def test_versions_only_rise_and_two_are_kept() -> None:
     run(story)
 
 
-def test_a_version_that_came_as_a_delta_gets_its_whole_later() -> None:
+def test_full_weights_can_be_attached_to_a_delta_version_later() -> None:
+    """Version 2 is published as a delta, and its full weights arrive with version 3. Full weights for an evicted
+    version are discarded.
+    """
+
     async def story(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         await publisher.publish(1)
 
-        async def lead_on(version: int, **more: int) -> ModelRecord:
+        async def publish_delta(version: int, **more: int) -> ModelRecord:
             delta = await publisher.staged(version)
             command = PublishVersion(
                 model=publisher.model.model,
@@ -85,23 +93,27 @@ def test_a_version_that_came_as_a_delta_gets_its_whole_later() -> None:
             )
             return await world.leader.lifecycle.publish(publisher.caller(), command)
 
-        await lead_on(2)
+        await publish_delta(2)
         assert names(world) == {"p", "p@1", "p@2"}
-        whole = await publisher.staged(20)
-        made = await lead_on(3, later_whole=whole.model, later_epoch=whole.initialization.epoch, later_version=2)
-        assert [(one.version, one.weights > 0, one.delta > 0) for one in made.published] == [
+        full_weights = await publisher.staged(20)
+        record = await publish_delta(
+            3, later_whole=full_weights.model, later_epoch=full_weights.initialization.epoch, later_version=2
+        )
+        assert [(one.version, one.weights > 0, one.delta > 0) for one in record.published] == [
             (2, True, False),
             (3, False, True),
         ]
         assert names(world) == {"p", "p@3", "p@20"}
         gone = await publisher.staged(21)
-        await lead_on(4, later_whole=gone.model, later_epoch=gone.initialization.epoch, later_version=1)
+        await publish_delta(4, later_whole=gone.model, later_epoch=gone.initialization.epoch, later_version=1)
         assert "p@21" not in names(world), "that version is not kept any more"
 
     run(story)
 
 
-def test_a_version_is_published_when_every_group_has_all_of_it() -> None:
+def test_publish_requires_complete_weights_in_every_group() -> None:
+    """Publishing fails while a block is missing, and succeeds once all groups are complete."""
+
     async def story(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         weights = await publisher.staged(1)
@@ -119,7 +131,11 @@ def test_a_version_is_published_when_every_group_has_all_of_it() -> None:
     run(story)
 
 
-def test_who_lost_the_lease_publishes_nothing_and_what_it_sent_goes() -> None:
+def test_publisher_with_expired_lease_is_fenced() -> None:
+    """After its lease expires, a publisher can neither publish nor roll back. Its staged upload is deleted when
+    another publisher takes over.
+    """
+
     async def story(world: World) -> None:
         first = await Publishing(world, world.session).started()
         await first.publish(1)
@@ -140,7 +156,11 @@ def test_who_lost_the_lease_publishes_nothing_and_what_it_sent_goes() -> None:
     run(story)
 
 
-def test_versions_are_in_the_snapshot_and_go_with_their_model() -> None:
+def test_versions_are_snapshotted_and_deleted_with_their_model() -> None:
+    """Published and staged versions survive a snapshot. A published version cannot be deleted on its own, but
+    deleting the model removes all of them.
+    """
+
     async def story(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         await publisher.publish(1)
@@ -159,7 +179,9 @@ def test_versions_are_in_the_snapshot_and_go_with_their_model() -> None:
     run(story)
 
 
-def test_what_is_being_read_stays_until_nobody_says_so() -> None:
+def test_version_is_retained_while_a_reader_holds_it() -> None:
+    """A held version outlasts three newer ones. The first publication after the hold expires evicts it."""
+
     async def story(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         await publisher.publish(1)
@@ -169,7 +191,7 @@ def test_what_is_being_read_stays_until_nobody_says_so() -> None:
         for version in (2, 3, 4):
             await publisher.publish(version)
         assert publisher.versions() == [(1, 1), (1, 3), (1, 4)]
-        world.leader._held = dict.fromkeys(world.leader._held, 0)  # its time is over
+        world.leader._held = dict.fromkeys(world.leader._held, 0)  # Expire all holds.
         await publisher.publish(5)
         assert publisher.versions() == [(1, 4), (1, 5)]
         assert names(world) == {"p", "p@4", "p@5"}
@@ -177,9 +199,10 @@ def test_what_is_being_read_stays_until_nobody_says_so() -> None:
     run(story)
 
 
-def test_what_a_cut_needs_stays_whoever_reads_and_publishes_meanwhile() -> None:
-    """A backup began anew for ever: readers of older versions came first, and a version that was published while the
-    leader took note of the cut replaced the one in it."""
+def test_backup_cut_retains_its_version_despite_concurrent_publishing() -> None:
+    """Readers hold six versions, and three more are published during a cut. The cut's version is retained; losing it
+    used to restart the backup forever.
+    """
 
     async def story(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
@@ -207,8 +230,8 @@ def test_what_a_cut_needs_stays_whoever_reads_and_publishes_meanwhile() -> None:
     run(story)
 
 
-def test_a_stored_snapshot_is_read() -> None:
-    """As a server wrote it: two whole versions, and a delta from the first to the second."""
+def test_stored_snapshot_with_versions_round_trips() -> None:
+    """The fixture holds two full versions and the delta between them. It is restored and rewritten byte for byte."""
     copy = CatalogueMachine((1, 2, 3))
     copy.restore(iter([memoryview(STORED.read_bytes())]))
     published = copy.named("p")
@@ -220,7 +243,11 @@ def test_a_stored_snapshot_is_read() -> None:
     assert b"".join(map(bytes, copy.snapshot())) == STORED.read_bytes()
 
 
-def test_a_reader_waits_for_the_next_version_and_not_for_ever() -> None:
+def test_reader_wait_ends_on_timeout_new_version_or_leader_change() -> None:
+    """A long poll returns after its timeout or when version 2 is published. It raises NOT_LEADER if the leader is
+    deposed.
+    """
+
     async def story(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         await publisher.publish(1)
@@ -238,7 +265,7 @@ def test_a_reader_waits_for_the_next_version_and_not_for_ever() -> None:
     run(story)
 
 
-def test_an_older_server_keeps_weights_from_being_published() -> None:
+def test_publishing_is_rejected_while_an_older_server_runs() -> None:
     async def story(world: World) -> None:
         world.older = [2]
         refusal = await refused(Publishing(world, world.session).started())
@@ -247,8 +274,10 @@ def test_an_older_server_keeps_weights_from_being_published() -> None:
     run(story)
 
 
-def test_what_is_kept_is_bounded_and_deltas_lead_to_the_newest() -> None:
-    """P4 bounded-versions."""
+def test_retention_obeys_limits_and_keeps_newest_version_readable() -> None:
+    """Count and size limits evict old versions, but never data that the newest one needs (P4 bounded-versions). In
+    the results, "w" marks full weights and "d" a delta.
+    """
     held = tuple(
         VersionRecord(1, at, DIGEST, LAYOUT, weights=2 * at, size=100, delta=2 * at + 1, delta_size=10)
         for at in range(1, 7)
@@ -264,10 +293,10 @@ def test_what_is_kept_is_bounded_and_deltas_lead_to_the_newest() -> None:
     assert kept(2, 10, 125) == ["4", "5d", "6wd"]
     assert kept(2, 10, 1) == ["6w"], "the newest stays"
     resting = (held[0], *(replace(one, weights=0) for one in held[1:5]), held[5])
-    assert kept(1, 0, there=resting[:5]) == ["1w", "2d", "3d", "4d", "5d"], "with what it rests on"
+    assert kept(1, 0, there=resting[:5]) == ["1w", "2d", "3d", "4d", "5d"], "a delta keeps its base"
     assert kept(1, 2, 1, there=resting[:3]) == ["1w", "2d", "3d"]
     alone = (*resting[:5], replace(held[5], delta=0, delta_size=0))
-    assert kept(2, 0, there=alone) == ["1w", "2d", "3d", "4d", "5d", "6w"], "two that anybody can get"
+    assert kept(2, 0, there=alone) == ["1w", "2d", "3d", "4d", "5d", "6w"], "two versions stay readable"
     assert kept(1, 10, there=alone) == ["6w"]
     without = (*held[:4], replace(held[4], delta=0, delta_size=0), held[5])
     assert kept(1, 10, there=without) == ["5", "6wd"]
@@ -276,14 +305,17 @@ def test_what_is_kept_is_bounded_and_deltas_lead_to_the_newest() -> None:
     assert [one.version for one in _kept(held, replace(reading, keep_bytes=150))] == [6]
 
 
-def test_commands_come_back_as_they_were() -> None:
+def test_publish_and_rollback_commands_round_trip() -> None:
     for command in (PublishVersion(1, 2, 3, 4, 5, 6, DIGEST, LAYOUT, 7, 8), RollBack(1, 2, 3, 4)):
         envelope = CommandEnvelope(command, 5, 6, SECRET)
         assert decode(encode(envelope)) == envelope
     assert snapshots.FORMAT == 4
 
 
-def test_a_version_that_is_held_by_its_delta_stays_when_its_whole_has_come() -> None:
+def test_hold_on_a_delta_retains_a_version_with_full_weights() -> None:
+    """A reader holds the delta of version 2, which also has full weights. That version is still available after
+    seven newer ones.
+    """
     command: Any = SimpleNamespace(keep=1, keep_deltas=2, keep_bytes=0, held=(202).to_bytes(8, "little"))
     kept: tuple[VersionRecord, ...] = (VersionRecord(1, 1, b"", b"", 101, 1000, 0, 0),)
     for version in range(2, 10):

@@ -1,5 +1,7 @@
-"""Changes of the learning rate as group 0 decides and drives them (S11 rate-by-step), against data groups that only
-note."""
+"""How the metadata group coordinates learning rate changes across mock data groups (S11 rate-by-step).
+
+Each group first accepts a hold, which stops it at the step of the change, and then receives the new rate.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +23,13 @@ from tests.unit.server.catalogue.leader_helpers import World, refused, run
 
 
 class Groups:
-    """Data groups at versions of their own, which count on while they are asked."""
+    """Mock data groups, each at its own version, which can keep training while the leader contacts them."""
 
     def __init__(self, world: World, versions: dict[int, int], *, runs: int = 0) -> None:
         self.world = world
         self.versions = versions
         self.runs = runs
-        """Steps that go by with each command to a group that holds nothing."""
+        """How many steps a group advances per hold request, until it has a hold."""
         self.holds: dict[int, tuple[int, int]] = {}
         self.rates: dict[int, SetRate] = {}
         self.two_hold = asyncio.Event()
@@ -47,12 +49,16 @@ class Groups:
             return ShardReply(True, highest_version=now)
         if isinstance(command, SetRate):
             assert self.holds.get(group) == (command.number, command.step)
-            assert set(self.holds.values()) == {(command.number, command.step)}, "not all hold"
+            assert set(self.holds.values()) == {(command.number, command.step)}, "all groups must hold the same step"
             self.rates[group] = command
         return self.world.well(group, command)
 
 
-def test_every_group_holds_before_any_group_is_told_the_rate() -> None:
+def test_every_group_holds_before_any_gets_the_new_rate() -> None:
+    """A change at step 9 first places a hold in all three groups. They then get the same rate, and the change is
+    marked as done.
+    """
+
     async def story(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 4, 3: 5})
@@ -68,7 +74,9 @@ def test_every_group_holds_before_any_group_is_told_the_rate() -> None:
     run(story)
 
 
-def test_a_step_that_training_passes_meanwhile_is_raised_for_all() -> None:
+def test_change_moves_to_a_later_step_when_training_overtakes_it() -> None:
+    """The groups advance past the first step that the leader tries. All of them get the rate at the same later step."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 5, 3: 5}, runs=3)
@@ -80,7 +88,9 @@ def test_a_step_that_training_passes_meanwhile_is_raised_for_all() -> None:
     run(story)
 
 
-def test_a_step_that_is_past_is_refused_with_the_earliest() -> None:
+def test_past_step_is_rejected_with_the_earliest_possible_step() -> None:
+    """One group is already at step 7. A change at step 6 fails permanently and is not recorded."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 7, 3: 6})
@@ -94,7 +104,7 @@ def test_a_step_that_is_past_is_refused_with_the_earliest() -> None:
 
 
 @pytest.mark.parametrize("value", [math.nan, -0.1, math.inf, 1e39])
-def test_a_rate_that_is_none_is_refused_when_it_is_proposed(value: float) -> None:
+def test_invalid_rate_is_rejected_before_it_is_logged(value: float) -> None:
     async def story(world: World) -> None:
         model = await world.opened()
         before = world.index
@@ -105,7 +115,7 @@ def test_a_rate_that_is_none_is_refused_when_it_is_proposed(value: float) -> Non
     run(story)
 
 
-def test_an_unknown_model_or_generation_is_refused() -> None:
+def test_unknown_model_or_generation_is_rejected() -> None:
     async def story(world: World) -> None:
         model = await world.opened()
         unknown = await refused(world.leader.changes.set_learning_rate(world.caller(), 99, 1, 0.1, 9))
@@ -116,8 +126,10 @@ def test_an_unknown_model_or_generation_is_refused() -> None:
     run(story)
 
 
-def test_a_new_leader_of_group_0_finishes_what_the_old_one_began() -> None:
-    """One group held, another could not be reached: then the leader goes, and whoever asked sends it again."""
+def test_new_leader_completes_an_interrupted_rate_change() -> None:
+    """The leader changes while two groups hold and the third is unreachable. The client's retry completes the change
+    at the original step.
+    """
 
     async def story(world: World) -> None:
         model = await world.opened()
@@ -136,7 +148,7 @@ def test_a_new_leader_of_group_0_finishes_what_the_old_one_began() -> None:
         assert not groups.rates
         world.leader.leading(2)
         assert (await refused(first)).retryable
-        groups.versions = dict.fromkeys((1, 2, 3), 8)  # as far as the holds let them
+        groups.versions = dict.fromkeys((1, 2, 3), 8)  # The holds stop training at step 8.
         cut_off.clear()
         assert await world.leader.changes.set_learning_rate(caller, model.model, 1, 0.1, 8) == 8
         assert len(groups.rates) == 3
@@ -144,7 +156,9 @@ def test_a_new_leader_of_group_0_finishes_what_the_old_one_began() -> None:
     run(story)
 
 
-def test_changes_of_a_model_come_one_after_the_other() -> None:
+def test_concurrent_rate_changes_each_complete_or_fail() -> None:
+    """Two changes are requested at once. The catalogue records one completed change per successful request."""
+
     async def story(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 0, 2: 0, 3: 0})
@@ -153,7 +167,7 @@ def test_changes_of_a_model_come_one_after_the_other() -> None:
             for number in (1, 2)
         ]
         results = await asyncio.gather(*asked, return_exceptions=True)
-        # Two that were judged at the same moment: one of them may find the other under way, and says so.
+        # A request may be rejected because the other is in progress.
         assert all(step in (10, 20) or isinstance(step, Refusal) for step in results)
         assert [one.stage for one in world.machine.models[model.model].rates] == [RateStage.DONE] * sum(
             isinstance(step, int) for step in results
@@ -165,7 +179,8 @@ def test_changes_of_a_model_come_one_after_the_other() -> None:
 # --- what commands do -----------------------------------------------------------------------------------------------
 
 
-def made(world: World, *commands: RateAdvanced | ChangeRate, model: ModelRecord) -> list[bool]:
+def apply_commands(world: World, *commands: RateAdvanced | ChangeRate, model: ModelRecord) -> list[bool]:
+    """Apply the commands in order, and return whether each one was accepted."""
     answers = []
     for command in commands:
         change = rates.change if isinstance(command, ChangeRate) else rates.advance
@@ -174,22 +189,26 @@ def made(world: World, *commands: RateAdvanced | ChangeRate, model: ModelRecord)
     return answers
 
 
-def test_a_change_goes_forward_only() -> None:
+def test_rate_change_stages_only_advance() -> None:
+    """A change moves from HOLDING to SETTLED to DONE. Overlapping changes and repeated, skipped or reversed stages
+    are rejected.
+    """
+
     def advanced(step: int, stage: RateStage, number: int = 1) -> RateAdvanced:
         return RateAdvanced(1, 1, number, step, stage)
 
     async def story(world: World) -> None:
         model = await world.opened()
-        assert made(
+        assert apply_commands(
             world,
             ChangeRate(1, 1, 0.5, 4),
-            ChangeRate(1, 1, 0.5, 5),  # one is under way
-            advanced(4, RateStage.HOLDING),  # not raised
+            ChangeRate(1, 1, 0.5, 5),  # Another change is in progress.
+            advanced(4, RateStage.HOLDING),  # The step must increase.
             advanced(6, RateStage.HOLDING),
-            advanced(4, RateStage.SETTLED),  # not where all hold now
-            advanced(6, RateStage.DONE),  # not settled yet
+            advanced(4, RateStage.SETTLED),  # The groups now hold step 6.
+            advanced(6, RateStage.DONE),  # The change has not settled yet.
             advanced(6, RateStage.SETTLED),
-            advanced(8, RateStage.HOLDING),  # final
+            advanced(8, RateStage.HOLDING),  # A settled step is final.
             advanced(6, RateStage.DONE, 2),
             advanced(6, RateStage.DONE),
             advanced(6, RateStage.DONE),
@@ -202,7 +221,7 @@ def test_a_change_goes_forward_only() -> None:
 
 
 @pytest.mark.parametrize("command", [ChangeRate(1, 2, float32(0.1), 7), RateAdvanced(1, 2, 3, 7, RateStage.SETTLED)])
-def test_commands_come_back_as_they_were(command: ChangeRate | RateAdvanced) -> None:
+def test_rate_commands_round_trip(command: ChangeRate | RateAdvanced) -> None:
     assert decode(encode(CommandEnvelope(command))) == CommandEnvelope(command)
 
 

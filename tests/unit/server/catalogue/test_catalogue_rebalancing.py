@@ -90,6 +90,7 @@ def finish(cluster, *wanted, requests=200):
 
 
 def rejected(cluster, wanted):
+    """Check that planning the request fails and changes nothing. Return the error message and hint."""
     before = cluster.placement
     with pytest.raises(Refusal) as caught:
         asyncio.run(administration(cluster).plan(wanted))
@@ -101,7 +102,7 @@ def leaders(cluster):
     return Counter(cluster.observed(group).leader_node for group in cluster.groups if group)
 
 
-def stored(cluster):
+def replica_counts(cluster):
     return {node: len(cluster.replicas[uuid]) for node, uuid in cluster.folders.items()}
 
 
@@ -135,20 +136,23 @@ def test_six_servers_shrink_to_three_even_if_the_metadata_leader_leaves(drains):
     cluster = cluster_of(6)
     assert finish(cluster, TransferTo(0, 5))
     assert all(finish(cluster, one) for one in drains)
-    assert stored(cluster) == {1: 7, 2: 7, 3: 7, 4: 0, 5: 0, 6: 0}
+    assert replica_counts(cluster) == {1: 7, 2: 7, 3: 7, 4: 0, 5: 0, 6: 0}
     cluster.check()
 
 
-def test_a_former_voter_that_was_down_is_deleted_by_the_next_rebalance():
+def test_next_rebalance_deletes_replicas_of_a_node_drained_while_down():
     cluster = cluster_of(5)
     cluster.down = {5}
     assert finish(cluster, Rebalance((5,)))
     cluster.down = set()
     assert finish(cluster, Rebalance())
-    assert stored(cluster)[5] == 0
+    assert replica_counts(cluster)[5] == 0
 
 
 def test_a_target_that_dies_is_named_and_can_be_drained():
+    """Node 5 dies while it receives replicas. The next rebalance fails and suggests `--drain 5`, which then
+    succeeds.
+    """
     cluster = cluster_of(3, 6, added=(4, 5))
     cluster.slow = {5}
     assert not finish(cluster, Rebalance(), requests=2)
@@ -161,6 +165,7 @@ def test_a_target_that_dies_is_named_and_can_be_drained():
 
 
 def test_too_few_zones_or_nodes_and_older_servers_are_rejected():
+    """Each impossible rebalance fails with its own reason. `allow_shared_zones` overrides the zone check."""
     cluster = cluster_of(3, added=(4,))
     assert "leaves only 2 running nodes: add a node first" in rejected(cluster, Rebalance((3, 4)))
     assert "node 9 does not exist" in rejected(cluster, Rebalance((9,)))
@@ -172,7 +177,7 @@ def test_too_few_zones_or_nodes_and_older_servers_are_rejected():
     assert all(4 in cluster.nodes_of(group) for group in cluster.groups)
 
 
-def test_the_drain_of_one_node_keeps_zones_apart():
+def test_drain_keeps_replicas_in_separate_zones():
     cluster = cluster_of(3, added=(4, 5))
     cluster.zones = {1: "a", 2: "b", 3: "c", 4: "a", 5: "c"}
     assert finish(cluster, DrainNode(3))
@@ -180,7 +185,8 @@ def test_the_drain_of_one_node_keeps_zones_apart():
 
 
 @pytest.mark.parametrize("wanted", [DrainNode(1), Rebalance((1,)), Rebalance((1,), True)], ids=repr)
-def test_the_metadata_group_shrinks_if_five_voters_would_no_longer_survive_the_loss_of_a_zone(wanted):
+def test_metadata_group_shrinks_to_survive_a_zone_loss(wanted):
+    """After the drain, three of five voters would share a zone. The group shrinks to one voter per zone instead."""
     cluster = cluster_of(5, added=(6,))
     cluster.zones = dict(enumerate("aabbcb", 1))
     assert finish(cluster, wanted)
@@ -188,7 +194,7 @@ def test_the_metadata_group_shrinks_if_five_voters_would_no_longer_survive_the_l
     cluster.check()
 
 
-def test_the_metadata_group_keeps_five_voters_that_three_zones_can_hold():
+def test_metadata_group_keeps_five_voters_when_zones_allow():
     cluster = cluster_of(5, added=(6,))
     cluster.zones = dict(enumerate("aabbcc", 1))
     assert finish(cluster, DrainNode(1))
@@ -203,7 +209,8 @@ def test_replicas_do_not_move_to_a_node_with_too_little_memory(wanted):
     assert "node 4 would need 2.2 GB and has 2.0 GB" in rejected(cluster, wanted)
 
 
-def test_a_move_counts_the_replicas_that_are_on_their_way():
+def test_memory_check_counts_moves_in_progress():
+    """Node 4 has room for one replica, which it is still receiving. A second move to it is rejected."""
     cluster = cluster_of(3, added=(4,))
     create(cluster, dense("m", 3))
     cluster.memory, cluster.slow = {4: 2 * GB}, {4}
@@ -221,6 +228,9 @@ def plan_with_streams(cluster, wanted, streams_max):
 
 @pytest.mark.parametrize("wanted", [DrainNode(4), Rebalance((4,)), Rebalance((4,), True)], ids=repr)
 def test_a_drain_must_leave_enough_streams_unless_the_node_is_down(wanted):
+    """After the drain, a node would need 200 push streams. A limit of 199 blocks the drain, unless the drained node
+    is already down.
+    """
     cluster = cluster_of(4)
     create(cluster, model_spec(ranks=100, blocks=4))
     assert plan_with_streams(cluster, wanted, 200).reshape.moves
@@ -242,6 +252,9 @@ def admit(cluster, spec, admission=None):
 
 
 def test_a_model_needs_memory_only_on_the_nodes_of_its_groups():
+    """Six 4 GB nodes fit three replicas of a 6 GB model, but not of an 8 GB model. Existing models count against the
+    limit.
+    """
     cluster = cluster_of(6)
     cluster.memory = dict.fromkeys(range(1, 7), 4 * GB)
     table = paramserver.table(32, paramserver.adagrad(0.1), max_rows=10**7)
@@ -259,7 +272,8 @@ def test_a_model_needs_memory_only_on_the_nodes_of_its_groups():
         admit(cluster, dense("m", 6))  # A load needs room for both generations.
 
 
-def test_dense_models_rarely_wait_for_a_survey():
+def test_memory_check_reuses_its_survey_of_the_nodes():
+    """A small model needs no survey. Larger models share one survey until a node is added."""
     cluster, surveys = cluster_of(3), []
 
     def survey():

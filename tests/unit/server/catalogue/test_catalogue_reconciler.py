@@ -1,4 +1,4 @@
-"""Group 0's intent, carried into data groups."""
+"""The reconciler, which propagates the metadata group's decisions to the data groups."""
 
 import asyncio
 from dataclasses import replace
@@ -33,8 +33,10 @@ def model_of(number: int) -> ModelRecord:
     )
 
 
-def test_a_new_leader_does_first_what_is_asked_for() -> None:
-    """Whoever opened a model after a failover waited until all others had been gone through."""
+def test_new_leader_reconciles_requested_models_first() -> None:
+    """After a failover with 300 models, a client waits for the last one. It is served without waiting for all the
+    others.
+    """
 
     async def scenario() -> int:
         models = {number: model_of(number) for number in range(1, 301)}
@@ -61,7 +63,11 @@ def test_a_new_leader_does_first_what_is_asked_for() -> None:
     assert asyncio.run(scenario()) <= 2 * (COMMANDS_MAX + URGENT_MAX)
 
 
-def test_only_models_of_which_something_was_decided_are_looked_at() -> None:
+def test_reconciler_revisits_only_changed_models() -> None:
+    """The first pass visits 300 models in batches. After one model's view changes, the next pass visits only that
+    model.
+    """
+
     async def scenario() -> list[int]:
         models = {number: model_of(number) for number in range(1, 301)}
 
@@ -80,7 +86,7 @@ def test_only_models_of_which_something_was_decided_are_looked_at() -> None:
 
         reconciler = Counted(lambda: models, execute, created)
         reconciler.poke_all()
-        assert len(poked) == AT_ONCE_MAX, "heartbeats come between"
+        assert len(poked) == AT_ONCE_MAX, "batching leaves time for heartbeats"
         for _ in models:
             await asyncio.sleep(0)
         assert set(poked) == set(models)
@@ -93,9 +99,10 @@ def test_only_models_of_which_something_was_decided_are_looked_at() -> None:
     assert set(asyncio.run(scenario())) == {7}
 
 
-def test_a_group_that_has_confirmed_everything_is_left_alone_while_another_is_awaited() -> None:
-    """It was driven again and again without a pause: a leader of group 0 that waited for one group spun (found by the
-    simulator, whole-system seed 0)."""
+def test_reconciler_does_not_spin_while_waiting_for_a_slow_group() -> None:
+    """One group has confirmed and the other is slow. The reconciler waits instead of looping over the first group
+    (whole-system simulator seed 0).
+    """
 
     async def scenario() -> tuple[int, list[Any]]:
         slow = asyncio.Event()

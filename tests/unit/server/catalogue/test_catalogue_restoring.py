@@ -1,4 +1,4 @@
-"""What group 0's leader takes back from a backup, and what it refuses: nothing is changed then."""
+"""Restoring access tokens and model history from a backup at the metadata group's leader."""
 
 from __future__ import annotations
 
@@ -21,15 +21,19 @@ def request(*tokens: AccessToken, **more: Any) -> pb.RestoreRequest:
     return pb.RestoreRequest(tokens=map(protos.from_token, tokens), **more)
 
 
-def test_tokens_are_restored_the_first_one_being_who_can_make_the_others() -> None:
+def test_restore_creates_the_non_expiring_admin_token_first() -> None:
+    """A dry run changes nothing. The restore is idempotent, reports the nodes that lag, and gives tokens that the
+    next backup includes.
+    """
+
     async def story(world: World) -> None:
         service = BackupService(world.leader, world.machine, secured=True)
 
-        async def told(token: AccessToken) -> tuple[int, ...]:
+        async def change_token_locally(token: AccessToken) -> tuple[int, ...]:
             await world.leader.commit(token)
             return (3,)
 
-        with patch.object(world.leader, "change_token", told):
+        with patch.object(world.leader, "change_token", change_token_locally):
             assert await service.restore(request(ENDING, READER, ADMIN, check_only=True)) == pb.RestoreResponse()
             assert not world.machine.placement.tokens
             for _ in range(2):
@@ -41,7 +45,11 @@ def test_tokens_are_restored_the_first_one_being_who_can_make_the_others() -> No
     run(story)
 
 
-def test_tokens_that_would_lock_people_out_are_refused() -> None:
+def test_unsafe_token_restore_is_rejected() -> None:
+    """A restore fails without a non-expiring admin token, with other tokens present, without certificates, or with
+    an unknown role.
+    """
+
     async def story(world: World) -> None:
         service = BackupService(world.leader, world.machine, secured=True)
         assert "no non-expiring admin token" in (await refused(service.restore(request(ENDING, READER)))).message
@@ -57,7 +65,11 @@ def test_tokens_that_would_lock_people_out_are_refused() -> None:
     run(story)
 
 
-def test_history_is_restored_once_all_nodes_know_the_command() -> None:
+def test_history_restore_rejects_older_nodes_and_invalid_input() -> None:
+    """The restore fails while a node may run an older release, for a model without rounds, and for an out-of-range
+    view number.
+    """
+
     async def story(world: World) -> None:
         service = BackupService(world.leader, world.machine, secured=False)
         model = await world.opened()

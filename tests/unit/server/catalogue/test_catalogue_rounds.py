@@ -1,4 +1,4 @@
-"""When a round gets its roster, and who is on it (E2 roster-first, E4 lost-members)."""
+"""When a round gets its roster (member list), and which workers are on it (E2 roster-first, E4 lost-members)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_a_round_closes_at_once_when_all_are_ready() -> None:
     assert readiness.due(MODEL, 5) == roster(member(0), member(1), member(2))
 
 
-def test_with_enough_members_it_waits_for_the_grace() -> None:
+def test_round_closes_a_grace_period_after_min_workers_are_ready() -> None:
     readiness = RoundReadiness()
     readiness.ready(MODEL, 0, member(0), 0)
     assert readiness.standing(MODEL, 5000).closes_in_ms is None, "one is too few"
@@ -37,8 +37,8 @@ def test_with_enough_members_it_waits_for_the_grace() -> None:
     assert readiness.due(MODEL, 6000) == roster(member(0), member(2))
 
 
-def test_a_member_that_fell_silent_is_waited_for_once() -> None:
-    """Its lease may take long to end, and each round would wait for the grace."""
+def test_silent_member_delays_only_one_round() -> None:
+    """Rank 1 stops responding but keeps its lease. Only the next round waits for it, until it reports again."""
     readiness = RoundReadiness()
     model = after(MODEL, roster(member(0), member(1), member(2)))
     readiness.standing(model, 0)
@@ -48,15 +48,18 @@ def test_a_member_that_fell_silent_is_waited_for_once() -> None:
         assert readiness.standing(model, at_ms).missing == missing
         model = after(model, roster(member(0), member(2), round_=round_, view=1 + round_))
         readiness.standing(model, at_ms + 1000)
-    readiness.ready(model, 0, member(1), 15_000)  # it only stood still
+    readiness.ready(model, 0, member(1), 15_000)  # Rank 1 was only stalled.
     assert readiness.standing(model, 15_000).missing == (0, 1, 2)
 
 
-def test_who_is_late_is_told_when_it_can_go_in_step_with_the_others() -> None:
+def test_late_worker_is_assigned_the_round_it_can_rejoin() -> None:
+    """A late worker gets the next round or the one after, depending on its delay. It gets no round (0) if the timing
+    is unknown or it is needed now.
+    """
     readiness = RoundReadiness()
     model = after(MODEL, roster(member(0), member(2)))
     readiness.ready(model, 0, member(1), 0)
-    assert readiness.begin_with(model, 1, 5000) == 0, "nobody knows how long a round takes"
+    assert readiness.begin_with(model, 1, 5000) == 0, "the duration of a round is not known yet"
     model = after(model, roster(member(0), member(2), round_=1, view=2))
     readiness.ready(model, 0, member(1), 60_000)
     assert readiness.begin_with(model, 1, 61_000) == 2, "it can still catch up"
@@ -64,9 +67,9 @@ def test_who_is_late_is_told_when_it_can_go_in_step_with_the_others() -> None:
     assert readiness.begin_with(model, 1, 121_000) == 3
     assert readiness.begin_with(model, 1, 121_001) == 0, "the others take longer than before; they may never be done"
     alone = replace(model, leases=(MODEL.leases[0], MODEL.leases[1], Lease(3, 9), Lease()))
-    assert readiness.begin_with(alone, 1, 70_000) == 0, "the other one needs it"
+    assert readiness.begin_with(alone, 1, 70_000) == 0, "the only other worker needs this one"
     readiness.ready(model, 1, member(0), 61_000)
-    assert readiness.begin_with(model, 1, 61_001) == 0, "the round lost one of two, and needs it"
+    assert readiness.begin_with(model, 1, 61_001) == 0, "the round lost a member and needs this one"
 
 
 def test_a_member_whose_lease_has_ended_is_not_waited_for() -> None:
@@ -77,7 +80,8 @@ def test_a_member_whose_lease_has_ended_is_not_waited_for() -> None:
     assert readiness.due(gone, 1) == roster(member(0), member(2))
 
 
-def test_who_is_not_heard_of_is_taken_off_the_roster() -> None:
+def test_silent_member_is_dropped_from_the_roster() -> None:
+    """Rank 1 is silent for the grace period, so a roster without it is due, unless the round has already finished."""
     readiness = RoundReadiness()
     begun = after(MODEL, roster(member(0), member(1), member(2)))
     for now_ms in (0, 400, 900):
@@ -86,11 +90,11 @@ def test_who_is_not_heard_of_is_taken_off_the_roster() -> None:
     assert readiness.due(begun, 999) is None
     assert readiness.due(begun, 1000) == roster(member(0), member(2), view=2)
     readiness.over(1, 0)
-    assert readiness.due(begun, 1000) is None, "some have only not said that they are done"
+    assert readiness.due(begun, 1000) is None, "a finished round keeps its roster"
 
 
-def test_nobody_is_lost_while_nobody_is_heard_of() -> None:
-    """A whole cluster without leaders is no member's fault: who is back first waits for the others."""
+def test_cluster_outage_does_not_count_against_members() -> None:
+    """All members are silent for 9 s. The grace period starts again when the first of them returns."""
     readiness = RoundReadiness()
     begun = after(MODEL, roster(member(0), member(1), member(2)))
     for rank in (0, 1, 2):
@@ -102,7 +106,7 @@ def test_nobody_is_lost_while_nobody_is_heard_of() -> None:
     assert readiness.due(begun, 10_000) == roster(member(0), member(1), view=2)
 
 
-def test_a_round_that_lost_too_many_takes_those_that_were_late() -> None:
+def test_late_worker_replaces_a_lost_member_below_min_workers() -> None:
     readiness = RoundReadiness()
     begun = after(MODEL, roster(member(0), member(2)))
     readiness.ready(begun, 0, member(0), 0)
@@ -111,7 +115,7 @@ def test_a_round_that_lost_too_many_takes_those_that_were_late() -> None:
     assert readiness.due(begun, 1000) == roster(member(0), member(1), view=2)
 
 
-def test_a_roster_is_a_view_of_one_round_and_is_listed() -> None:
+def test_each_roster_creates_a_view_and_a_history_record() -> None:
     first = after(MODEL, roster(member(0, 10), member(2, 30)))
     assert first.view == RankView(2, 0, (1, 0, 3, 0), (10, 0, 30, 0))
     assert first.rounds[0].late == (1,)
@@ -119,31 +123,37 @@ def test_a_roster_is_a_view_of_one_round_and_is_listed() -> None:
     assert [(one.round, one.view) for one in second.rounds] == [(0, 2), (1, 3)]
 
 
-def test_a_roster_ends_before_it_is_made_again() -> None:
-    """E7 listed-rounds: in between no block has the round, so it is known which had it with whom."""
+def test_roster_must_end_before_it_is_replaced() -> None:
+    """An empty roster must come between two rosters of one round. No block applies the round meanwhile, so each
+    block's members are known (E7 listed-rounds).
+    """
     begun = after(MODEL, roster(member(0), member(1), member(2)))
     again = replace(roster(member(0), member(2), view=2), before=((0, 1),))
     assert set_roster(begun, again)[1].reason is Reason.INVALID
     ended = after(begun, roster(view=2))
     assert (ended.view, ended.rounds) == (RankView(3, 0, (0,) * 4), begun.rounds)
     assert set_roster(ended, roster(view=3))[1].reason is Reason.INVALID
-    made = after(ended, replace(again, view=3))
-    assert (made.view.number, [one.before for one in made.rounds]) == (4, [(), ((0, 1),)])
-    assert after(made, roster(member(0), member(2), round_=1, view=4)).rounds[-1].round == 1
+    replaced = after(ended, replace(again, view=3))
+    assert (replaced.view.number, [one.before for one in replaced.rounds]) == (4, [(), ((0, 1),)])
+    assert after(replaced, roster(member(0), member(2), round_=1, view=4)).rounds[-1].round == 1
 
 
-def test_another_leader_makes_the_roster_that_was_not_made_again() -> None:
+def test_new_leader_replaces_a_roster_that_its_predecessor_ended() -> None:
+    """The new leader finds an ended roster. It waits for the grace period and then proposes all ready members."""
     ended = after(after(MODEL, roster(member(0), member(1), member(2))), roster(view=2))
     readiness = RoundReadiness()
     for now_ms in (0, 900):
         for rank in (0, 1, 2):
             readiness.ready(ended, 0, member(rank), now_ms)
     assert readiness.standing(ended, 900).missing == ()
-    assert readiness.due(ended, 999) is None, "somebody may not have been heard of yet"
+    assert readiness.due(ended, 999) is None, "a member may not have reported yet"
     assert readiness.due(ended, 1000) == roster(member(0), member(1), member(2), view=3)
 
 
-def test_a_roster_that_does_not_follow_is_refused() -> None:
+def test_invalid_roster_is_rejected() -> None:
+    """A stale view or lease, a skipped round, too few or duplicate members, or an excessive weight leaves the model
+    unchanged.
+    """
     first = after(MODEL, roster(member(0), member(2)))
     for command, reason in (
         (roster(member(0), member(2), round_=1, view=1), Reason.STALE_EPOCH),
@@ -157,14 +167,14 @@ def test_a_roster_that_does_not_follow_is_refused() -> None:
         assert (changed, answer.ok, answer.reason) == (first, False, reason)
 
 
-def test_the_command_survives_its_bytes() -> None:
+def test_roster_command_round_trips() -> None:
     command = roster(member(0), Member(2, 3, 7, 1 << 40), round_=9, view=4)
     for one in (command, replace(command, before=((0, 3), (7, 1)))):
         assert decode(encode(CommandEnvelope(one))) == CommandEnvelope(one)
 
 
-def test_a_stored_snapshot_is_read() -> None:
-    """As a server wrote it, with a round whose roster was made again."""
+def test_stored_snapshot_with_rounds_round_trips() -> None:
+    """The fixture holds a round whose roster was replaced. It is restored and rewritten byte for byte."""
     copy = CatalogueMachine((1, 2, 3))
     copy.restore(iter([memoryview(STORED.read_bytes())]))
     (model,) = copy.models.values()

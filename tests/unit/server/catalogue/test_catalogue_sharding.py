@@ -1,4 +1,4 @@
-"""Which blocks of a model go to which group."""
+"""Assigning a model's blocks to data groups."""
 
 from __future__ import annotations
 
@@ -51,27 +51,28 @@ def check_cover(one: ModelRecord) -> None:
 
 @pytest.mark.parametrize("groups", [1, 3, 4, 16])
 @pytest.mark.parametrize("blocks", [1, 2, 7, 64, 1000])
-def test_one_model_is_as_even_as_whole_blocks_allow(groups: int, blocks: int) -> None:
+def test_block_counts_of_groups_differ_by_at_most_one(groups: int, blocks: int) -> None:
     (one,) = placed(tuple(range(1, groups + 1)), spec(blocks * BLOCK // 4))
     check_cover(one)
     counts = [shard.blocks for shard in one.shards] + [0] * (groups - len(one.shards))
     assert max(counts) - min(counts) <= 1
 
 
-def test_a_new_model_goes_where_least_is() -> None:
-    # 2 blocks of 1 MiB in groups 1 and 2; four smaller ones level group 3 with them as far as they go.
+def test_new_model_goes_to_the_least_loaded_group() -> None:
+    # Groups 1 and 2 each hold 1 MiB, so all four blocks of the small model go to group 3.
     models = placed((1, 2, 3), spec(1 << 19, block_bytes=1 << 20), spec(4 * 1024, name="small"))
     assert {shard.group for shard in models[0].shards} == {1, 2}
     assert models[1].shards == (ShardRecord(3, 0, 4),)
 
 
-def test_the_short_last_block_goes_where_most_is() -> None:
+def test_short_last_block_goes_to_the_shard_with_most_blocks() -> None:
     (one,) = placed((1, 2, 3), spec(3 * BLOCK // 4 + 1))
     assert one.shards[-1].blocks == 2
     assert shard_bytes(Layout(one.spec), one.shards[-1]) == BLOCK + 4
 
 
-def test_any_models_leave_groups_within_one_block_of_each_other() -> None:
+def test_group_loads_stay_within_one_block_for_random_models() -> None:
+    """After each of 12 random models is placed, group loads differ by at most the largest block size so far."""
     source = random.Random(4)
     for _ in range(100):
         groups = tuple(range(1, source.choice((1, 2, 3, 5, 16)) + 1))
@@ -83,11 +84,10 @@ def test_any_models_leave_groups_within_one_block_of_each_other() -> None:
             check_cover(models[-1])
             held = loads(groups, models)
             assert sum(held.values()) == sum(one.spec.parameters * 4 for one in models)
-            # Never further apart than the largest block so far.
             assert max(held.values()) - min(held.values()) <= max(sizes[:number])
 
 
-def test_equal_small_models_take_turns() -> None:
+def test_equal_small_models_are_spread_over_all_groups() -> None:
     models = placed((1, 2, 3), *(spec(10, name=str(i)) for i in range(6)))
     assert sorted(one.shards[0].group for one in models) == [1, 1, 2, 2, 3, 3]
 
@@ -97,7 +97,7 @@ def create(rule: int) -> bytes:
     return commands.PREFIX + command.SerializeToString()
 
 
-def test_a_command_keeps_its_rule_and_an_unknown_rule_is_refused() -> None:
+def test_sharding_rule_round_trips_and_unknown_rule_is_rejected() -> None:
     assert commands.decode(create(0)).command == CreateModel(spec(10 * BLOCK // 4), ShardingRule.EVEN)
     assert commands.decode(create(1)).command == CreateModel(spec(10 * BLOCK // 4), ShardingRule.BY_BYTES)
     with pytest.raises(BadCommand):
@@ -107,8 +107,8 @@ def test_a_command_keeps_its_rule_and_an_unknown_rule_is_refused() -> None:
         assert commands.decode(commands.encode(CommandEnvelope(command, 1, 1))).command == command
 
 
-def test_a_log_of_an_earlier_build_places_as_it_did() -> None:
-    """Its commands name no rule: even ranges, rotated by the model's id, whatever the groups hold."""
+def test_log_of_an_older_release_keeps_its_placement() -> None:
+    """Commands without a sharding rule get even ranges, rotated by model ID, regardless of group load."""
     machine = CatalogueMachine((1, 2, 3))
     opened = pb.CatalogueCommand(
         open_session=pb.OpenSessionRequest(client=b"c" * 16, secret_digest=b"d" * 32, name="x")
@@ -124,7 +124,7 @@ def test_a_log_of_an_earlier_build_places_as_it_did() -> None:
     assert machine.models[2].shards == (ShardRecord(2, 0, 1), ShardRecord(3, 1, 1))
 
 
-def test_the_same_from_the_same() -> None:
+def test_placement_is_deterministic() -> None:
     what = spec(123_457)
     models = placed((1, 2, 3), spec(50_000), spec(3, name="n"))
     again = [replace(one) for one in models]
@@ -133,7 +133,8 @@ def test_the_same_from_the_same() -> None:
     assert place(ShardingRule.BY_BYTES, what, 3, held) == place(ShardingRule.BY_BYTES, what, 3, dict(held))
 
 
-def test_a_machine_that_was_restored_places_as_the_one_that_was_not() -> None:
+def test_placement_is_unchanged_after_a_snapshot_restore() -> None:
+    """A state machine and its restored copy assign the same shards to the next model."""
     machine = CatalogueMachine((1, 2, 3))
     payload = (
         commands.PREFIX
@@ -156,7 +157,10 @@ def test_a_machine_that_was_restored_places_as_the_one_that_was_not() -> None:
     assert {shard.group for shard in machine.models[2].shards} == {2, 3}
 
 
-def test_stripes_deal_the_blocks_in_turn_and_give_the_extra_ones_to_the_emptiest_groups() -> None:
+def test_striping_assigns_blocks_round_robin() -> None:
+    """Eight blocks are striped over three groups, and the most loaded group gets the fewest. A model with one block
+    per group is placed as usual.
+    """
     what, held = spec(7 * BLOCK // 4 + 1), {1: 5 * BLOCK, 2: 0, 3: BLOCK}
     shards = place(ShardingRule.STRIPES, what, 1, held)
     assert [(one.group, list(one.numbers)) for one in shards] == [(2, [0, 3, 6]), (3, [1, 4, 7]), (1, [2, 5])]
@@ -165,7 +169,7 @@ def test_stripes_deal_the_blocks_in_turn_and_give_the_extra_ones_to_the_emptiest
     assert place(ShardingRule.STRIPES, small, 1, held) == place(ShardingRule.BY_BYTES, small, 1, held)
 
 
-def test_a_stored_snapshot_with_a_striped_model() -> None:
+def test_stored_snapshot_with_a_striped_model_is_restored() -> None:
     stored, machine = (COMPAT / "catalogue-7.snapshot").read_bytes(), CatalogueMachine((1, 2, 3))
     machine.restore(iter([memoryview(stored)]))
     assert machine.models[1].shards == (ShardRecord(1, 0, 4, 3), ShardRecord(2, 1, 3, 3), ShardRecord(3, 2, 3, 3))

@@ -30,6 +30,9 @@ def busiest_over_mean(spec, parts):
 
 @pytest.mark.parametrize(("sizes", "parts", "most"), [([1000] * 24, 12, 1.0), (CRITEO, 3, 1.15), (CRITEO, 12, 1.6)])
 def test_small_tables_spread_evenly(sizes, parts, most):
+    """Shifting each table's buckets across the groups reduces the load of the busiest group. Every bucket is still
+    assigned exactly once.
+    """
     spec = spec_of(sizes)
     shifted = with_shifts(spec, even_shifts(spec, parts))
     assert busiest_over_mean(shifted, parts) <= most < 1.7 < busiest_over_mean(spec, parts)
@@ -45,7 +48,7 @@ def test_a_model_that_gains_little_stays_readable_for_older_clients(sizes):
     assert "shift" not in spec.tables[0].to_json()
 
 
-def test_the_stored_form():
+def test_shift_round_trips_through_json_and_cannot_be_negative():
     table = TableSpec.from_json(STORED)
     assert (table.to_json(), [list(table.part(part, 3)) for part in range(3)]) == (STORED, [[1], [], [0]])
     with pytest.raises(ValueError, match="shift"):

@@ -1,4 +1,4 @@
-"""Access tokens in group 0's state: made and revoked once, told to every node, and kept by snapshots."""
+"""Access tokens in the catalogue: creation, revocation, distribution to nodes, and snapshots."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken,
 ADMIN = AccessToken("aa", bytes(range(32)), TokenRole.ADMIN)
 WORKER = AccessToken("bb", bytes(32), TokenRole.WORKER, "run1*", 1_800_000_000)
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-5.snapshot"
-"""As a server wrote it that had both."""
+"""A snapshot from a server that had both tokens."""
 
 
 def with_both() -> Placement:
@@ -24,13 +24,16 @@ def with_both() -> Placement:
     return placement
 
 
-def written(placement: Placement) -> bytes:
+def snapshot_bytes(placement: Placement) -> bytes:
     return b"".join(
         map(bytes, snapshots.write(next_model=1, next_session=1, placement=placement, sessions=(), models=()))
     )
 
 
-def test_each_change_is_told_to_every_node_and_made_once() -> None:
+def test_token_changes_are_distributed_and_idempotent() -> None:
+    """Creating or revoking a token updates the node directory that every node receives. Repeating the change has no
+    effect.
+    """
     placement = with_both()
     assert placement.directory == Placement().directory + 2
     assert [protos.to_token(one) for one in protos.from_directory(placement).tokens] == [ADMIN, WORKER]
@@ -40,7 +43,8 @@ def test_each_change_is_told_to_every_node_and_made_once() -> None:
     assert change(left, RevokeToken("aa")) == (left, records.CommandResult(ok=True))
 
 
-def test_what_is_no_token_changes_nothing() -> None:
+def test_duplicate_malformed_and_excess_tokens_are_rejected() -> None:
+    """A reused ID, a short digest and a token above the limit each fail with their own reason."""
     placement = with_both()
     wrong = {
         Reason.ALREADY_EXISTS: AccessToken("aa", bytes(32), TokenRole.ADMIN),
@@ -54,17 +58,18 @@ def test_what_is_no_token_changes_nothing() -> None:
     assert answer.reason == Reason.TOO_LARGE
 
 
-def test_commands_are_read_as_they_were_written() -> None:
+def test_token_commands_round_trip() -> None:
     for command in (ADMIN, WORKER, RevokeToken("aa")):
         assert commands.decode(commands.encode(commands.CommandEnvelope(command))).command == command
 
 
-def test_snapshots_hold_them_and_are_as_before_without() -> None:
-    raw = written(with_both())
+def test_snapshot_uses_format_5_only_with_tokens() -> None:
+    """Tokens are restored from a new snapshot and from the stored fixture. A snapshot without tokens keeps format 4."""
+    raw = snapshot_bytes(with_both())
     assert snapshots.read([raw]).placement == with_both()
     assert snapshots.read([STORED.read_bytes()]).placement == with_both()
     machine = CatalogueMachine((1,))
     machine.restore(iter([memoryview(raw)]))
     assert b"".join(map(bytes, machine.snapshot())) == raw
-    header = next(snapshots._records([written(Placement())])).header
+    header = next(snapshots._records([snapshot_bytes(Placement())])).header
     assert (header.format, next(snapshots._records([raw])).header.format) == (4, 5)

@@ -1,5 +1,7 @@
-"""Leases end by the clock of group 0's leader, and only while it leads (I4 leases-end-by-command, bug:
-leader_without_quorum_goes_on)."""
+"""Leases expire by the clock of the metadata group's leader, and only while that node leads.
+
+(I4 leases-end-by-command, bug: leader_without_quorum_goes_on)
+"""
 
 from __future__ import annotations
 
@@ -33,13 +35,13 @@ def clock() -> LeaseClock:
     return LeaseClock(1000)
 
 
-def test_a_silent_lease_ends_a_whole_lease_after_leadership_began(clock: LeaseClock) -> None:
+def test_unrenewed_lease_expires_one_period_after_election(clock: LeaseClock) -> None:
     clock.leading(HELD, 5000)
     assert clock.due(HELD, 5999) == []
     assert clock.due(HELD, 6000) == [ExpireLease(1, 0, 1)]
 
 
-def test_a_renewal_counts_from_when_it_was_seen(clock: LeaseClock) -> None:
+def test_renewal_restarts_the_lease_period(clock: LeaseClock) -> None:
     clock.leading(HELD, 0)
     clock.renewed(LeaseKey(1, 0, 1), 900)
     assert clock.due(HELD, 1899) == []
@@ -47,21 +49,21 @@ def test_a_renewal_counts_from_when_it_was_seen(clock: LeaseClock) -> None:
     assert clock.due(HELD, 1900) == [ExpireLease(1, 0, 1)]
 
 
-def test_a_renewal_of_an_older_epoch_does_not_keep_the_new_one(clock: LeaseClock) -> None:
+def test_renewal_with_an_old_epoch_is_ignored(clock: LeaseClock) -> None:
     later = {1: replace(BARE, leases=(Lease(2, 8, held=True), Lease()))}
     clock.leading(later, 0)
     clock.renewed(LeaseKey(1, 0, 1), 900)
     assert clock.due(later, 1000) == [ExpireLease(1, 0, 2)]
 
 
-def test_a_lease_given_meanwhile_counts_from_when_it_is_first_seen(clock: LeaseClock) -> None:
+def test_new_lease_starts_when_the_leader_first_sees_it(clock: LeaseClock) -> None:
     clock.leading({1: BARE}, 0)
     assert clock.due({1: BARE}, 5000) == []
     assert clock.due(HELD, 5200) == []
     assert clock.due(HELD, 6200) == [ExpireLease(1, 0, 1)]
 
 
-def test_nothing_ends_without_leadership(clock: LeaseClock) -> None:
+def test_no_lease_expires_on_a_non_leader(clock: LeaseClock) -> None:
     assert clock.due(HELD, 10**9) == []
     clock.leading(HELD, 0)
     clock.deposed()
@@ -69,14 +71,14 @@ def test_nothing_ends_without_leadership(clock: LeaseClock) -> None:
     assert clock.due(HELD, 10**9) == []
 
 
-def test_a_new_leader_gives_everybody_a_whole_lease(clock: LeaseClock) -> None:
+def test_new_leader_grants_a_full_lease_period(clock: LeaseClock) -> None:
     clock.leading(HELD, 0)
     clock.deposed()
     clock.leading(HELD, 990)
     assert clock.due(HELD, 1989) == []
 
 
-def test_the_initialization_lease_ends_too_unless_the_model_is_open(clock: LeaseClock) -> None:
+def test_initialization_lease_expires_unless_the_model_is_open(clock: LeaseClock) -> None:
     clock.leading(INITIALISING, 0)
     assert clock.due(INITIALISING, 1000) == [ExpireLease(1, 0, 3, initialization=True)]
     assert clock.due({1: replace(INITIALISING[1], open=True)}, 1000) == []

@@ -1,4 +1,4 @@
-"""Helpers shared with test_observe_metrics.py."""
+"""Mock shards and a mock clock for rendering Prometheus metrics without a server."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def metrics(shards: list[Any], load: Load, steps: StepFigures) -> Metrics:
 
 
 def everything() -> str:
-    """Each series once at least."""
+    """Return a scrape that contains every metric at least once."""
     steps, load = StepFigures(Clock()), Load()
     load.stream(1, 7).pushed(10)
     load.push_streams[7] += 1

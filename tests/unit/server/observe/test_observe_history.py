@@ -66,7 +66,7 @@ def shown(*nodes: Node) -> dict[str, Any]:
     return summaries([node.status() for node in nodes])[0]
 
 
-def test_the_chart_is_filled_before_anybody_looks_and_shows_a_stall() -> None:
+def test_first_request_gets_the_rate_history_including_a_stall() -> None:
     model = shown(Node().run(1000, lambda now_s: 10 * (min(now_s, 900) + max(0, now_s - 950))))
     assert model["rates"] == [10] * 40 + [0] * 10 + [10] * 10
     assert (model["idle_s"], model["idle_exact"], model["active"]) == (0, True, True)
@@ -76,7 +76,7 @@ def test_slow_steps_have_a_steady_rate() -> None:
     assert shown(Node().run(1015, lambda now_s: now_s / 20))["rates"] == [0.05] * 57 + [None] * 3
 
 
-def test_idle_time_is_that_of_the_replica_that_saw_the_step_first() -> None:
+def test_idle_time_comes_from_the_replica_that_saw_the_step_first() -> None:
     steady = Node().run(4000, lambda now_s: min(now_s, 400))
     caught_up = Node().run(10, lambda now_s: min(100 * now_s, 400))
     model = shown(caught_up, steady)
@@ -91,14 +91,17 @@ def test_replaying_the_log_after_a_restart_is_not_training() -> None:
     assert shown(node.run(1, lambda _: 401))["idle_exact"]
 
 
-def test_an_old_model_that_trains_comes_before_many_new_idle_ones() -> None:
+def test_active_model_is_listed_before_newer_idle_models() -> None:
     node = Node()
     for model in range(2, MODELS_MAX + 10):
         node.set(model, 5)
     assert shown(node.run(3, lambda now_s: now_s))["name"] == "model-1"
 
 
-def test_commit_latency_of_all_leaders() -> None:
+def test_commit_latency_is_aggregated_over_all_leaders() -> None:
+    """Three commits on two nodes give one interval with their mean and maximum. The interval later drops out of the
+    window.
+    """
     nodes = Node(), Node()
     for node, times in zip(nodes, ((0.01, 0.02), (0.06,)), strict=True):
         for took_s in times:

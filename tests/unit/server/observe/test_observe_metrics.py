@@ -1,4 +1,4 @@
-"""The series of a node, without a node: how many there can be, what they cost, whom steps wait for."""
+"""A node's Prometheus metrics: values, cardinality limits and the cost of a scrape."""
 
 from __future__ import annotations
 
@@ -21,11 +21,13 @@ def text_of(*args: Any) -> str:
     return asyncio.run(metrics(*args).text()).decode()
 
 
-def test_a_group_without_a_replica_here_has_a_series_so_that_its_loss_raises_an_alert() -> None:
+def test_group_without_a_local_replica_has_a_leadership_series() -> None:
+    """The series must exist so that the loss of all the group's replicas raises an alert."""
     assert 'paramserver_group_leading{group="0"} 0.0' in everything()
 
 
-def test_steps_wait_for_the_late_rank() -> None:
+def test_waiting_time_is_attributed_to_the_straggler() -> None:
+    """Rank 1 is 0.5 s late in each of three steps. It is reported as 1.5 s late in total, and as last three times."""
     clock = Clock()
     steps = StepFigures(clock)
     for _ in range(3):
@@ -50,8 +52,8 @@ def test_staleness_is_reported_for_each_rank_that_has_pushed() -> None:
     assert 'rank="1"' not in text
 
 
-def test_streams_of_rounds_are_told_apart() -> None:
-    """Their members are silent while they work, for hours: no sign that training stands."""
+def test_push_streams_are_labeled_with_the_training_mode() -> None:
+    """Workers that train in rounds may be silent for hours. The label lets alerts distinguish that from a stall."""
     load = Load()
     load.push_streams.update({1: 2, 2: 3})
     shards = [shard(1, "steps"), shard(2, "rounds", mode=Mode.ROUNDS), shard(3, "idle")]
@@ -59,21 +61,23 @@ def test_streams_of_rounds_are_told_apart() -> None:
     assert sorted(found) == ['{mode="fixed",model="steps"} 2.0', '{mode="rounds",model="rounds"} 3.0']
 
 
-def test_commits_are_timed_and_refusals_are_not() -> None:
+def test_only_committed_proposals_are_timed() -> None:
+    """One proposal commits after 20 ms and one is rejected. The latency histogram counts only the first."""
     clock, outcomes = Clock(), []
     steps = StepFigures(clock)
     done = steps.proposed(outcomes.append)
-    refused = steps.proposed(outcomes.append)
+    rejected = steps.proposed(outcomes.append)
     clock.now_s += 0.02
     done(Committed(1, 1, None))
-    refused(Refused(0, 1))
+    rejected(Refused(0, 1))
     assert len(outcomes) == 2
     bounds = dict(steps.commits())
     assert (bounds["0.01"], bounds["0.025"], bounds["+Inf"]) == (0, 1, 1)
     assert steps.commits_s == clock.now_s - 100.0
 
 
-def test_series_are_bounded_whatever_clients_do() -> None:
+def test_series_count_is_limited_for_many_models_and_ranks() -> None:
+    """Per-model and per-rank series stop at their limits, while the group's total still counts all traffic."""
     steps, load = StepFigures(Clock()), Load()
     shards = [shard(model, f"model-{model}") for model in range(5 * LOADS_MAX)]
     for model in range(5 * LOADS_MAX):
@@ -83,9 +87,9 @@ def test_series_are_bounded_whatever_clients_do() -> None:
     assert load.of(1).pushed_bytes == 50 * LOADS_MAX, "the group counts all of it"
     text = text_of(shards, load, steps)
     assert text.count("paramserver_model_steps_total{") == MODELS_MAX
-    whole = RANK_SERIES_MAX // (RANKS_MAX + 1)
-    assert text.count("paramserver_rank_last_total{") == whole * (RANKS_MAX + 1)
-    assert text.count(f'rank="{RANKS_MAX}+"') == 2 * whole
+    models_with_rank_series = RANK_SERIES_MAX // (RANKS_MAX + 1)
+    assert text.count("paramserver_rank_last_total{") == models_with_rank_series * (RANKS_MAX + 1)
+    assert text.count(f'rank="{RANKS_MAX}+"') == 2 * models_with_rank_series
     assert "rejected_model" not in text
     assert 'paramserver_refusals_total{reason="busy"} 3.0' in text
 
@@ -102,8 +106,8 @@ def test_names_are_escaped() -> None:
     assert 'model="a\\"b\\nc\\\\d"' in text
 
 
-def test_a_scrape_lets_the_event_loop_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With as many models as have series, no part of a scrape is long, and others have a turn between two of them."""
+def test_scrape_yields_to_the_event_loop_between_metric_families(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the maximum number of models, each family is encoded in its own loop iteration and has a limited size."""
     load, steps = Load(), StepFigures(Clock())
     shards = [shard(model, f"model-{model}") for model in range(MODELS_MAX)]
     for model in range(MODELS_MAX):
@@ -135,7 +139,7 @@ def test_a_scrape_lets_the_event_loop_go_on(monkeypatch: pytest.MonkeyPatch) -> 
     assert max(lines for _, lines in parts) < 2 * RANK_SERIES_MAX
 
 
-def test_the_latest_round_names_who_was_late() -> None:
+def test_round_metrics_report_late_ranks_of_the_latest_round() -> None:
     assert re.findall(r"^paramserver_(\w*round.*)", everything(), re.MULTILINE) == [
         'model_rounds_total{model="mine"} 5.0',
         'round_members{model="mine"} 2.0',

@@ -1,4 +1,4 @@
-"""The page that shows the cluster, and the picture that it draws, put together from what nodes say."""
+"""The monitoring page and its cluster overview (`Picture`), which is merged from the nodes' status responses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PAGE = (watchers.resources.files(watchers.__package__) / watchers.PAGE).read_tex
 
 
 class Unary:
-    """Node 2 answers, node 3 does not."""
+    """A mock RPC client for which node 2 responds and node 3 times out."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -33,20 +33,20 @@ class Unary:
             raise Refusal(Reason.DEADLINE, "silent")
         leads = pb.GroupState(group=1, role="leader", serving=True, term=4, leader_node=2, last_index=9)
         leads.members.add(node=1, match_index=7)
-        told = pb.NodeStatus(node=2, state="serving", groups=[leads], alarms=["<b>"])
-        told.progress.add(model=7, name="<img src=x>", steps=12, transferred_bytes=5)
-        told.incidents.add(ago_seconds=3, text="node 3 is disconnected")
-        return told
+        reported = pb.NodeStatus(node=2, state="serving", groups=[leads], alarms=["<b>"])
+        reported.progress.add(model=7, name="<img src=x>", steps=12, transferred_bytes=5)
+        reported.incidents.add(ago_seconds=3, text="node 3 is disconnected")
+        return reported
 
 
-def drawn(unary: Unary, times: int = 1) -> dict[str, Any]:
+def overview(unary: Unary, times: int = 1) -> dict[str, Any]:
     async def status(request: pb.StatusRequest) -> pb.NodeStatus:
         assert (request.brief, request.picture) == (True, True)
         old = pb.GroupState(group=1, role="leader", serving=True, term=3, leader_node=1)
-        told = pb.NodeStatus(node=1, state="serving", groups=[old])
-        told.progress.add(model=7, name="<img src=x>", steps=11, transferred_bytes=6, late_rank=1, late_seconds=2)
-        told.incidents.add(ago_seconds=2.5, text="node 3 is disconnected")
-        return told
+        reported = pb.NodeStatus(node=1, state="serving", groups=[old])
+        reported.progress.add(model=7, name="<img src=x>", steps=11, transferred_bytes=6, late_rank=1, late_seconds=2)
+        reported.incidents.add(ago_seconds=2.5, text="node 3 is disconnected")
+        return reported
 
     async def run() -> dict[str, Any]:
         groups: Any = SimpleNamespace(node=1, addresses={1: "a:1", 2: "b:1", 3: "c:1"}, layout={0: None}, nodes={})
@@ -56,8 +56,11 @@ def drawn(unary: Unary, times: int = 1) -> dict[str, Any]:
     return asyncio.run(run())
 
 
-def test_what_nodes_say_is_one_picture() -> None:
-    seen = drawn(Unary())
+def test_node_statuses_are_merged_into_one_overview() -> None:
+    """The overview marks the silent node, picks the leader with the highest term, merges model progress and
+    deduplicates incidents.
+    """
+    seen = overview(Unary())
     assert [node["state"] for node in seen["nodes"]] == ["", "", "silent"]
     assert seen["groups"] == [
         {"group": 0, "leader": 0, "term": 0, "lag": {}},
@@ -65,35 +68,38 @@ def test_what_nodes_say_is_one_picture() -> None:
     ]
     (model,) = seen["models"]
     assert (model["steps"], model["bytes"], model["late_rank"], model["late_s"]) == (12, 11, 1, 2)
-    assert seen["incidents"] == [{"ago_s": 2.5, "text": "node 3 is disconnected"}], "told once"
+    assert seen["incidents"] == [{"ago_s": 2.5, "text": "node 3 is disconnected"}], "must be listed once"
 
 
-def test_many_who_look_cost_one_question() -> None:
+def test_concurrent_viewers_share_one_request_per_node() -> None:
     unary = Unary()
-    drawn(unary, times=50)
+    overview(unary, times=50)
     assert unary.calls == 2
 
 
-def test_incidents_are_bounded_and_told_once() -> None:
+def test_incident_history_is_limited() -> None:
     incidents = Incidents(1, lambda: 5.0)
     for second in range(3 * KEPT):
         incidents.look({2, 3} if second % 2 else {2}, {1: 1 + second // 10})
-    told = [one.text for one in incidents.told()]
-    assert len(told) == KEPT
-    assert {"node 3 is disconnected", "node 3 is connected", "node 1 leads group 1"} == set(told)
+    reported = [one.text for one in incidents.told()]
+    assert len(reported) == KEPT
+    assert {"node 3 is disconnected", "node 3 is connected", "node 1 leads group 1"} == set(reported)
 
 
-def test_the_page_is_alone_and_takes_text_as_text() -> None:
+def test_page_is_self_contained_and_never_renders_data_as_html() -> None:
+    """The page loads no external resource and uses no API that injects HTML. Its content security policy has two
+    hashes and no unsafe source.
+    """
     hosts = set(re.findall(r"(?:https?:)?//[\w.]+", re.sub(r"//  .*|  // .*", "", PAGE)))
-    assert hosts <= {"http://www.w3.org"}, "a name of SVG, which nobody fetches"
+    assert hosts <= {"http://www.w3.org"}, "only the SVG namespace, which is never fetched"
     assert not re.search(r"innerHTML|outerHTML|insertAdjacent|document\.write|eval\(|\bsrc=|\son\w+=", PAGE)
     allowed = watchers.policy(PAGE.encode())
     assert allowed.count("'sha256-") == 2
     assert "unsafe" not in allowed
 
 
-def test_a_server_that_is_asked_too_much_stays_alive() -> None:
-    """More connections than may be, which ask nothing."""
+def test_http_server_closes_excess_connections_and_recovers() -> None:
+    """Idle connections fill the limit, so the next one is closed. Once they disconnect, a request succeeds."""
 
     async def run() -> int:
         async def page() -> http.Answer:
@@ -139,5 +145,5 @@ def test_the_page_shows_the_step_rate_or_the_idle_time(model: dict[str, Any], sa
     functions = re.findall(r"^function (?:duration|activity)\(.*?^}", PAGE, re.DOTALL | re.MULTILINE)
     shown = json.dumps({"open": True, "steps": 5, "idle_exact": True, **model})
     script = "\n".join([*functions, f"console.log(activity({shown}, 'step', 5))"])
-    told = subprocess.run(["node", "-e", script], capture_output=True, text=True, check=True)
-    assert told.stdout == f"{said}\n"
+    reported = subprocess.run(["node", "-e", script], capture_output=True, text=True, check=True)
+    assert reported.stdout == f"{said}\n"

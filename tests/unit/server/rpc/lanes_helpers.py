@@ -1,4 +1,4 @@
-"""Helpers shared with test_rpc_lanes.py."""
+"""A connected pair of data connections (lanes) on loopback."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paramserver.net.lanes import Lane
 
 
 def connected(*, room: int = 0, stall_ms: int = 0, kernel_limit: bool = False) -> tuple[Lane, Lane]:
-    """The client's end, whose kernel takes `room` bytes that nobody reads (0: the usual), and the server's."""
+    """Return the client's and the server's lane. `room` is the client's receive buffer size, or 0 for the default."""
     with socket.create_server(("127.0.0.1", 0)) as server, contextlib.ExitStack() as failed:
         near = failed.enter_context(socket.socket())
         if room:

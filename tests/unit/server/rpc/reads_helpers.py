@@ -1,4 +1,4 @@
-"""Helpers shared with test_rpc_reads.py."""
+"""A pull service with a mock consensus group and a mock replica."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Status:
 
 
 class Handle:
-    """Reads wait until the test answers them, unless `answer` is set."""
+    """A mock group handle. Read index requests wait in `asked`, unless `answer` supplies an immediate response."""
 
     def __init__(self) -> None:
         self.current = Status()
@@ -66,7 +66,7 @@ class Waiter:
 
 
 class Replica:
-    """Two blocks, at `version`; a read of a higher one waits for `wake`."""
+    """A mock replica whose blocks are at `version`. A read of a later version waits until the test calls `wake`."""
 
     term = 4
     leading_now = False

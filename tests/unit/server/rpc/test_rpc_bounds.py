@@ -1,4 +1,4 @@
-"""What a node holds for those who read, and whom it serves: bounds, what happens at them, and that room comes back."""
+"""A node's limits on response memory, calls and connections, and the release of those resources."""
 
 from __future__ import annotations
 
@@ -51,7 +51,8 @@ def test_limits_are_checked() -> None:
 # --- replies
 
 
-def test_a_buffer_that_many_wait_for_counts_once() -> None:
+def test_buffer_shared_by_several_replies_is_counted_once() -> None:
+    """Five streams queue the same weights. The buffer counts as one block and is released when all have written it."""
     held = RetainedBuffers(2 * BLOCK)
     shared, own = weights(1), weights(2)
     outboxes = [StreamOutbox(held, Limits()) for _ in range(5)]
@@ -67,8 +68,10 @@ def test_a_buffer_that_many_wait_for_counts_once() -> None:
     assert held.bytes == 0
 
 
-def test_beyond_its_bound_a_slow_reader_gets_answers_without_weights() -> None:
-    """Acknowledged all the same: the worker pulls what it lacks."""
+def test_slow_reader_gets_replies_without_weights_above_its_limit() -> None:
+    """With a limit of three blocks, the other seven replies are plain acknowledgments. The worker can pull those
+    weights later.
+    """
     held = RetainedBuffers(100 * BLOCK)
     outbox = StreamOutbox(held, Limits(stream_replies_bytes_max=3 * BLOCK))
     for block in range(10):
@@ -83,7 +86,10 @@ def test_beyond_its_bound_a_slow_reader_gets_answers_without_weights() -> None:
     assert held.bytes == 0
 
 
-def test_one_slow_reader_takes_nothing_from_others_and_the_first_reply_always_goes_whole() -> None:
+def test_first_queued_reply_keeps_its_weights_when_budget_is_full() -> None:
+    """A slow reader uses the node's entire budget. Another stream's first reply still has weights, but its second
+    does not.
+    """
     held = RetainedBuffers(2 * BLOCK)
     slow, quick = StreamOutbox(held, Limits()), StreamOutbox(held, Limits())
     for block in range(4):
@@ -91,7 +97,7 @@ def test_one_slow_reader_takes_nothing_from_others_and_the_first_reply_always_go
     quick.reply(applied(9, weights(9)))
     frame = quick.next()
     assert frame is not None
-    assert len(frame.payload) == BLOCK, "nothing else waits there: it is about to be written"
+    assert len(frame.payload) == BLOCK, "the first reply in a queue is about to be written"
     quick.reply(applied(10, weights(10)))
     quick.written()
     second = quick.next()
@@ -110,18 +116,18 @@ def test_frames_are_not_read_while_many_replies_wait() -> None:
     assert outbox.room.is_set()
 
 
-# --- room to write in
+# --- the memory budget for pull responses
 
 
 def run(story: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    async def whole() -> None:
+    async def main() -> None:
         await story()
 
-    skipping.run(whole())
+    skipping.run(main())
 
 
 class Pull:
-    """Writes one block to a reader that takes it when `read` is set."""
+    """A mock pull that writes one block. Its client reads the block when `read` is set."""
 
     def __init__(self, room: WritingRoom, size: int = BLOCK) -> None:
         self.read = asyncio.Event()
@@ -141,20 +147,24 @@ class Pull:
             self.ended = "no room"
 
 
-async def turns() -> None:
+async def run_pending_tasks() -> None:
     for _ in range(10):
         await asyncio.sleep(0)
 
 
-def test_pulls_wait_in_order_for_room() -> None:
+def test_pulls_wait_for_the_budget_in_arrival_order() -> None:
+    """Four pulls share a budget of two blocks. The third starts when one finishes, and the entire budget is free at
+    the end.
+    """
+
     async def story() -> None:
         room = WritingRoom(2 * BLOCK, timeout_ms=5000, patience_ms=5000)
         pulls = [Pull(room) for _ in range(4)]
-        await turns()
+        await run_pending_tasks()
         assert [pull.writes for pull in pulls] == [True, True, False, False]
         assert (room.bytes, room.waiting) == (2 * BLOCK, 2 * BLOCK)
         pulls[1].read.set()
-        await turns()
+        await run_pending_tasks()
         assert [pull.writes for pull in pulls] == [True, True, True, False]
         pulls[3].task.cancel()
         for pull in pulls:
@@ -166,16 +176,18 @@ def test_pulls_wait_in_order_for_room() -> None:
     run(story)
 
 
-def test_room_that_was_given_to_a_pull_that_is_ended_goes_to_the_next() -> None:
+def test_budget_of_a_cancelled_pull_goes_to_the_next() -> None:
+    """A pull is cancelled after it is granted the budget but before it runs. The next pull proceeds."""
+
     async def story() -> None:
         room = WritingRoom(2 * BLOCK, timeout_ms=5000, patience_ms=5000)
         async with room.room(2 * BLOCK):
             ended = Pull(room, 2 * BLOCK)
-            await turns()
-        assert (room.bytes, ended.writes) == (2 * BLOCK, False), "it was given the room, and has not had its turn yet"
+            await run_pending_tasks()
+        assert (room.bytes, ended.writes) == (2 * BLOCK, False), "the pull has the budget but has not run yet"
         ended.task.cancel()
         last = Pull(room, 2 * BLOCK)
-        await turns()
+        await run_pending_tasks()
         assert last.writes
         last.read.set()
         await last.task
@@ -185,13 +197,15 @@ def test_room_that_was_given_to_a_pull_that_is_ended_goes_to_the_next() -> None:
 
 
 def test_a_small_block_does_not_overtake_a_large_one_that_waits() -> None:
+    """A small pull would fit in the remaining budget, but it waits behind an earlier large pull."""
+
     async def story() -> None:
         room = WritingRoom(3 * BLOCK, timeout_ms=5000, patience_ms=5000)
         first, large, small = Pull(room, 2 * BLOCK), Pull(room, 2 * BLOCK), Pull(room, BLOCK)
-        await turns()
+        await run_pending_tasks()
         assert (first.writes, large.writes, small.writes) == (True, False, False)
         first.read.set()
-        await turns()
+        await run_pending_tasks()
         assert large.writes
         assert small.writes
         for pull in (large, small):
@@ -202,11 +216,13 @@ def test_a_small_block_does_not_overtake_a_large_one_that_waits() -> None:
     run(story)
 
 
-def test_as_much_waits_as_may_be_written_and_the_rest_is_turned_away() -> None:
+def test_pull_is_rejected_when_the_wait_queue_is_full() -> None:
+    """With a budget of one block, one pull writes, one waits and the third is rejected."""
+
     async def story() -> None:
         room = WritingRoom(BLOCK, timeout_ms=5000, patience_ms=5000)
         pulls = [Pull(room) for _ in range(3)]
-        await turns()
+        await run_pending_tasks()
         assert [pull.ended for pull in pulls] == ["", "", "no room"]
         for pull in pulls:
             pull.read.set()
@@ -216,10 +232,10 @@ def test_as_much_waits_as_may_be_written_and_the_rest_is_turned_away() -> None:
     run(story)
 
 
-def test_a_block_larger_than_the_room_goes_alone() -> None:
+def test_block_larger_than_the_budget_is_still_written() -> None:
     async def story() -> None:
         pull = Pull(WritingRoom(1, timeout_ms=5000, patience_ms=5000))
-        await turns()
+        await run_pending_tasks()
         assert pull.writes
         pull.read.set()
         await pull.task
@@ -227,14 +243,16 @@ def test_a_block_larger_than_the_room_goes_alone() -> None:
     run(story)
 
 
-def test_a_reader_that_stands_still_gives_way_when_others_wait() -> None:
+def test_stalled_reader_times_out_when_another_pull_waits() -> None:
+    """A stalled pull holds the entire budget. It times out, and the waiting pull completes."""
+
     async def story() -> None:
         room = WritingRoom(BLOCK, timeout_ms=60_000, patience_ms=20)
-        still = Pull(room)
-        await turns()
+        stalled = Pull(room)
+        await run_pending_tasks()
         waiting = Pull(room)
-        await still.task
-        assert still.ended == "too slow"
+        await stalled.task
+        assert stalled.ended == "too slow"
         waiting.read.set()
         await waiting.task
         assert waiting.ended == "read"
@@ -242,28 +260,30 @@ def test_a_reader_that_stands_still_gives_way_when_others_wait() -> None:
     run(story)
 
 
-def test_a_reader_that_stands_still_is_ended_though_nobody_waits() -> None:
+def test_stalled_reader_times_out_without_contention() -> None:
     async def story() -> None:
         room = WritingRoom(BLOCK, timeout_ms=20, patience_ms=20)
-        still = Pull(room)
-        await still.task
-        assert still.ended == "too slow"
+        stalled = Pull(room)
+        await stalled.task
+        assert stalled.ended == "too slow"
         assert room.bytes == 0
 
     run(story)
 
 
-# --- who is served
+# --- admission of calls and connections
 
 
-def test_calls_and_connections_beyond_their_bounds_are_refused_with_a_time_to_retry() -> None:
+def test_excess_calls_and_connections_are_rejected_with_retry_delay() -> None:
     async def story() -> None:
-        bounds_of_admission(Admission(Limits(calls_max=3, connections_max=2, retry_after_ms=70)))
+        check_admission_limits(Admission(Limits(calls_max=3, connections_max=2, retry_after_ms=70)))
 
     run(story)
 
 
-def test_one_identity_gets_its_share_of_each_kind_of_place_and_others_find_the_rest() -> None:
+def test_one_identity_is_limited_to_its_share_of_calls_and_connections() -> None:
+    """One host is stopped at 64 connections and 100 calls. Another host can use the remaining connections."""
+
     async def story() -> None:
         admission = Admission(Limits(calls_max=200, connections_max=100, identity_percent=50, retry_after_ms=70))
         for call in range(64):
@@ -285,7 +305,11 @@ def test_one_identity_gets_its_share_of_each_kind_of_place_and_others_find_the_r
     run(story)
 
 
-def test_whoever_shows_a_token_counts_by_it_wherever_the_call_comes_from() -> None:
+def test_calls_with_a_token_count_against_the_token_not_the_host() -> None:
+    """A token that has used its share is rejected from a new host too. Another token is admitted from a host that is
+    already in use.
+    """
+
     async def call(admission: Admission, token: str, host: str) -> None:
         CALLER.set(Caller(f"token {token} (worker)", TokenRole.WORKER, token))
         admission.enter(f"ipv4:{host}:1")
@@ -301,16 +325,20 @@ def test_whoever_shows_a_token_counts_by_it_wherever_the_call_comes_from() -> No
     run(story)
 
 
-def test_a_node_with_few_places_is_one_jobs() -> None:
+def test_identity_share_never_restricts_a_client_below_64() -> None:
     assert [Limits().share(places) for places in (1, 64, 65, 90, 384, 1536)] == [1, 64, 64, 64, 257, 1029]
     assert Limits(identity_percent=100).share(384) == 384
 
 
-def test_of_connections_that_say_nothing_the_oldest_of_the_host_with_the_most_goes_first() -> None:
+def test_oldest_silent_connection_of_the_busiest_host_is_evicted_first() -> None:
     assert first_of_most({1: "a", 2: "b", 3: "b", 4: "c"}) == 2
 
 
-def test_idle_connections_of_a_host_beyond_its_share_are_closed_and_no_others() -> None:
+def test_only_idle_connections_above_a_hosts_share_are_closed() -> None:
+    """A host has six connections and a share of three. The second scan closes three idle ones, and keeps the busy
+    ones and another host's.
+    """
+
     async def story() -> None:
         with contextlib.ExitStack() as opened:
             listening = opened.enter_context(socket.create_server(("127.0.0.1", 0)))
@@ -323,7 +351,7 @@ def test_idle_connections_of_a_host_beyond_its_share_are_closed_and_no_others() 
             counters = Counters()
             idle = IdleConnections(port=where[1], share=3, served=lambda: busy, counters=counters)
             await idle.look()
-            assert counters.all() == {}, "they may have come just now"
+            assert counters.all() == {}, "the first scan must spare new connections"
             await idle.look()
             assert counters.all() == {"refused_idle_connection": 3}
             left = connections(where[1])
@@ -333,9 +361,12 @@ def test_idle_connections_of_a_host_beyond_its_share_are_closed_and_no_others() 
     run(story)
 
 
-def test_the_time_to_retry_grows_until_as_many_come_as_are_wanted_and_falls_again(
+def test_retry_delay_adapts_to_load(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """With 400 retrying clients, the delay grows until about 100 calls per second are rejected. It falls when the
+    load ends and never exceeds its maximum.
+    """
     now = [0.0]
 
     async def story() -> None:
@@ -343,7 +374,7 @@ def test_the_time_to_retry_grows_until_as_many_come_as_are_wanted_and_falls_agai
         busy = OverloadPolicy(Limits(retry_after_ms=100, retry_after_ms_max=5000, refusals_per_s=100))
         clients, rates = 400, []
         for _ in range(20):
-            # Each of them comes again after the time it was told.
+            # Each client retries after the delay that it was given.
             rate = clients * 1000 // busy.retry_after_ms
             rates.append(rate)
             for _ in range(rate):
@@ -366,7 +397,7 @@ def test_the_time_to_retry_grows_until_as_many_come_as_are_wanted_and_falls_agai
     asyncio.run(story())
 
 
-def bounds_of_admission(admission: Admission) -> None:
+def check_admission_limits(admission: Admission) -> None:
     for peer in ("a", "b", "a"):
         admission.enter(peer)
     for what in ("a", "c"):
@@ -383,7 +414,7 @@ def bounds_of_admission(admission: Admission) -> None:
 
 
 class Context:
-    """Of a call whose client reads its end only if `reads`."""
+    """A mock gRPC context. With `reads=False`, the client never reads the final status."""
 
     def __init__(self, *, reads: bool = True) -> None:
         self.status: grpc.StatusCode | None = None
@@ -399,7 +430,9 @@ class Context:
         raise grpc.aio.AbortError(details)
 
 
-def test_a_call_beyond_the_bound_is_refused_before_its_handler_begins() -> None:
+def test_excess_call_is_rejected_before_its_handler_runs() -> None:
+    """With a limit of one call, a second call gets RESOURCE_EXHAUSTED and never reaches the handler."""
+
     async def story() -> None:
         begun: list[bytes] = []
         over = asyncio.Event()
@@ -412,11 +445,11 @@ def test_a_call_beyond_the_bound_is_refused_before_its_handler_begins() -> None:
         counters, admission = Counters(), Admission(Limits(calls_max=1))
         method = MethodHandlers(counters, admission).unary(pb.DescribeModelRequest, handler).unary_unary
         first = asyncio.create_task(method(pb.DescribeModelRequest(name="first").SerializeToString(), Context()))
-        await turns()
-        refused = Context()
+        await run_pending_tasks()
+        rejected = Context()
         with pytest.raises(grpc.aio.AbortError, match="1 calls are served"):
-            await method(pb.DescribeModelRequest(name="second").SerializeToString(), refused)
-        assert refused.status is grpc.StatusCode.RESOURCE_EXHAUSTED
+            await method(pb.DescribeModelRequest(name="second").SerializeToString(), rejected)
+        assert rejected.status is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert begun == ["first"]
         over.set()
         await first
@@ -426,7 +459,8 @@ def test_a_call_beyond_the_bound_is_refused_before_its_handler_begins() -> None:
     run(story)
 
 
-def test_a_client_that_does_not_read_the_end_loses_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_that_never_reads_the_status_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sending an error status blocks. The server closes the connection and releases the call."""
     severed: list[str] = []
     monkeypatch.setattr(calls_module, "sever", severed.append)
 
@@ -445,8 +479,10 @@ def test_a_client_that_does_not_read_the_end_loses_its_connection(monkeypatch: p
     run(story)
 
 
-def test_a_refusal_whose_client_is_gone_is_no_defect() -> None:
-    """gRPC logged a traceback (ExecuteBatchError) for each of them."""
+def test_rejecting_a_disconnected_client_is_not_an_internal_error() -> None:
+    """Sending the status fails because the client has left, so the call ends as cancelled. gRPC used to log an
+    ExecuteBatchError traceback.
+    """
 
     class Gone(Context):
         async def abort(self, code: grpc.StatusCode, details: str, metadata: Any) -> None:
@@ -466,7 +502,8 @@ def test_a_refusal_whose_client_is_gone_is_no_defect() -> None:
 
 
 @pytest.mark.parametrize(("family", "host", "name"), [(socket.AF_INET, "127.0.0.1", "ipv4:127.0.0.1:{}")])
-def test_severing_ends_that_connection_and_no_other(family: int, host: str, name: str) -> None:
+def test_sever_closes_only_the_given_connection(family: int, host: str, name: str) -> None:
+    """One of two connections is severed, and the other still carries data. Unknown peers are ignored."""
     with socket.socket(family) as listening:
         listening.bind((host, 0))
         listening.listen()

@@ -1,4 +1,4 @@
-"""Clients that are gone, over real gRPC: neither a bug in the server nor a refusal, and nothing of them stays."""
+"""Clients that disconnect from a real gRPC server cause no server error and leak no resources."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from paramserver.server.rpc.limits import Limits
 from paramserver.v1 import paramserver_pb2 as pb
 
 PIECE = bytes(64 << 10)
-# In a process of its own: on the server's loop it would be gone only when the server has seen it.
+# The client runs in its own process, so that it can disconnect before the server's event loop notices.
 CLIENT = """
 import asyncio, contextlib, grpc.aio, os, signal, sys
 from paramserver.net.channels import open_async_channel
@@ -54,14 +54,14 @@ async def main(address, method, goes):
     deadline_s = 0.2
     for _ in range(3):
         if not await once(address, method, goes, deadline_s):
-            deadline_s *= 5  # it is to pass in the middle of a write, not before the first
+            deadline_s *= 5  # the deadline must expire during a write, not before the first
 
 asyncio.run(main(*sys.argv[1:]))
 """
 
 
 class Watched(Admission):
-    """Says when a call is over."""
+    """Admission control that sets `left` whenever a call ends."""
 
     def __init__(self) -> None:
         super().__init__(Limits())
@@ -73,7 +73,7 @@ class Watched(Admission):
 
 
 class Server:
-    """Writes without end on each stream."""
+    """A gRPC server that writes to each stream forever."""
 
     def __init__(self) -> None:
         self.counters, self.admission = Counters(), Watched()
@@ -97,6 +97,7 @@ class Server:
             await context.write(PIECE)
 
     async def left_alone(self) -> None:
+        """Wait until no call is active."""
         while self.admission.calls:
             self.admission.left.clear()
             await self.admission.left.wait()
@@ -104,10 +105,12 @@ class Server:
 
 @pytest.mark.parametrize("method", ["Pull", "Push"])
 @pytest.mark.parametrize("goes", ["deadline", "cancel", "close", "kill"])
-def test_a_client_that_goes_in_the_middle_of_a_write_is_no_defect(
+def test_client_disconnect_during_a_write_is_not_an_internal_error(
     goes: str, method: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """gRPC raised ExecuteBatchError out of the write, which was logged with a traceback and counted as INTERNAL."""
+    """The client times out, cancels, closes or is killed. The server logs no warning; it used to log gRPC's
+    ExecuteBatchError and count it as INTERNAL.
+    """
 
     async def story() -> None:
         server = Server()
@@ -126,7 +129,9 @@ def test_a_client_that_goes_in_the_middle_of_a_write_is_no_defect(
     assert caplog.text == ""
 
 
-def test_a_server_that_stops_in_the_middle_of_a_write_logs_no_defect(caplog: pytest.LogCaptureFixture) -> None:
+def test_server_shutdown_during_a_write_logs_no_handler_failure(caplog: pytest.LogCaptureFixture) -> None:
+    """The server stops while it streams to a client. The call is released and is not counted as an internal error."""
+
     async def story() -> None:
         server = Server()
         await server.server.start()
@@ -142,9 +147,10 @@ def test_a_server_that_stops_in_the_middle_of_a_write_logs_no_defect(caplog: pyt
     assert "handler failed" not in caplog.text
 
 
-def test_a_write_that_fails_for_a_client_who_is_there_is_a_defect(
+def test_failed_write_to_a_connected_client_is_an_internal_error(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """A write fails although the client is still connected. The server logs the cause and responds with INTERNAL."""
     monkeypatch.setattr(calls_module, "GONE_MS", 10)
 
     class Context:

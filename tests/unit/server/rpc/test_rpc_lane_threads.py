@@ -33,7 +33,7 @@ class Served:
         self.carrier.start()
 
     def echo(self, frames):
-        """All frames are sent before the first is taken, so that they wait in the socket."""
+        """Send the frames without waiting, and check that each is echoed back unchanged."""
         sender = threading.Thread(target=lambda: [self.client.send(*frame) for frame in frames])
         sender.start()
         for frame in frames:
@@ -66,7 +66,7 @@ def serving(dedicated_max=0):
 FRAMES = [(b"empty", b""), (b"", b"x"), (b"block", os.urandom(2 << 20)), (b"small", b"1234"), (b"last", b"5")]
 
 
-def test_threads_do_not_grow_with_the_lanes():
+def test_thread_count_is_limited_for_many_lanes():
     before = set(threading.enumerate())
     with serving(DEDICATED_MAX) as serve:
         for one in [serve(connected()) for _ in range(3 * DEDICATED_MAX)]:
@@ -74,7 +74,7 @@ def test_threads_do_not_grow_with_the_lanes():
         assert len(set(threading.enumerate()) - before) == 2 * DEDICATED_MAX + POLLERS
 
 
-def test_stalled_clients_delay_no_other():
+def test_stalled_clients_do_not_block_other_clients():
     with serving() as serve:
         for _ in range(POLLERS):
             stalled = serve(connected(room=4096))
@@ -85,6 +85,7 @@ def test_stalled_clients_delay_no_other():
 
 
 def test_frames_pass_under_tls(tmp_path):
+    """Frames of 0 bytes to 2 MiB are echoed unchanged over a TLS connection on a shared polling thread."""
     certificates.create(tmp_path, [HOST], days=1)
     loaded = certificates_of(files(tmp_path)).current()
     sockets = [lane.connection for lane in connected()]
@@ -117,7 +118,7 @@ def test_the_end_of_a_lane_is_reported_with_its_reason(data, finish, why):
         assert problem is None if why is None else isinstance(problem, LaneBroken) and why in str(problem)
 
 
-def test_a_client_that_reads_nothing_is_ended():
+def test_lane_fails_when_the_client_stops_reading():
     with serving() as serve:
         served = serve(connected(room=4096, stall_ms=50))
         for _ in range(32):

@@ -1,4 +1,4 @@
-"""A push stream on its lane: how it ends."""
+"""Shutdown and error handling of a push stream's data connection (lane)."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def pushing(server: Lane, stream: Parked, outbox: StreamOutbox) -> PushLane:
 
 
 async def ended_early() -> list[str]:
-    """Threads that are left of a lane whose leader ends it while frames lie in its socket."""
+    """End a lane while its socket has unread frames, and return the names of the threads that remain."""
     client, server = connected()
     outbox, stream = StreamOutbox(RetainedBuffers(1 << 20), Limits()), Parked()
     before = set(threading.enumerate())
@@ -71,11 +71,12 @@ async def ended_early() -> list[str]:
     return [thread.name for thread in threads if thread.is_alive()]
 
 
-def test_threads_of_a_lane_end_although_frames_lie_in_its_socket() -> None:
+def test_lane_threads_exit_despite_unread_frames() -> None:
     assert asyncio.run(ended_early()) == []
 
 
-def test_a_lane_ends_whose_replies_do_not_arrive_although_the_kernel_took_them() -> None:
+def test_lane_times_out_when_buffered_replies_are_not_delivered() -> None:
+    """The kernel accepts a reply that the client never reads. The server's next receive fails with TimeoutError."""
     client, server = connected(room=4096, stall_ms=200, kernel_limit=True)
     server.send(b"header", bytes(100_000))
     problems: list[OSError] = []
@@ -102,7 +103,9 @@ def test_a_lane_ends_whose_replies_do_not_arrive_although_the_kernel_took_them()
         (struct.pack("<2sHI", b"LF", 8, 0) + b"half", "stalled within a frame"),
     ],
 )
-def test_what_is_no_whole_frame_is_refused_with_a_reason(data: bytes, why: str) -> None:
+def test_malformed_frame_is_rejected_with_a_retryable_error(data: bytes, why: str) -> None:
+    """The client sends another protocol, an oversized frame or a truncated frame. The error names the problem."""
+
     async def story() -> Refusal | None:
         client, server = connected(stall_ms=50)
         client._connection.sendall(data)
@@ -114,10 +117,10 @@ def test_what_is_no_whole_frame_is_refused_with_a_reason(data: bytes, why: str) 
     refusal = asyncio.run(story())
     assert refusal is not None
     assert why in refusal.message
-    assert refusal.retryable, "bytes may have been lost on the way, and the next lane may be sound"
+    assert refusal.retryable, "bytes may have been lost in transit, so a new lane may work"
 
 
 @pytest.mark.parametrize("decode", [decode_offer, decode_answer])
-def test_a_garbled_offer_or_answer_is_refused(decode: Callable[[bytes], object]) -> None:
+def test_malformed_lane_handshake_is_rejected(decode: Callable[[bytes], object]) -> None:
     with pytest.raises(Refusal, match="bytes that cannot be parsed"):
         decode(join_frame(b"\xff\xff\xff", b""))

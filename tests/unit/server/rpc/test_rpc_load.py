@@ -1,4 +1,4 @@
-"""What a node counts of what it does for clients."""
+"""A node's push and pull counters, and the rates derived from them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ def test_counts_are_kept_by_group() -> None:
     assert (load.of(1).pushes, load.of(1).pulled_bytes, load.of(2).pulled_bytes) == (2, 0, 7)
 
 
-def test_rates_are_of_the_last_seconds() -> None:
+def test_rates_cover_a_sliding_window() -> None:
+    """The push rate follows a drop from 10 to 3 per second, and reaches zero after an idle window."""
     load = Load()
     assert load.rates(1) == Rates()
     for second in range(30):
@@ -24,11 +25,11 @@ def test_rates_are_of_the_last_seconds() -> None:
     assert load.rates(1) == Rates(pushes=3.0, pushed_bytes=1000.0)
     for second in range(WINDOW_S):
         load.sample(130.0 + second)
-    assert load.rates(1) == Rates(), "nothing for a whole window"
+    assert load.rates(1) == Rates(), "the group was idle for the entire window"
     assert load.rates(7) == Rates()
 
 
-def test_a_group_that_came_within_the_window_counts_from_nothing() -> None:
+def test_rate_of_a_new_group_is_measured_from_zero() -> None:
     load = Load()
     load.sample(0.0)
     load.of(4).pulls += 30
@@ -37,7 +38,7 @@ def test_a_group_that_came_within_the_window_counts_from_nothing() -> None:
     assert len(NAMES) == 5
 
 
-def test_who_trains_is_counted_beside_any_number_of_published_versions() -> None:
+def test_published_versions_do_not_evict_an_active_models_counters() -> None:
     load = Load()
     training = load.stream(1, 7)
     for version in range(2 * MODELS_MAX):

@@ -1,4 +1,4 @@
-"""Where nodes are that were started at other addresses than group 0 has on record."""
+"""Addresses of nodes that restarted at a different address than the catalogue records."""
 
 from dataclasses import replace
 
@@ -15,24 +15,24 @@ def groups() -> Groups:
     return found
 
 
-def test_a_record_that_is_outdated_is_corrected_until_it_is_written_anew() -> None:
+def test_new_address_overrides_the_record_until_it_is_updated() -> None:
     here = groups()
     here.adopt_directory(5, [OLD], {})
     assert (here.nodes[2], here.addresses[2]) == (NEW, "new:1")
     here.adopt_directory(6, [NEW], {})
     assert (here.nodes[2], here.moved) == (NEW, {})
-    here.adopt_directory(7, [OLD], {})  # somebody says that it went back
+    here.adopt_directory(7, [OLD], {})  # The override is gone, so a move back is accepted.
     assert here.addresses[2] == "old:1"
 
 
-def test_another_folder_under_its_number_is_another_node() -> None:
+def test_override_is_dropped_when_the_data_directory_differs() -> None:
     here = groups()
     other = replace(OLD, node_uuid=b"3" * 16)
     here.adopt_directory(5, [other], {})
     assert (here.nodes[2], here.moved) == (other, {})
 
 
-def test_a_node_knows_better_than_a_list_where_it_is() -> None:
+def test_address_reported_by_a_node_takes_precedence() -> None:
     here = groups()
     here.adopt_reported_address(2, "new:1")
     assert here.moved
@@ -40,7 +40,7 @@ def test_a_node_knows_better_than_a_list_where_it_is() -> None:
     assert (here.moved, here.addresses[2]) == ({}, "old:1")
 
 
-def test_a_node_whose_folder_is_not_known_yet_keeps_its_address() -> None:
-    """As clients are told of it that connect while a cluster starts for the first time."""
+def test_node_with_unknown_data_directory_keeps_its_address() -> None:
+    """Clients get such a record if they connect while the cluster starts for the first time."""
     starting = NodeRecord(3, "three:1", b"")
     assert groups().with_current_address(starting) == starting

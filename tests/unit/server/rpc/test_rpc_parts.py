@@ -1,4 +1,4 @@
-"""Small parts of the services: who leads what, announcements, counters, loop lag."""
+"""Small components of the RPC services: leader redirects, leadership announcements, counters and event loop lag."""
 
 from __future__ import annotations
 
@@ -28,29 +28,29 @@ class Handle:
 
 
 def groups(leader: int, term: int = 3) -> Groups:
-    made = Groups(node=1, addresses=ADDRESSES, layout=LAYOUT)
+    result = Groups(node=1, addresses=ADDRESSES, layout=LAYOUT)
     handle: Any = Handle(leader, term)
-    made.hosted[1] = Hosted(1, 1, handle, None)
-    return made
+    result.hosted[1] = Hosted(1, 1, handle, None)
+    return result
 
 
-def test_elsewhere_names_the_leader_and_its_term() -> None:
+def test_redirect_names_the_leader_and_its_term() -> None:
     refusal = groups(2).elsewhere(1)
     assert (refusal.reason, refusal.leader_address, refusal.group, refusal.term) == (Reason.NOT_LEADER, "h:2", 1, 3)
 
 
-def test_elsewhere_without_a_leader_says_so() -> None:
+def test_redirect_reports_that_there_is_no_leader() -> None:
     refusal = groups(0).elsewhere(1)
     assert (refusal.reason, refusal.leader_address) == (Reason.NOT_LEADER, "")
     assert "no leader" in refusal.message
     assert refusal.hint
 
 
-def test_elsewhere_at_a_leader_that_cannot_judge_yet() -> None:
+def test_leader_that_is_not_yet_serving_reports_not_ready() -> None:
     assert groups(1).elsewhere(1).reason is Reason.NOT_READY
 
 
-def test_a_group_that_is_not_hosted_here_is_asked_for_at_its_voters() -> None:
+def test_remote_group_redirects_to_its_latest_announced_leader() -> None:
     known = groups(2)
     assert known.candidates(4) == [2, 3, 4]
     known.announced(4, term=5, node=3)
@@ -59,7 +59,7 @@ def test_a_group_that_is_not_hosted_here_is_asked_for_at_its_voters() -> None:
     assert known.elsewhere(4).leader_address == "h:3"
 
 
-def test_a_subscriber_hears_what_is_led_now_and_each_change() -> None:
+def test_subscriber_gets_current_and_new_leaderships() -> None:
     board = LeadershipBoard()
     board.leading(1, 2)
     board.leading(3, 2)
@@ -70,7 +70,7 @@ def test_a_subscriber_hears_what_is_led_now_and_each_change() -> None:
     assert list(subscriber.pending.values()) == [LeadershipNotice(1, 2), LeadershipNotice(2, 9)]
 
 
-def test_a_slow_subscriber_holds_one_announcement_a_group() -> None:
+def test_slow_subscriber_keeps_only_the_latest_notice_per_group() -> None:
     board = LeadershipBoard()
     subscriber = board.subscribe()
     for term in range(100):
@@ -82,14 +82,14 @@ def test_a_slow_subscriber_holds_one_announcement_a_group() -> None:
     ("fields", "field"),
     [({"version": 2**62}, "version"), ({"blocks": (1, 1)}, "blocks[1]"), ({"blocks": (0, 2, 1)}, "blocks[2]")],
 )
-def test_pulls_are_checked_in_form(fields: dict[str, Any], field: str) -> None:
+def test_pull_with_invalid_version_or_block_order_is_rejected(fields: dict[str, Any], field: str) -> None:
     usual: dict[str, Any] = {"blocks": (), "version": 0, "exact": True}
     with pytest.raises(Refusal) as caught:
         checked(PullRequirement(group=1, model=1, generation=1, placement_epoch=1, **{**usual, **fields}))
     assert caught.value.field == field
 
 
-def test_counters_of_other_rooms_are_added_up() -> None:
+def test_counters_from_included_sources_are_summed() -> None:
     counters = Counters()
     counters.add("refused_busy", 2)
     for _ in range(2):
@@ -98,7 +98,8 @@ def test_counters_of_other_rooms_are_added_up() -> None:
     assert counters.all() == {"refused_busy": 2, "pushes_taken": 6, "peers_lost": 1}
 
 
-def test_loop_lag_keeps_its_worst_and_a_window(caplog: pytest.LogCaptureFixture) -> None:
+def test_loop_lag_reports_all_time_maximum_and_recent_window(caplog: pytest.LogCaptureFixture) -> None:
+    """A 500 ms lag is logged and stays the overall maximum after it has left the one-minute window."""
     lag = LoopLag()
     lag.sample(500.0)
     for _ in range(WINDOW):
@@ -113,7 +114,8 @@ def test_loop_lag_keeps_its_worst_and_a_window(caplog: pytest.LogCaptureFixture)
     assert "500 ms late" in caplog.text
 
 
-def test_loop_lag_says_how_often_it_was_how_late() -> None:
+def test_loop_lag_reports_percentiles_and_a_cumulative_histogram() -> None:
+    """Of 100 samples, 90 are 0.2 ms, nine are 3 ms and one is 700 ms. The outlier sets p99 and exceeds every bucket."""
     lag = LoopLag()
     for lag_ms in [0.2] * 90 + [3.0] * 9 + [700.0]:
         lag.sample(lag_ms)
@@ -138,7 +140,7 @@ def test_loop_lag_is_measured() -> None:
     async def busy() -> LoopLag:
         lag = LoopLag()
         measuring = asyncio.create_task(lag.run())
-        while not lag._samples:  # noqa: ASYNC110 (it tells nobody)
+        while not lag._samples:  # noqa: ASYNC110 (there is no event to await)
             await asyncio.sleep(0.01)
         measuring.cancel()
         return lag

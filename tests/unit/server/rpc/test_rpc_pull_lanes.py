@@ -1,4 +1,4 @@
-"""The server's end of lanes on which pulls travel."""
+"""The server side of the data connections (lanes) that carry pulls."""
 
 from __future__ import annotations
 
@@ -22,14 +22,18 @@ BLOCK = BlockFrame(block=1, step=1, version=1, status=BlockStatus.VALUE, payload
 
 
 async def lane_of(*, stall_ms: int = 0, room: int = 0) -> tuple[lanes.Lane, ServedPullLane, asyncio.Event]:
-    """The client's end, the server's, and whether that has ended."""
+    """Return the client's lane, the server's lane, and an event that is set when the server's lane ends."""
     client, server = connected(room=room, stall_ms=stall_ms)
     ended = asyncio.Event()
     post = Mailbox(asyncio.get_running_loop().call_soon_threadsafe).post
     return client, ServedPullLane(server, b"key", LaneThreadPool(), post, lambda _: ended.set()), ended
 
 
-def test_a_client_that_reads_nothing_is_given_up() -> None:
+def test_write_times_out_when_the_client_stops_reading() -> None:
+    """The server writes blocks until the socket's buffers are full. The write raises TimeoutError, and the lane
+    ends.
+    """
+
     async def story() -> None:
         client, lane, ended = await lane_of(stall_ms=200, room=4096)
 
@@ -45,20 +49,22 @@ def test_a_client_that_reads_nothing_is_given_up() -> None:
     asyncio.run(story())
 
 
-def test_a_lane_that_breaks_has_another_replica_asked() -> None:
+def test_write_to_a_broken_lane_raises_not_ready() -> None:
+    """The client has closed the lane. NOT_READY makes a client try another replica."""
+
     async def story() -> None:
         client, lane, ended = await lane_of()
         client.end()
         client.close()
         await ended.wait()
-        with pytest.raises(Refusal) as refused:
+        with pytest.raises(Refusal) as raised:
             await lane.write(BLOCK)
-        assert refused.value.reason is Reason.NOT_READY
+        assert raised.value.reason is Reason.NOT_READY
 
     asyncio.run(story())
 
 
-def test_an_idle_lane_that_the_client_closes_leaves_no_thread() -> None:
+def test_both_lane_threads_exit_when_the_client_closes_an_idle_lane() -> None:
     async def story() -> list[threading.Thread]:
         before = set(threading.enumerate())
         client, _, ended = await lane_of()
@@ -89,7 +95,7 @@ class Client:
 
 
 def run(story: Callable[[ServedPullLanes, Client], Awaitable[None]]) -> None:
-    async def whole() -> None:
+    async def main() -> None:
         listener, client = LaneListener(lanes_max=8, stall_ms=60_000, counters=Counters()), Client()
         listener.listen("127.0.0.1:0")
         post = Mailbox(asyncio.get_running_loop().call_soon_threadsafe).post
@@ -100,10 +106,10 @@ def run(story: Callable[[ServedPullLanes, Client], Awaitable[None]]) -> None:
                 (await opened).close()
             listener.close()
 
-    asyncio.run(whole())
+    asyncio.run(main())
 
 
-def test_a_lane_serves_one_pull_after_the_other() -> None:
+def test_lane_is_reused_only_after_its_pull_has_finished() -> None:
     async def story(served: ServedPullLanes, client: Client) -> None:
         lane = await served.take(b"", client)
         assert lane is not None
@@ -115,7 +121,9 @@ def test_a_lane_serves_one_pull_after_the_other() -> None:
     run(story)
 
 
-def test_beyond_the_bound_an_idle_lane_gives_way_and_no_other() -> None:
+def test_only_an_idle_lane_is_evicted_at_the_limit() -> None:
+    """While both allowed lanes are busy, a third is denied. Once one is idle, it is closed to make room."""
+
     async def story(served: ServedPullLanes, client: Client) -> None:
         first, second = await served.take(b"", client), await served.take(b"", client)
         assert first is not None

@@ -1,5 +1,7 @@
-"""Pulls that must be new (R2 linearizable-reads, R3 bounded-reads) at one node: what is asked of the group before
-anything is served, what is served without a quorum and for how long, what is refused and how the refusal reads."""
+"""Linearizable and bounded-staleness pulls at one node (R2 linearizable-reads, R3 bounded-reads).
+
+A confirmation is a read index from the group, which proves that the replica was up to date at that time.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +25,18 @@ NO_LEADER = Refused(0, 4, reason="no leader can confirm the read now; try again"
 
 
 def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
-    async def whole() -> None:
+    async def main() -> None:
         world = World()
         loop: Any = asyncio.get_running_loop()
         beginning = loop.time()
         real = loop.time
-        loop.time = lambda: world.now_s + real() - beginning  # the test moves it on
+        loop.time = lambda: world.now_s + real() - beginning  # Tests advance `now_s`.
         await story(world)
 
-    skipping.run(whole())
+    skipping.run(main())
 
 
-async def turns() -> None:
+async def run_pending_tasks() -> None:
     for _ in range(20):
         await asyncio.sleep(0)
 
@@ -43,9 +45,13 @@ async def turns() -> None:
 
 
 def test_a_linearizable_pull_serves_nothing_before_it_is_confirmed() -> None:
+    """The replica is read only after the confirmation arrives. The pull returns the newest version, and its age
+    includes the wait.
+    """
+
     async def story(world: World) -> None:
         pulled = asyncio.ensure_future(world.frame(linearizable=True))
-        await turns()
+        await run_pending_tasks()
         assert len(world.handle.asked) == 1
         assert not world.replica.reads
         world.now_s += 0.2
@@ -58,7 +64,7 @@ def test_a_linearizable_pull_serves_nothing_before_it_is_confirmed() -> None:
     run(story)
 
 
-def test_every_linearizable_pull_asks_anew_and_one_question_does_for_all_its_blocks() -> None:
+def test_each_linearizable_pull_needs_exactly_one_confirmation() -> None:
     async def story(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         for _ in range(3):
@@ -68,7 +74,11 @@ def test_every_linearizable_pull_asks_anew_and_one_question_does_for_all_its_blo
     run(story)
 
 
-def test_a_linearizable_pull_is_not_answered_from_what_was_confirmed_before() -> None:
+def test_linearizable_pull_does_not_reuse_an_earlier_confirmation() -> None:
+    """The leader is lost right after a confirmed read. A linearizable pull fails with a retryable error that
+    explains why.
+    """
+
     async def story(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         await world.frame(bounded_ms=1000)
@@ -85,7 +95,7 @@ def test_a_linearizable_pull_is_not_answered_from_what_was_confirmed_before() ->
     run(story)
 
 
-def test_a_confirmation_that_does_not_come_ends_at_the_deadline_and_does_no_harm_later() -> None:
+def test_pull_times_out_and_ignores_a_late_confirmation() -> None:
     async def story(world: World) -> None:
         refusal = await world.refusal(linearizable=True, time_left_s=0.01)
         assert refusal.reason is Reason.DEADLINE
@@ -95,7 +105,7 @@ def test_a_confirmation_that_does_not_come_ends_at_the_deadline_and_does_no_harm
     run(story)
 
 
-def test_too_many_reads_is_busy() -> None:
+def test_pull_fails_as_busy_when_too_many_reads_are_pending() -> None:
     async def story(world: World) -> None:
         world.handle.answer = Refused(1, 4, busy=True, reason="too many reads are pending")
         assert (await world.refusal(linearizable=True)).reason is Reason.BUSY
@@ -107,7 +117,9 @@ def test_too_many_reads_is_busy() -> None:
 # --- bounded ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_bounded_pull_lives_on_the_last_confirmation_and_says_how_old_it_is() -> None:
+def test_bounded_pull_reuses_a_recent_confirmation_and_reports_its_age() -> None:
+    """A 130 ms old confirmation satisfies a staleness limit of 200 ms. A limit of 120 ms needs a new one."""
+
     async def story(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=30)
         first = await world.frame(bounded_ms=200)
@@ -115,15 +127,15 @@ def test_a_bounded_pull_lives_on_the_last_confirmation_and_says_how_old_it_is() 
         world.now_s += 0.1
         second = await world.frame(bounded_ms=200)
         assert 130 <= second.age_ms <= 200
-        assert len(world.handle.asked) == 1, "the second one needed no round"
+        assert len(world.handle.asked) == 1, "the second pull reuses the confirmation"
         await world.frame(bounded_ms=120)
-        assert len(world.handle.asked) == 2, "a shorter bound did"
+        assert len(world.handle.asked) == 2, "a stricter limit needs a new confirmation"
 
     run(story)
 
 
-def test_without_a_quorum_a_bounded_pull_is_answered_until_its_bound_has_passed() -> None:
-    """Fault: a majority killed."""
+def test_bounded_pull_works_without_quorum_until_its_limit() -> None:
+    """A majority is lost. With a staleness limit of 1 s, a pull succeeds after 0.9 s and fails after 1.1 s."""
 
     async def story(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
@@ -142,7 +154,7 @@ def test_without_a_quorum_a_bounded_pull_is_answered_until_its_bound_has_passed(
     run(story)
 
 
-def test_what_was_never_confirmed_is_not_served_as_bounded() -> None:
+def test_bounded_pull_fails_if_the_replica_was_never_confirmed() -> None:
     async def story(world: World) -> None:
         world.handle.answer = NO_LEADER
         assert "never been confirmed" in (await world.refusal(bounded_ms=BOUNDED_MS_MAX)).message
@@ -151,7 +163,7 @@ def test_what_was_never_confirmed_is_not_served_as_bounded() -> None:
     run(story)
 
 
-def test_an_answer_older_than_the_bound_is_refused() -> None:
+def test_confirmation_older_than_the_staleness_limit_is_rejected() -> None:
     async def story(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=50)
         refusal = await world.refusal(bounded_ms=20)
@@ -161,11 +173,13 @@ def test_an_answer_older_than_the_bound_is_refused() -> None:
     run(story)
 
 
-def test_a_bounded_pull_that_waited_for_a_version_is_confirmed_again_before_it_is_served() -> None:
+def test_bounded_pull_is_reconfirmed_after_waiting_for_a_version() -> None:
+    """The pull waits 600 ms with a staleness limit of 500 ms, so it requests a second confirmation."""
+
     async def story(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         pulled = asyncio.ensure_future(world.frame(version=6, bounded_ms=500))
-        await turns()
+        await run_pending_tasks()
         assert world.replica.wake is not None
         world.now_s += 0.6
         world.replica.version = 6
@@ -178,6 +192,8 @@ def test_a_bounded_pull_that_waited_for_a_version_is_confirmed_again_before_it_i
 
 
 def test_a_slow_reader_gets_no_block_that_is_too_old() -> None:
+    """The staleness limit passes between two blocks of one pull. The second block gets a new confirmation."""
+
     async def story(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         frames = world.pull(blocks=(0, 1), bounded_ms=500)
@@ -202,7 +218,11 @@ def test_a_slow_reader_gets_no_block_that_is_too_old() -> None:
     ],
     ids=["distrusted", "stopped", "older state", "another replica"],
 )
-def test_a_confirmation_speaks_of_one_state_only(change: Callable[[World], None]) -> None:
+def test_confirmation_is_invalidated_when_replica_state_changes(change: Callable[[World], None]) -> None:
+    """The replica is distrusted, stopped, rolled back or replaced. A bounded pull cannot use the earlier
+    confirmation.
+    """
+
     async def story(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         await world.frame(bounded_ms=60_000)
@@ -222,7 +242,7 @@ def test_a_replica_that_is_being_deleted_redirects_a_pull() -> None:
     run(story)
 
 
-def test_a_replica_that_is_rebuilt_serves_no_pull_at_all() -> None:
+def test_distrusted_replica_rejects_pulls() -> None:
     async def story(world: World) -> None:
         world.handle.current.distrusted = "its digest is odd"
         refusal = await world.refusal()
@@ -232,7 +252,7 @@ def test_a_replica_that_is_rebuilt_serves_no_pull_at_all() -> None:
     run(story)
 
 
-def test_a_replica_that_may_have_forgotten_serves_no_pull_at_all() -> None:
+def test_replica_that_may_have_lost_entries_rejects_pulls() -> None:
     async def story(world: World) -> None:
         world.handle.current.core = Core(forgetful=True)
         refusal = await world.refusal()
@@ -242,7 +262,7 @@ def test_a_replica_that_may_have_forgotten_serves_no_pull_at_all() -> None:
     run(story)
 
 
-def test_other_pulls_ask_nobody() -> None:
+def test_ordinary_pull_needs_no_confirmation() -> None:
     async def story(world: World) -> None:
         frame = await world.frame()
         assert frame.age_ms == 0
@@ -251,7 +271,11 @@ def test_other_pulls_ask_nobody() -> None:
     run(story)
 
 
-def test_what_is_not_newer_is_not_sent_and_as_new_as_any_answer() -> None:
+def test_conditional_pull_sends_weights_only_if_they_are_newer() -> None:
+    """With `if_newer_than` at or above the current version, the response has no payload. A linearizable pull still
+    requests a confirmation.
+    """
+
     async def story(world: World) -> None:
         for newest, status in ((4, BlockStatus.VALUE), (5, BlockStatus.NOT_NEWER), (6, BlockStatus.NOT_NEWER)):
             frame = await world.frame(if_newer_than=newest)
@@ -265,7 +289,7 @@ def test_what_is_not_newer_is_not_sent_and_as_new_as_any_answer() -> None:
     run(story)
 
 
-def test_blocks_come_in_the_codec_that_was_asked_for() -> None:
+def test_blocks_are_returned_in_the_requested_codec() -> None:
     async def story(world: World) -> None:
         for codec, size in ((Codec.FP32, 4), (Codec.BF16, 2), (Codec.FP16, 2)):
             frame = decode_block(encode_block(await world.frame(codec=codec)))
@@ -275,7 +299,7 @@ def test_blocks_come_in_the_codec_that_was_asked_for() -> None:
     run(story)
 
 
-# --- form -------------------------------------------------------------------------------------------------------------
+# --- validation -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -285,30 +309,32 @@ def test_blocks_come_in_the_codec_that_was_asked_for() -> None:
         ({"bounded_ms": 5, "exact": True}, "bounded_ms"),
         ({"linearizable": True, "bounded_ms": 5}, "bounded_ms"),
         ({"bounded_ms": BOUNDED_MS_MAX + 1}, "bounded_ms"),
-        ({"bounded_ms": 2**64 - 5}, "bounded_ms"),  # what a client makes of a negative one
+        ({"bounded_ms": 2**64 - 5}, "bounded_ms"),  # -5 as an unsigned integer.
         ({"if_newer_than": 0, "exact": True}, "if_newer_than"),
         ({"if_newer_than": 2**62}, "if_newer_than"),
     ],
 )
-def test_consistency_is_checked_in_form(fields: dict[str, Any], field: str) -> None:
+def test_conflicting_or_out_of_range_consistency_options_are_rejected(fields: dict[str, Any], field: str) -> None:
     usual: dict[str, Any] = {"blocks": (), "version": 0, "exact": False}
     with pytest.raises(Refusal) as caught:
         checked(PullRequirement(group=1, model=1, generation=1, placement_epoch=1, **{**usual, **fields}))
     assert (caught.value.reason, caught.value.field) == (Reason.INVALID, field)
 
 
-def test_the_age_travels_with_the_block() -> None:
+def test_block_frame_preserves_its_age() -> None:
     frame = BlockFrame(block=3, step=5, version=5, status=BlockStatus.VALUE, age_ms=1234, payload=b"bits")
     assert decode_block(encode_block(frame)).age_ms == 1234
 
 
-# --- who waits for what -----------------------------------------------------------------------------------------------
+# --- waiting for versions ---------------------------------------------------------------------------------------------
 
 
-def test_a_follower_waits_for_the_next_version_and_leaves_later_ones_to_others() -> None:
+def test_follower_waits_only_for_the_next_version() -> None:
+    """A follower at version 5 waits for version 6, but rejects a pull of version 7 with NOT_READY."""
+
     async def story(world: World) -> None:
         waiting = asyncio.ensure_future(world.frame(version=6))
-        await turns()
+        await run_pending_tasks()
         assert not waiting.done()
         wake = world.replica.wake
         assert wake is not None
@@ -322,7 +348,7 @@ def test_a_follower_waits_for_the_next_version_and_leaves_later_ones_to_others()
     run(story)
 
 
-def test_a_leader_waits_for_a_version_that_only_time_brings_until_the_deadline() -> None:
+def test_leader_waits_for_a_future_version_until_the_deadline() -> None:
     async def story(world: World) -> None:
         world.replica.leading_now = True
         refusal = await world.refusal(version=9, time_left_s=0.02)
@@ -331,14 +357,18 @@ def test_a_leader_waits_for_a_version_that_only_time_brings_until_the_deadline()
     run(story)
 
 
-def test_whoever_waits_for_a_version_leaves_no_waiter_behind_however_it_ends() -> None:
+def test_waiter_is_removed_after_timeout_rejection_or_cancellation() -> None:
+    """Three pulls of future versions end in different ways. All their waiters are cancelled, and no pull stays
+    active.
+    """
+
     async def story(world: World) -> None:
         await world.refusal(version=6, time_left_s=0.02)
-        await world.refusal(version=9, time_left_s=0.02)  # a follower leaves it to others
-        given_up = asyncio.ensure_future(world.frame(version=6))
-        await turns()
-        given_up.cancel()
-        await asyncio.gather(given_up, return_exceptions=True)
+        await world.refusal(version=9, time_left_s=0.02)  # A follower rejects this version immediately.
+        cancelled_pull = asyncio.ensure_future(world.frame(version=6))
+        await run_pending_tasks()
+        cancelled_pull.cancel()
+        await asyncio.gather(cancelled_pull, return_exceptions=True)
         assert [waiter.cancelled for waiter in world.replica.waiters] == [True] * 3
         assert world.puller.pulls == 0
 

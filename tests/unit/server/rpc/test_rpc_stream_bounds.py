@@ -1,4 +1,4 @@
-"""Bounds of the data service, at a fake call: streams, hellos, readers that take nothing; what they held comes back."""
+"""The data service's limits and timeouts for streams and slow readers, tested with mock calls."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def applied(payload: memoryview) -> BlockFrame:
 
 
 class Call:
-    """A client that says hello and reads while `reads` is set."""
+    """A mock call whose client sends a hello frame, and reads responses while `reads` is set."""
 
     def __init__(self, *, hello: bool = True, reads: bool = True) -> None:
         self.hello = hello
@@ -78,7 +78,7 @@ def hello() -> Hello:
 
 
 class Stream:
-    """Answers each frame with weights, at once."""
+    """A mock stream that immediately replies to each frame with weights."""
 
     def __init__(self, sink: Any) -> None:
         self.closed = False
@@ -93,7 +93,7 @@ class Stream:
 
 
 class Leader:
-    """Of pushes and of initial values."""
+    """A mock leader that accepts push streams and initialization streams."""
 
     def __init__(self) -> None:
         self.sinks: list[Any] = []
@@ -109,7 +109,7 @@ class Leader:
 
 
 class Puller:
-    """Each pull is answered with one block."""
+    """A mock pull service that returns one block per pull."""
 
     pulls = 0
 
@@ -144,20 +144,20 @@ class World:
         return self.tasks[-1]
 
 
-async def ended(task: asyncio.Task[None], call: Call) -> Refusal:
+async def await_error(task: asyncio.Task[None], call: Call) -> Refusal:
     with pytest.raises(grpc.aio.AbortError):
         await task
     assert call.refusal is not None
     return call.refusal
 
 
-async def turns() -> None:
+async def run_pending_tasks() -> None:
     for _ in range(20):
         await asyncio.sleep(0)
 
 
 def run(story: Callable[[World], Coroutine[Any, Any, None]], **limits: int) -> None:
-    async def whole() -> None:
+    async def main() -> None:
         world = World(**limits)
         try:
             await story(world)
@@ -166,18 +166,20 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]], **limits: int) -> N
                 task.cancel()
             await asyncio.gather(*world.tasks, return_exceptions=True)
 
-    skipping.run(whole())
+    skipping.run(main())
 
 
 @pytest.mark.parametrize(
     ("method", "words"), [("PushPull", "1 push streams are open"), ("Initialize", "1 initialization streams are open")]
 )
-def test_streams_of_a_node_are_bounded_and_one_that_ends_makes_room(method: str, words: str) -> None:
+def test_stream_above_the_limit_is_rejected_until_another_ends(method: str, words: str) -> None:
+    """With a limit of one stream, the second gets a retry delay. A third opens after the first is cancelled."""
+
     async def story(world: World) -> None:
         first, second, third = Call(), Call(), Call()
         begun = world.push(first, method)
         await first.opened.wait()
-        refusal = await ended(world.push(second, method), second)
+        refusal = await await_error(world.push(second, method), second)
         assert words in refusal.message
         assert (refusal.reason, refusal.code) == (Reason.BUSY, "RESOURCE_EXHAUSTED")
         assert refusal.retry_after_ms == 70
@@ -190,26 +192,30 @@ def test_streams_of_a_node_are_bounded_and_one_that_ends_makes_room(method: str,
     run(story, streams_max=1, initial_streams_max=1, retry_after_ms=70)
 
 
-def test_a_stream_that_says_nothing_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stream_without_a_hello_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(data_module, "HELLO_TIMEOUT_MS", 10)
 
     async def story(world: World) -> None:
         call = Call(hello=False)
-        refusal = await ended(world.push(call), call)
+        refusal = await await_error(world.push(call), call)
         assert refusal.code == "DEADLINE_EXCEEDED"
         assert "no hello within 10 ms" in refusal.message
 
     run(story)
 
 
-def test_a_worker_that_takes_none_of_its_replies_is_ended_and_they_are_let_go() -> None:
+def test_unread_push_stream_times_out_and_frees_its_replies() -> None:
+    """A worker reads no replies. Its stream ends with a hint about `--reader-timeout-ms`, and the gauges return to
+    zero.
+    """
+
     async def story(world: World) -> None:
         call = Call(reads=False)
         task = world.push(call)
-        await turns()
+        await run_pending_tasks()
         world.leader.sinks[0].reply(applied(weights()))
         assert world.service.gauges()["replies_bytes"] == BLOCK
-        refusal = await ended(task, call)
+        refusal = await await_error(task, call)
         assert (refusal.reason, refusal.hint) == (
             Reason.BUSY,
             "read responses as they arrive, or raise --reader-timeout-ms",
@@ -222,31 +228,35 @@ def test_a_worker_that_takes_none_of_its_replies_is_ended_and_they_are_let_go() 
     run(story, reader_timeout_ms=20)
 
 
-def test_replies_of_a_worker_that_is_gone_are_let_go() -> None:
+def test_replies_are_freed_when_the_worker_disconnects() -> None:
     async def story(world: World) -> None:
         task = world.push(Call(reads=False))
-        await turns()
+        await run_pending_tasks()
         world.leader.sinks[0].reply(applied(weights()))
         assert world.service.gauges()["replies_bytes"] == BLOCK
-        task.cancel()  # what gRPC does then
+        task.cancel()  # gRPC cancels the handler on a disconnect.
         await asyncio.gather(task, return_exceptions=True)
         assert world.service.gauges()["replies_bytes"] == 0
 
     run(story)
 
 
-def test_pulls_that_are_not_read_hold_their_room_and_others_are_turned_away_with_a_time_to_retry() -> None:
+def test_unread_pull_holds_the_budget_until_it_times_out() -> None:
+    """One pull stalls, a second waits, and a third is rejected with a retry delay. The second completes when the
+    first times out.
+    """
+
     async def story(world: World) -> None:
         slow, next_one, third = (Call(reads=False) for _ in range(3))
         first, second = world.pull(slow), world.pull(next_one)
-        await turns()
+        await run_pending_tasks()
         assert world.service.gauges()["pulls_bytes"] == BLOCK, "one is written, one waits"
-        refusal = await ended(world.pull(third), third)
+        refusal = await await_error(world.pull(third), third)
         assert (refusal.reason, refusal.code) == (Reason.BUSY, "RESOURCE_EXHAUSTED")
         assert refusal.retry_after_ms > 0
         next_one.reads.set()
-        stood_still = await ended(first, slow)
-        assert stood_still.hint == "read responses as they arrive, or raise --reader-timeout-ms"
+        timed_out = await await_error(first, slow)
+        assert timed_out.hint == "read responses as they arrive, or raise --reader-timeout-ms"
         await second
         assert next_one.written == 1
         assert world.service.gauges()["pulls_bytes"] == 0
@@ -254,12 +264,14 @@ def test_pulls_that_are_not_read_hold_their_room_and_others_are_turned_away_with
     run(story, pulls_bytes_max=BLOCK, reader_timeout_ms=10_000, reader_patience_ms=500)
 
 
-def test_what_passes_is_counted() -> None:
+def test_pushed_returned_and_pulled_bytes_are_counted() -> None:
+    """Three bf16 pushes, their fp32 replies and one pull are each counted at their payload size."""
+
     async def story(world: World) -> None:
         call = Call()
         call.frames = [PushFrame(block=block, codec=Codec.BF16, payload=bytes(BLOCK // 2)) for block in range(3)]
         world.push(call)
-        await turns()
+        await run_pending_tasks()
         await world.pull(Call())
         load = world.load.of(1)
         assert (load.pushes, load.pushed_bytes, load.returned_bytes) == (3, 3 * BLOCK // 2, 3 * BLOCK)
@@ -268,7 +280,11 @@ def test_what_passes_is_counted() -> None:
     run(story)
 
 
-def test_a_pull_of_a_million_keys_is_not_even_parsed() -> None:
+def test_oversized_pull_request_is_rejected_before_parsing() -> None:
+    """Invalid bytes above the size limit fail as too many blocks. At the limit, they reach the parser and fail
+    there.
+    """
+
     async def story(world: World) -> None:
         method = world.calls.server_stream(
             pb.PullRequest, world.service._pull, bounded=world.service._check_pull_bytes
@@ -280,12 +296,13 @@ def test_a_pull_of_a_million_keys_is_not_even_parsed() -> None:
         assert (call.refusal.field, call.refusal.expected) == ("blocks", "at most 3")
         with pytest.raises(grpc.aio.AbortError):
             await method(b"\xff" * most, call)
-        assert call.refusal.field == "request", "no longer than a pull may be, and no message"
+        assert call.refusal.field == "request", "the size is allowed, but parsing fails"
 
     run(story, pull_blocks_max=3)
 
 
-def test_no_unary_call_outlives_the_servers_own_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unary_call_is_limited_by_the_server_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A handler never returns. The call fails with DEADLINE_EXCEEDED."""
     monkeypatch.setattr(calls_module, "SERVER_DEADLINE_MS", 10)
 
     async def story(world: World) -> None:

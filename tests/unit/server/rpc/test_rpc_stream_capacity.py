@@ -21,8 +21,8 @@ def capacity(nodes=1, **limits):
 
 
 def model(**spec):
-    made = model_spec(blocks=48, **spec)
-    return SimpleNamespace(model=1, spec=made, groups=GROUPS, leases=[Lease()] * made.ranks)
+    built_spec = model_spec(blocks=48, **spec)
+    return SimpleNamespace(model=1, spec=built_spec, groups=GROUPS, leases=[Lease()] * built_spec.ranks)
 
 
 def claim(checks, of, rank, identity):
@@ -34,7 +34,10 @@ def claim(checks, of, rank, identity):
     contextvars.copy_context().run(run)
 
 
-def test_a_new_model_needs_a_stream_per_rank_and_group_that_a_node_leads():
+def test_new_model_is_rejected_if_its_streams_exceed_node_limits():
+    """A node needs one stream per rank for each group that it leads. Eight ranks on 48 groups fit in 384 streams,
+    but nine do not.
+    """
     capacity().check_new(model_spec(ranks=8, blocks=48), GROUPS)
     capacity().check_new(model_spec(ranks=128, blocks=3), GROUPS)
     capacity(nodes=3).check_new(model_spec(ranks=24, blocks=48), GROUPS)
@@ -55,7 +58,10 @@ def test_the_ranks_of_one_identity_must_fit_in_its_share():
     claim(checks, fixed, 5, "another host")
 
 
-def test_an_elastic_model_rejects_only_the_worker_that_is_one_too_many():
+def test_elastic_model_rejects_only_the_worker_that_exceeds_the_limit():
+    """Eight workers fit. A ninth is rejected while the eighth's claim is pending, and accepted once that claim is
+    abandoned.
+    """
     checks, elastic = capacity(identity_percent=100), model(ranks=64, mode=Mode.ELASTIC)
     checks.check_new(elastic.spec, GROUPS)
     for rank in range(7):

@@ -1,4 +1,4 @@
-"""The two loops of a push stream, against a fake call and a fake leader: back-pressure, endings, half-close."""
+"""Backpressure, half-close and errors of a push stream, tested with a mock call and a mock leader."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ CLUSTER = b"c" * 16
 
 
 class Call:
-    """A client's end: what it sends, what it reads, how it was ended."""
+    """A mock call that queues the client's frames and records the responses and the final status."""
 
     def __init__(self) -> None:
         self.sent: asyncio.Queue[Any] = asyncio.Queue()
@@ -66,7 +66,7 @@ class Call:
 
 
 class FakeStream:
-    """Answers each frame at once, or holds it."""
+    """A mock stream that replies to each frame immediately, unless `holding` is set."""
 
     def __init__(self, sink: Any) -> None:
         self.sink = sink
@@ -122,7 +122,7 @@ class World:
             if condition():
                 return
             await asyncio.sleep(0)
-        pytest.fail("it did not come to that")
+        pytest.fail("the condition never became true")
 
     async def ended(self) -> str:
         with pytest.raises(grpc.aio.AbortError) as caught:
@@ -131,7 +131,7 @@ class World:
 
 
 def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
-    async def whole() -> None:
+    async def main() -> None:
         world = World()
         try:
             await story(world)
@@ -139,10 +139,12 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
             world.task.cancel()
             await asyncio.gather(world.task, return_exceptions=True)
 
-    asyncio.run(whole())
+    asyncio.run(main())
 
 
 def test_replies_come_in_order_and_half_close_waits_for_the_last() -> None:
+    """The client sends five blocks and half-closes. It gets all five replies in order, and the stream is released."""
+
     async def story(world: World) -> None:
         world.hello()
         for block in range(5):
@@ -158,7 +160,9 @@ def test_replies_come_in_order_and_half_close_waits_for_the_last() -> None:
     run(story)
 
 
-def test_no_frame_is_read_before_the_one_before_was_admitted() -> None:
+def test_next_frame_is_read_only_after_the_previous_is_admitted() -> None:
+    """The leader holds the first of three frames. The other two are read only after it admits that frame."""
+
     async def story(world: World) -> None:
         world.hello()
         await world.until(lambda: world.call.received)
@@ -179,7 +183,9 @@ def test_no_frame_is_read_before_the_one_before_was_admitted() -> None:
     run(story)
 
 
-def test_a_client_that_does_not_read_is_not_read_from() -> None:
+def test_server_stops_reading_while_replies_are_unread() -> None:
+    """Reading pauses once about `REPLIES_MAX` replies are queued, and resumes when the client reads them."""
+
     async def story(world: World) -> None:
         world.hello()
         await world.until(lambda: world.call.received)
@@ -195,7 +201,11 @@ def test_a_client_that_does_not_read_is_not_read_from() -> None:
     run(story)
 
 
-def test_replies_made_before_the_end_still_go_out() -> None:
+def test_queued_replies_are_sent_before_the_error_status() -> None:
+    """The leader replies and then ends the stream because of a view change. The client gets the reply and then the
+    error.
+    """
+
     async def story(world: World) -> None:
         world.hello()
         world.push(0)
@@ -214,7 +224,7 @@ def test_replies_made_before_the_end_still_go_out() -> None:
     run(story)
 
 
-def test_a_refused_hello_ends_the_stream() -> None:
+def test_rejected_hello_ends_the_stream() -> None:
     async def story(world: World) -> None:
         world.leader.refusal = Refusal(Reason.NOT_OPEN, "no values yet")
         world.hello()
@@ -224,21 +234,23 @@ def test_a_refused_hello_ends_the_stream() -> None:
     run(story)
 
 
-def test_a_defect_shows_nothing_of_itself(caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_is_logged_but_hidden_from_the_client(caplog: pytest.LogCaptureFixture) -> None:
+    """The handler raises a TypeError. The client gets INTERNAL, and only the server's log has the details."""
+
     async def story(world: World) -> None:
         world.hello()
         await world.until(lambda: world.call.received)
         world.leader.stream.offer = None  # type: ignore[union-attr, method-assign, assignment]
         world.push(0)
-        said = await world.ended()
+        message = await world.ended()
         assert world.call.status is grpc.StatusCode.INTERNAL
-        assert "NoneType" not in said
+        assert "NoneType" not in message
 
     run(story)
     assert "NoneType" in caplog.text
 
 
-def test_rubbish_within_a_stream() -> None:
+def test_malformed_frame_ends_the_stream() -> None:
     async def story(world: World) -> None:
         world.hello()
         await world.until(lambda: world.call.received)
@@ -249,7 +261,7 @@ def test_rubbish_within_a_stream() -> None:
     run(story)
 
 
-def test_a_second_hello() -> None:
+def test_second_hello_ends_the_stream() -> None:
     async def story(world: World) -> None:
         world.hello()
         world.hello()

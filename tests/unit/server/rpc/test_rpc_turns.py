@@ -1,4 +1,4 @@
-"""Pulls that can wait: in which order they send their blocks."""
+"""The order in which low-priority pulls take turns to send their blocks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit import skipping
 
 
 class Pull:
-    """Sends `blocks` blocks. Its reader takes each when it is told to, or at once."""
+    """A mock pull whose client reads blocks while `reads` is set. `told` is set when the pull gets a wait notice."""
 
     def __init__(self, turns: Turns, sent: list[str], name: str, *, reads: bool = True) -> None:
         self.place = turns.join()
@@ -37,19 +37,21 @@ class Pull:
 
 
 def run(story: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    async def whole() -> None:
+    async def main() -> None:
         async with asyncio.timeout(60):
             await story()
 
-    skipping.run(whole())
+    skipping.run(main())
 
 
 async def until(true: Callable[[], bool]) -> None:
-    while not true():  # noqa: ASYNC110 (turns of the loop are what is waited for)
+    while not true():  # noqa: ASYNC110 (this waits for event loop iterations)
         await asyncio.sleep(0)
 
 
-def test_pulls_that_came_first_are_done_first() -> None:
+def test_pulls_finish_in_arrival_order() -> None:
+    """Pull b joins before pull c but starts sending after it. Pull b still finishes first."""
+
     async def story() -> None:
         sent: list[str] = []
         turns = Turns()
@@ -66,25 +68,28 @@ def test_pulls_that_came_first_are_done_first() -> None:
     run(story)
 
 
-def test_a_reader_that_takes_nothing_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_reader_does_not_block_other_pulls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One client never reads its block. After `SLOW_S`, another pull sends all three of its blocks."""
     monkeypatch.setattr(turns_module, "SLOW_S", 0.01)
 
     async def story() -> None:
         sent: list[str] = []
         turns = Turns()
-        stands, goes = Pull(turns, sent, "s", reads=False), Pull(turns, sent, "g")
-        standing = asyncio.create_task(stands.send(1))
+        stalled, healthy = Pull(turns, sent, "s", reads=False), Pull(turns, sent, "g")
+        stalled_task = asyncio.create_task(stalled.send(1))
         await until(lambda: bool(sent))
-        await goes.send(3)
+        await healthy.send(3)
         assert sent == ["s", "g", "g", "g"]
-        stands.reads.set()
-        await standing
-        await goes.send(1)
+        stalled.reads.set()
+        await stalled_task
+        await healthy.send(1)
 
     run(story)
 
 
-def test_a_pull_that_is_given_up_gives_its_turn_on() -> None:
+def test_cancelled_pull_passes_its_turn_on() -> None:
+    """The sending pull and the next waiting pull are cancelled. The third pull then sends."""
+
     async def story() -> None:
         sent: list[str] = []
         turns = Turns()
@@ -103,7 +108,8 @@ def test_a_pull_that_is_given_up_gives_its_turn_on() -> None:
     run(story)
 
 
-def test_a_pull_that_waits_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_pull_gets_a_wait_notice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One pull holds the turn. A second pull is notified that it must wait, before it sends any block."""
     monkeypatch.setattr(turns_module, "TELL_AFTER_S", 0.0)
     monkeypatch.setattr(turns_module, "SLOW_S", 60.0)
 
@@ -122,7 +128,10 @@ def test_a_pull_that_waits_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
     run(story)
 
 
-def test_a_reader_that_does_not_take_that_it_has_to_wait_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unread_wait_notice_does_not_block_other_pulls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A pull stalls while it sends its wait notice. A later pull goes first, and the stalled pull finishes
+    afterwards.
+    """
     monkeypatch.setattr(turns_module, "TELL_AFTER_S", 0.0)
     monkeypatch.setattr(turns_module, "SLOW_S", 60.0)
 
@@ -142,14 +151,14 @@ def test_a_reader_that_does_not_take_that_it_has_to_wait_holds_up_nobody(monkeyp
         writes = Pull(turns, sent, "w", reads=False)
         writing = asyncio.create_task(writes.send(1))
         await until(lambda: bool(sent))
-        standing, going = asyncio.create_task(send("s", tell)), asyncio.create_task(send("g", _nothing))
+        stalled_task, healthy_task = asyncio.create_task(send("s", tell)), asyncio.create_task(send("g", _nothing))
         await telling.wait()
         monkeypatch.setattr(turns_module, "SLOW_S", 0.01)
         writes.reads.set()
-        await going
+        await healthy_task
         assert sent == ["w", "g"]
         takes.set()
-        await asyncio.gather(writing, standing)
+        await asyncio.gather(writing, stalled_task)
         assert sent == ["w", "g", "s"]
 
     run(story)

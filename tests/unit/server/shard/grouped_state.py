@@ -28,7 +28,10 @@ MODEL = {"model": 1, "generation": 1}
 
 
 def commands() -> list[bytes]:
-    """Zeros, then one step: gradients of 1 but none for t1, clipped to a half; the buffer becomes 1."""
+    """Return commands that initialize the model to zeros and apply one step.
+
+    Every tensor except t1 gets a gradient of 1, which is clipped to 0.5. The buffer becomes 1.
+    """
     plan = encode_plan(StepPlan(SPEC.param_groups, max_grad_norm=500.0))
     blocks = ((0, 300, 0b10), (1, 2, 0))
     rank = {**MODEL, "rank": 0, "lease_epoch": 1}

@@ -1,4 +1,4 @@
-"""A data group in one thread, under the test's hand: a log, replicas, a sum thread that runs when told to."""
+"""A single-threaded data group for tests, which control when it sums, commits and applies."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ from paramserver.wire.protos import RankView
 
 GROUP, MODEL, EPOCH = 1, 7, 3
 CLUSTER = bytes(16)
-ELEMENTS = 1024  # of a block
+ELEMENTS = 1024  # Elements per block.
 PLACEMENT = 5
 
 
 def model_spec(*, ranks: int = 2, blocks: int = 3, optimizer: OptimizerSpec | None = None, **more: Any) -> ModelSpec:
-    """The last block is a shorter one."""
+    """Return a model spec whose last block is shorter than the others."""
     elements = blocks * ELEMENTS - 100
     tensors = (TensorSpec("weights", (elements - 4,)), TensorSpec("bias", (2, 2)))
     return ModelSpec("digits", tensors, optimizer or sgd(0.5), ranks, block_bytes=4 * ELEMENTS, **more)
@@ -55,7 +55,7 @@ def initial_values(spec: ModelSpec, block: int) -> Flat:
 
 
 def gradient(spec: ModelSpec, *, step: int, rank: int, block: int) -> Flat:
-    """What this rank computes, a function of its arguments alone."""
+    """Return a deterministic pseudo-random gradient for this step, rank and block."""
     random = np.random.default_rng((step, rank, block))
     return random.standard_normal(Layout(spec).block_elements(block), dtype=np.float32)
 
@@ -65,7 +65,7 @@ def view_of(spec: ModelSpec, number: int = 1, epochs: tuple[int, ...] | None = N
 
 
 def opening_commands(spec: ModelSpec, **create: Any) -> list[Command]:
-    """Everything up to an open model in view 1."""
+    """Return the commands that create, initialize and open a model in view 1."""
     shard = create_command(spec, **create)
     blocks = range(shard.first_block, shard.first_block + shard.blocks)
     return [
@@ -112,7 +112,7 @@ def machine_with(commands: list[Command]) -> ShardMachine:
 
 
 class HeldThread:
-    """Work waits until `run_all` (or `run_one`), unless `at_once`."""
+    """A mock worker thread. Unless `at_once` is set, work waits until the test calls `run_one` or `run_all`."""
 
     def __init__(self, *, at_once: bool = True) -> None:
         self.at_once = at_once
@@ -133,7 +133,7 @@ class HeldThread:
 
 
 class Log:
-    """What a group agreed on, `committed`, and what a leader appended since, `pending`."""
+    """A mock replicated log. Proposals stay in `pending` until `commit` moves them to `committed`."""
 
     def __init__(self) -> None:
         self.committed: list[Entry] = []
@@ -153,7 +153,7 @@ class Log:
         if self.full:
             done(Refused(1, 1, full=True))
             return
-        assert crc32c(payload) == crc, "followers would refuse it"
+        assert crc32c(payload) == crc, "followers would reject this checksum"
         self.pending.append((Entry(1, 0, EntryKind.NORMAL, payload, crc), done))
 
     def commit(self) -> None:
@@ -164,12 +164,12 @@ class Log:
         self.pending.clear()
 
     def lose(self) -> None:
-        """What was appended and not committed is gone."""
+        """Discard the uncommitted entries."""
         self.pending.clear()
 
 
 class Node:
-    """One replica: machine and listener. It applies when told to."""
+    """One replica's state machine and leader logic. It applies entries only when the test calls `apply`."""
 
     def __init__(
         self, log: Log, replica: int = 1, *, options: LeaderOptions | None = None, voters: tuple[int, ...] = ()
@@ -195,7 +195,7 @@ class Node:
         self.replica = replica
         self.applied = 0
         self.asked: list[Callable[[ReadOutcome], None]] | None = None
-        """Read indexes that wait; None: each is answered at once, since this replica leads."""
+        """Pending read index requests. If this is None, each request succeeds immediately."""
 
     # --- GroupHandle, as far as the leader uses it
 
@@ -237,7 +237,7 @@ class Node:
         self.leader.leading(term)
 
     def settle(self) -> None:
-        """Commit and apply until nothing moves."""
+        """Commit and apply until no proposal is pending."""
         while self.log.pending:
             self.log.commit()
             self.apply()
@@ -253,7 +253,7 @@ class Node:
 
 
 class Replies:
-    """A sink that remembers."""
+    """A sink that records a stream's replies and its final error."""
 
     def __init__(self) -> None:
         self.frames: list[BlockFrame] = []
@@ -291,7 +291,7 @@ def hello(rank: int = 0, **more: Any) -> Hello:
 
 
 class Rank:
-    """A worker's rank as the group sees it: sends frames one after the other, each when the one before was admitted."""
+    """A mock worker that sends each frame once the leader has admitted the previous one."""
 
     def __init__(self, node: Node, spec: ModelSpec, rank: int = 0, **more: Any) -> None:
         self.node, self.spec, self.rank = node, spec, rank
@@ -351,7 +351,7 @@ def started(
 
 
 def expected_weights(spec: ModelSpec, block: int, steps: int) -> Flat:
-    """The faultless run, in plain numpy, for SGD with a mean: the order of additions is the tree's."""
+    """Return a block's weights after `steps` fault-free steps, with the gradients averaged over the sum tree."""
     from paramserver.numerics.optimizers.interface import Update
     from paramserver.numerics.sum_tree import tree_sum
 
@@ -376,7 +376,7 @@ def expected_weights(spec: ModelSpec, block: int, steps: int) -> Flat:
 
 
 def flip(values: Flat, element: int = 5, bit: int = 20) -> None:
-    """A bit of memory is another, and nobody was told."""
+    """Flip one bit in place to simulate silent memory corruption."""
     values.flags.writeable = True
     values.view(np.uint32)[element] ^= np.uint32(1 << bit)
 

@@ -1,4 +1,4 @@
-"""Some replicas of a data group that compare what they have; which of them talk is up to the test."""
+"""Replicas of a data group that compare their digests. The test controls which messages are delivered."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ class Replicas:
         return self.nodes[self.leads]
 
     def apply(self) -> None:
-        """Everywhere, but where a state that is not to be trusted stands still; nobody talks."""
+        """Commit and apply on every replica that is not distrusted, without exchanging digests."""
         self.leader.settle()
         for node in self.nodes.values():
             if not node.distrusted:
                 node.apply()
 
     def talk(self, *replicas: int) -> None:
-        """Notes of these (all) reach the leader, and what is reported reaches whom it is for."""
+        """Deliver digests and reports among the given replicas, or among all of them by default."""
         for replica in replicas or tuple(self.nodes):
             while replica != self.leads and (note := self.nodes[replica].leader.note()):
                 self.leader.leader.noted(replica, note)
@@ -62,7 +62,7 @@ class Replicas:
             self.talk()
 
     def rebuild(self, replica: int, *, after: int) -> None:
-        """What `GroupHandle.distrust` leads to."""
+        """Resynchronize `replica` from a snapshot of replica `after`, as `GroupHandle.distrust` would."""
         node = self.nodes[replica]
         chunks = (memoryview(chunk).cast("B") for chunk in self.nodes[after].machine.snapshot())
         node.machine.restore(iter([memoryview(bytes(chunk)) for chunk in chunks]))

@@ -68,7 +68,7 @@ def values(node: Node, keys=KEYS, version: int | None = None) -> set[float] | No
 
 
 def stored() -> Node:
-    """Key 99 is loaded, one step is applied, and one of the three pieces of the next."""
+    """Return a node that has loaded key 99 and applied one step, plus the first of the next step's three pieces."""
     node = leading(opened_log(load_command(99, 5.0)))
     rank = Rank(node, SPEC)
     push(rank, 0)
@@ -80,7 +80,7 @@ def stored() -> Node:
 
 
 def revised() -> Node:
-    """The same state, after `max_rows` was raised to 200."""
+    """Return the state of `stored` after `max_rows` was raised to 200."""
     node = Node(Log())
     node.machine.restore(iter([memoryview((COMPAT / "shard-6.snapshot").read_bytes())]))
     node.machine.apply(as_entry(ReviseTables(model=MODEL, generation=1, max_rows=(200,))))

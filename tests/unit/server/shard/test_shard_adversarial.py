@@ -1,5 +1,4 @@
-"""Ranks that do wrong, at random, at a leader whose log is full, busy, lost: what was said stays within the errors that
-there are, what they sent leaves no trace in the node's window, and the next ranks train on."""
+"""Randomly misbehaving ranks, at a leader whose log is sometimes full or busy or loses entries."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ from paramserver.wire.frames import PushFrame, PushKind
 from tests.unit.server.shard.kit import Log, Node, Rank, model_spec, opening_commands
 
 BLOCK = 4096
-SAID = {
+EXPECTED_REASONS = {
     Reason.SUPERSEDED,
     Reason.OUT_OF_ORDER,
     Reason.INVALID,
@@ -34,7 +33,7 @@ SAID = {
 }
 
 
-class Story:
+class RandomScenario:
     def __init__(self, seed: int) -> None:
         self.source = source = random.Random(seed)
         self.ranks, self.blocks = source.choice((1, 2, 3)), source.choice((1, 3, 5))
@@ -141,10 +140,13 @@ class Story:
 
 
 @pytest.mark.parametrize("first", range(0, 200, 50))
-def test_whatever_ranks_do_wrong_nothing_of_it_stays_and_others_train_on(first: int) -> None:
-    refused: set[Reason] = set()
+def test_leader_recovers_from_random_invalid_pushes_and_faults(first: int) -> None:
+    """After 80 random events per seed, only expected errors have occurred and no window memory has leaked. New ranks
+    can continue training.
+    """
+    reasons: set[Reason] = set()
     for seed in range(first, first + 50):
-        story = Story(seed)
+        story = RandomScenario(seed)
         for _ in range(80):
             story.happen()
         story.end()
@@ -152,6 +154,6 @@ def test_whatever_ranks_do_wrong_nothing_of_it_stays_and_others_train_on(first: 
         assert story.node.alarms == [], f"seed {seed}"
         story.train_on()
         assert story.sum_window.bytes == 0, f"seed {seed}"
-        refused |= story.refused
-    assert refused <= SAID
-    assert len(refused) > 5, "they did wrong"
+        reasons |= story.refused
+    assert reasons <= EXPECTED_REASONS
+    assert len(reasons) > 5, "the scenarios must trigger a variety of errors"

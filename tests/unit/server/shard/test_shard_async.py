@@ -1,4 +1,4 @@
-"""ASP and SSP in a data group: the clocks in apply, the leader's limits, and the stored formats."""
+"""Asynchronous training (ASP and SSP) in a data group: per-rank clocks, the leader's limits, and stored formats."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_a_push_that_is_in_the_log_twice_counts_once():
     ],
     ids=["gap", "too stale", "another view", "two ranks", "no rank", "unknown rank"],
 )
-def test_apply_rejects_a_push_and_changes_nothing(command, reason):
+def test_invalid_push_is_rejected_without_effect(command, reason):
     machine = stored_state()
     before = list(machine.shards[kit.MODEL].published)
     assert machine.apply(kit.as_entry(command)).reason is reason
@@ -78,13 +78,16 @@ def test_a_stored_snapshot_has_the_clocks_of_blocks_and_pins():
     assert isinstance(machine.apply(kit.as_entry(push(1, 0, 1))), Updated)
 
 
-def test_a_stored_checkpoint_of_version_5():
+def test_stored_format_5_checkpoint_restores_the_clocks():
     found = files.read(COMPAT / "checkpoint-5.npz")
     assert (found.spec, found.step) == (SPEC, 2)
     assert found.scalars[:, -2:].tolist() == [[2, 1], [2, 0]]
 
 
-def test_the_pieces_of_two_ranks_rows_may_alternate_in_the_log_and_in_a_snapshot():
+def test_interleaved_row_pieces_of_two_ranks_are_applied_once():
+    """Two ranks' pieces alternate in the log and are then replayed, with a snapshot restore after each entry. Each
+    push counts exactly once.
+    """
     table = replace(paramserver.table(4, paramserver.sgd(1.0), max_rows=2000, buckets=1, init_scale=0.0), name="ids")
     spec = replace(kit.model_spec(blocks=1, mode=Mode.ASP), tables=(table,))
     create, *opening = kit.opening_commands(spec)
@@ -107,7 +110,7 @@ def test_the_pieces_of_two_ranks_rows_may_alternate_in_the_log_and_in_a_snapshot
     assert set(shard.lookup([keys.hashes], None).tolist()) == {11}
 
 
-def test_a_rank_at_its_window_does_not_hold_back_another():
+def test_rank_with_a_full_window_does_not_block_another():
     node, spec = kit.started(mode=Mode.ASP, options=LeaderOptions(window_blocks=2, window_bytes=1))
     first, second = (kit.Rank(node, spec, rank) for rank in (0, 1))
     for rank in (first, second):
@@ -151,7 +154,7 @@ def test_a_push_in_the_log_does_not_count_after_its_rank_was_claimed_again():
     assert node.leader.sum_window.bytes == 0
 
 
-def test_a_gradient_that_is_not_finite_ends_only_its_own_stream():
+def test_non_finite_gradient_ends_only_its_own_stream():
     node, spec = kit.started(mode=Mode.ASP)
     wrong, other = (kit.Rank(node, spec, rank) for rank in (0, 1))
     other.push(0, 0)
@@ -162,6 +165,10 @@ def test_a_gradient_that_is_not_finite_ends_only_its_own_stream():
 
 
 def test_staleness_counts_the_updates_that_a_push_has_missed():
+    """A fast rank pushes twice on current weights and has staleness 0. A slow rank then pushes on version 0 and has
+    staleness 2.
+    """
+
     class Recorded(StepObserver):
         def applied_late(self, model, rank, staleness):
             seen.append((rank, staleness))

@@ -1,5 +1,7 @@
-"""Gradients, sums in the log and weights in codecs: what is rounded where, once, and alike on every replica (S12
-encode-once)."""
+"""Codecs for gradients, logged sums and weights. Each value is rounded once, identically on every replica.
+
+(S12 encode-once)
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ LOSSY = (Codec.BF16, Codec.FP16)
 
 
 def rounded(codec: Codec, values: Flat) -> Flat:
-    """There and back."""
+    """Return the values after encoding and decoding them."""
     return codecs.decode(codec, bytes(codecs.encode(codec, values)), values.size).copy()
 
 
@@ -57,10 +59,10 @@ def encoded_frame(rank: Rank, codec: Codec, step: int, block: int, values: Flat 
 
 
 def expected_step(spec: ModelSpec, weights: Flat, step: int, block: int, pushed: tuple[Codec, ...]) -> Flat:
-    """Plain SGD of rate 0.5, by the words of the rules: what was sent is added in fp32, the sum is rounded once."""
+    """Compute one reference SGD step at rate 0.5: add the pushed values in fp32, then round the sum once."""
     parts = [rounded(codec, gradient(spec, step=step, rank=rank, block=block)) for rank, codec in enumerate(pushed)]
     total = parts[0]
-    for part in parts[1:]:  # one after the other is the tree of up to three ranks
+    for part in parts[1:]:  # For up to three ranks, the sum tree adds sequentially.
         total = total + part
     mean = rounded(spec.log_codec, total) / np.float32(spec.ranks)
     return weights - np.float32(0.5) * mean
@@ -68,9 +70,10 @@ def expected_step(spec: ModelSpec, weights: Flat, step: int, block: int, pushed:
 
 @pytest.mark.parametrize("log_codec", tuple(Codec))
 @pytest.mark.parametrize("pushed", [(Codec.BF16, Codec.BF16), (Codec.FP16, Codec.FP32), (Codec.FP32, Codec.BF16)])
-def test_each_rank_in_its_codec_sums_in_fp32_and_the_log_in_the_models(
-    log_codec: Codec, pushed: tuple[Codec, ...]
-) -> None:
+def test_mixed_codec_pushes_are_summed_in_fp32_and_rounded_once(log_codec: Codec, pushed: tuple[Codec, ...]) -> None:
+    """Two ranks push in their own codecs, and the sum is rounded to the model's log codec. Leader and follower are
+    bit-identical to the reference.
+    """
     node, spec = started(log_codec=log_codec)
     follower = Node(node.log, 2)
     ranks = [Rank(node, spec, number) for number in range(2)]
@@ -89,7 +92,8 @@ def test_each_rank_in_its_codec_sums_in_fp32_and_the_log_in_the_models(
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_a_sum_takes_half_the_log(codec: Codec) -> None:
+def test_16_bit_log_codec_halves_the_logged_sum(codec: Codec) -> None:
+    """The entry has two bytes per element and is decoded without a copy."""
     node, spec = started(ranks=1, log_codec=codec)
     Rank(node, spec).push(0, 0)
     node.settle()
@@ -103,8 +107,8 @@ def test_a_sum_takes_half_the_log(codec: Codec) -> None:
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_optimizers_apply_what_was_logged_however_it_is_cut_into_pieces(codec: Codec) -> None:
-    """The leader applies the decoded sum too, never the one it still has in fp32."""
+def test_optimizer_applies_the_rounded_sum_from_the_log(codec: Codec) -> None:
+    """Three Adam steps with a 16-bit log are bit-identical to fp32 steps on sums that were rounded beforehand."""
     spec = model_spec(optimizer=adam(0.01, weight_decay=0.1), log_codec=codec)
     plain = model_spec(optimizer=adam(0.01, weight_decay=0.1))
     lossy, reference = machine_with(opening_commands(spec)), machine_with(opening_commands(plain))
@@ -120,7 +124,7 @@ def test_optimizers_apply_what_was_logged_however_it_is_cut_into_pieces(codec: C
 
 
 @pytest.mark.parametrize("log_codec", tuple(Codec))
-def test_a_command_in_another_codec_than_the_models_is_not_applied(log_codec: Codec) -> None:
+def test_update_in_the_wrong_log_codec_is_rejected(log_codec: Codec) -> None:
     machine = machine_with(opening_commands(model_spec(log_codec=log_codec)))
     for codec in set(Codec) - {log_codec}:
         for kind in (PushKind.GRADIENT, PushKind.SKIP):
@@ -131,7 +135,7 @@ def test_a_command_in_another_codec_than_the_models_is_not_applied(log_codec: Co
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_commands_come_back_as_they_were(codec: Codec) -> None:
+def test_update_with_a_lossy_codec_round_trips(codec: Codec) -> None:
     spec = model_spec(log_codec=codec)
     command = update_command(spec, 2, 5, codec=codec)
     again = decode(encode(command))
@@ -143,7 +147,8 @@ def test_commands_come_back_as_they_were(codec: Codec) -> None:
     assert encode(again) == encode(command)
 
 
-def test_initial_values_are_fp32_and_a_length_that_does_not_fit_is_refused() -> None:
+def test_non_fp32_initial_values_and_wrong_lengths_are_rejected() -> None:
+    """Decoding fails for initial values marked as bf16, and for an fp16 update that is too short or too long."""
     initial = bytearray(
         encode(InitialBlock(model=1, generation=1, epoch=1, block=0, elements=4, values=np.ones(4, np.float32)))
     )
@@ -170,10 +175,11 @@ def test_a_snapshot_keeps_the_codec_of_the_log() -> None:
     assert first.digest == second.digest
 
 
-# --- sums that the log's codec cannot say ---------------------------------------------------------------------------
+# --- sums that overflow the log codec -------------------------------------------------------------------------------
 
 
-def refused(node: Node, spec: ModelSpec, number: float) -> Refusal:
+def push_and_get_error(node: Node, spec: ModelSpec, number: float) -> Refusal:
+    """Push `number` from every rank, check that all are rejected, and return the error."""
     ranks = [Rank(node, spec, rank) for rank in range(spec.ranks)]
     values = np.zeros(ELEMENTS, np.float32)
     values[7] = number
@@ -188,10 +194,12 @@ def refused(node: Node, spec: ModelSpec, number: float) -> Refusal:
 
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("policy", [NonFinite.REJECT, NonFinite.SKIP])
-def test_a_sum_beyond_fp16_is_refused_to_all_with_the_way_out(ranks: int, policy: NonFinite) -> None:
-    """A single rank's, too: what it pushed was finite, what would be logged is not."""
+def test_sum_that_overflows_fp16_is_rejected_with_a_hint(ranks: int, policy: NonFinite) -> None:
+    """Finite pushes, even from a single rank, exceed the fp16 log's range. Every rank gets an error that names the
+    element and suggests bf16.
+    """
     node, spec = started(ranks=ranks, log_codec=Codec.FP16, non_finite=policy)
-    refusal = refused(node, spec, 70_000.0)
+    refusal = push_and_get_error(node, spec, 70_000.0)
     assert (refusal.reason, refusal.code) == (Reason.NON_FINITE, "INVALID_ARGUMENT")
     for part in (
         "up to 65504 (fp16)",
@@ -207,11 +215,11 @@ def test_a_sum_beyond_fp16_is_refused_to_all_with_the_way_out(ranks: int, policy
 
 def test_a_sum_beyond_fp32_is_not_blamed_on_the_codec() -> None:
     node, spec = started(log_codec=Codec.BF16)
-    refusal = refused(node, spec, 3e38)
+    refusal = push_and_get_error(node, spec, 3e38)
     assert "finite numbers, received inf" in refusal.message
 
 
-def test_a_model_that_allows_it_gets_infinity_on_every_replica() -> None:
+def test_overflow_gives_infinity_on_all_replicas_when_allowed() -> None:
     node, spec = started(ranks=1, log_codec=Codec.FP16, non_finite=NonFinite.ALLOW)
     Rank(node, spec).push(0, 0, values=np.full(ELEMENTS, -70_000.0, np.float32))
     node.settle()
@@ -221,10 +229,10 @@ def test_a_model_that_allows_it_gets_infinity_on_every_replica() -> None:
     assert same_bits(node.weights(0), follower.weights(0))
 
 
-def test_a_sum_that_is_not_averaged_fits_or_not_as_it_is() -> None:
-    """The sum is logged, and divided in apply."""
+def test_overflow_check_uses_the_sum_not_the_mean() -> None:
+    """Two pushes of 40,000 are rejected although their mean fits in fp16, because the log stores the sum."""
     node, spec = started(log_codec=Codec.FP16, reduction=Reduction.MEAN)
-    assert refused(node, spec, 40_000.0).reason is Reason.NON_FINITE
+    assert push_and_get_error(node, spec, 40_000.0).reason is Reason.NON_FINITE
 
 
 # --- weights on their way back --------------------------------------------------------------------------------------
@@ -243,9 +251,8 @@ class Encoder:
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_weights_come_back_in_the_ranks_codec_encoded_once_a_version(
-    codec: Codec, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reply_weights_are_encoded_once_per_version_and_codec(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two ranks request a 16-bit codec and share one encoded frame. A third rank gets fp32."""
     encoder = Encoder(monkeypatch)
     node, spec = started(ranks=3)
     ranks = [Rank(node, spec, 0, weights_codec=codec), Rank(node, spec, 1, weights_codec=codec), Rank(node, spec, 2)]
@@ -255,17 +262,17 @@ def test_weights_come_back_in_the_ranks_codec_encoded_once_a_version(
     node.thread.run_all()
     node.log.commit()
     node.apply()
-    assert not node.thread.waiting, "apply encoded it, in cache"
+    assert not node.thread.waiting, "apply has already encoded the weights"
     assert encoder.made == [codec]
     frames = [rank.replies.frames[0] for rank in ranks]
-    assert frames[0] is frames[1], "one frame, so that it is made into bytes once"
+    assert frames[0] is frames[1], "a shared frame is serialized only once"
     assert [frame.codec for frame in frames] == [codec, codec, Codec.FP32]
     for frame in frames:
         assert bytes(frame.payload) == bytes(codecs.encode(frame.codec, node.weights(0)))
         assert frame.crc == crc32c(frame.payload)
 
 
-def test_the_servers_keep_fp32() -> None:
+def test_reply_codec_does_not_affect_stored_weights() -> None:
     node, spec = started(ranks=1)
     plain, reference = started(ranks=1)
     rank, other = Rank(node, spec, weights_codec=Codec.BF16), Rank(plain, reference)
@@ -277,7 +284,8 @@ def test_the_servers_keep_fp32() -> None:
     assert same_bits(node.weights(1), plain.weights(1))
 
 
-def test_only_the_codecs_of_open_streams_are_made_in_apply(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_apply_encodes_only_for_open_streams_that_want_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Apply stops encoding fp16 when that stream closes, and encodes nothing for a stream with `want_weights=False`."""
     encoder = Encoder(monkeypatch)
     node, spec = started(ranks=1)
     rank = Rank(node, spec, weights_codec=Codec.FP16)
@@ -297,7 +305,10 @@ def test_only_the_codecs_of_open_streams_are_made_in_apply(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("ended", [False, True])
-def test_an_answer_to_a_step_behind_is_encoded_on_a_lane(ended: bool) -> None:
+def test_reply_to_a_duplicate_push_is_encoded_on_a_worker_thread(ended: bool) -> None:
+    """The reply is sent once the thread has run, unless the stream has closed. Another duplicate reuses the
+    encoding.
+    """
     node, spec = started(ranks=1)
     Rank(node, spec).push(0, 0)
     node.settle()
@@ -314,11 +325,12 @@ def test_an_answer_to_a_step_behind_is_encoded_on_a_lane(ended: bool) -> None:
     assert late.replies.seen == [(0, 1, "DUPLICATE")]
     assert bytes(late.replies.frames[0].payload) == bytes(codecs.encode(Codec.BF16, node.weights(0)))
     late.push(0, 0)
-    assert not node.thread.waiting, "it is there already"
+    assert not node.thread.waiting, "the encoding is cached"
     assert len(late.replies.frames) == 2
 
 
-def test_a_skipped_step_keeps_what_was_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skipped_step_reuses_the_encoded_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A skip advances a block's version. Its reply has the same bf16 bytes, and nothing is encoded again."""
     encoder = Encoder(monkeypatch)
     node, spec = started(ranks=1)
     rank = Rank(node, spec, weights_codec=Codec.BF16)
@@ -341,9 +353,12 @@ def read(node: Node, version: int, **more: Any) -> Value:
     return found
 
 
-def test_every_replica_gives_the_same_bits_of_a_version_and_encodes_the_newest_once(
+def test_replicas_encode_identically_and_cache_only_the_newest_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """Leader and follower return the same bf16 bytes. Each encodes the newest version once, and the previous version
+    on every read.
+    """
     node, spec = started(ranks=1)
     for step in range(2):
         Rank(node, spec).push(step, 0, 1, 2)
@@ -351,18 +366,19 @@ def test_every_replica_gives_the_same_bits_of_a_version_and_encodes_the_newest_o
     follower = Node(node.log, 2)
     follower.apply()
     encoder = Encoder(monkeypatch)
-    for version, made in ((2, 2), (1, 6)):
+    for version, encode_count in ((2, 2), (1, 6)):
         got: list[EncodedBlock] = []
         for one in (node, follower, node, follower):
             one.leader.encoded(read(one, version), Codec.BF16, got.append)
         assert len({bytes(encoded.payload) for encoded in got}) == 1
         assert len(got) == 4
-        assert len(encoder.made) == made, "the version before is on its way out, and not kept"
+        assert len(encoder.made) == encode_count, "only the newest version is cached"
         weights = np.frombuffer(read(node, version).payload, np.float32)
         assert bytes(got[0].payload) == bytes(codecs.encode(Codec.BF16, weights))
 
 
-def test_what_was_encoded_goes_with_its_version() -> None:
+def test_cached_encoding_is_dropped_when_its_version_is_superseded() -> None:
+    """After the next step, the previous version is available only in fp32, and older versions are gone."""
     node, spec = started(ranks=1)
     rank = Rank(node, spec, weights_codec=Codec.BF16)
     rank.push(0, 0, 1, 2)
@@ -379,16 +395,17 @@ def test_what_was_encoded_goes_with_its_version() -> None:
     assert shard.published[0].encodings_at(0) is None
 
 
-def test_forms_are_made_once() -> None:
+def test_encodings_are_cached_and_fp32_is_not_copied() -> None:
     weights = np.arange(5, dtype=np.float32)
     one = Encodings(weights, crc32c(weights.data.cast("B")))
     assert one.ready(Codec.BF16) is None
-    made = one.make(Codec.BF16)
-    assert one.make(Codec.BF16) is one.ready(Codec.BF16) is made
+    encoded_result = one.make(Codec.BF16)
+    assert one.make(Codec.BF16) is one.ready(Codec.BF16) is encoded_result
     assert np.shares_memory(np.frombuffer(one.make(Codec.FP32).payload, np.uint8), weights)
 
 
-def test_a_restarted_leader_answers_in_the_codec_of_new_streams() -> None:
+def test_new_leader_replies_to_a_retry_in_the_requested_codec() -> None:
+    """A rank resends an applied push after a failover. It gets DUPLICATE with the weights in bf16."""
     log = Log()
     spec = model_spec(ranks=1, log_codec=Codec.BF16)
     log.add(*opening_commands(spec))

@@ -1,4 +1,4 @@
-"""The format of the log's commands is fixed; these bytes must never come out otherwise."""
+"""The binary format of a data group's log commands, which must never change."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ COMMANDS: list[Command] = [
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
-def test_round_trip(command: Command) -> None:
+def test_commands_round_trip(command: Command) -> None:
     assert decode(encode(command)) == command
 
 
-def test_round_trip_with_values() -> None:
+def test_initial_block_round_trips_with_its_values() -> None:
     values = np.arange(5, dtype=np.float32)
     initial = decode(encode(InitialBlock(model=1, generation=1, epoch=7, block=2, elements=5, values=values)))
     assert isinstance(initial, InitialBlock)
@@ -57,7 +57,8 @@ def test_round_trip_with_values() -> None:
     assert (initial.epoch, initial.block) == (7, 2)
 
 
-def test_the_header_byte_by_byte() -> None:
+def test_update_command_has_the_expected_byte_layout() -> None:
+    """An update encodes to little-endian header fields, zero padding, and then its values."""
     command = UpdateBlock(
         model=1,
         generation=2,
@@ -75,7 +76,8 @@ def test_the_header_byte_by_byte() -> None:
     assert bytes(encode(command)) == expected + bytes(HEADER_BYTES - len(expected)) + struct.pack("<f", 1.0)
 
 
-def test_the_buffer_of_a_sum_is_the_command() -> None:
+def test_sum_buffer_is_encoded_and_decoded_without_a_copy() -> None:
+    """The encoded command and its decoded values share memory with the buffer that the sum was written to."""
     buffer, place = new_buffer(3)
     place.view(np.float32)[:] = (1.0, 2.0, 3.0)
     command = UpdateBlock(
@@ -100,7 +102,8 @@ def test_values_are_aligned_for_vector_instructions() -> None:
     [(0, 5), (1, 2), (2, 0), (2, 4), (3, 0), (60, 2)],
     ids=["kind", "format", "what 0", "what initial", "codec", "elements"],
 )
-def test_header_fields_out_of_range(offset: int, value: int) -> None:
+def test_out_of_range_header_field_is_rejected(offset: int, value: int) -> None:
+    """One header byte of a valid update is overwritten. Decoding raises MalformedCommand."""
     command = UpdateBlock(
         model=1,
         generation=1,
@@ -120,7 +123,7 @@ def test_header_fields_out_of_range(offset: int, value: int) -> None:
 
 
 @pytest.mark.parametrize("rate", [float("nan"), float("inf"), -1.0])
-def test_a_bad_learning_rate(rate: float) -> None:
+def test_invalid_learning_rate_is_rejected(rate: float) -> None:
     data = bytearray(encode(COMMANDS[0]))
     struct.pack_into("<f", data, 64, rate)
     with pytest.raises(MalformedCommand, match="learning rate"):

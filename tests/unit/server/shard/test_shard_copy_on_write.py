@@ -1,4 +1,4 @@
-"""A snapshot of a shard costs no more memory than its budget while training goes on (W6 snapshot-order)."""
+"""A shard's copy-on-write snapshot stays within its memory budget while training continues (W6 snapshot-order)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ def held_by_state(machine: ShardMachine) -> dict[int, int]:
 
 
 def held_by_snapshot(chunks: Any) -> dict[int, int]:
-    """Every array that the half-read stream still refers to, found by looking, not by its own count."""
+    """Return the size of every array that the snapshot generator references, found by inspecting its local
+    variables.
+    """
     found: dict[int, int] = {}
 
     def look(value: Any) -> None:
@@ -79,6 +81,9 @@ def updates(spec: Any, steps: range) -> Iterator[Entry]:
 @OPTIMIZERS
 @pytest.mark.parametrize("budget", [0, 2 * BLOCK_BYTES, 7 * BLOCK_BYTES, 1 << 30])
 def test_the_extra_memory_stays_within_the_budget_under_load(optimizer: OptimizerSpec, budget: int) -> None:
+    """Four steps arrive while a snapshot is written. Apply waits when the budget is used up, and the snapshot shows
+    the state before those steps.
+    """
     spec = model_spec(optimizer=optimizer, blocks=BLOCKS)
     machine = machine_with(opening_commands(spec))
     for entry in updates(spec, range(2)):
@@ -108,20 +113,21 @@ def test_the_extra_memory_stays_within_the_budget_under_load(optimizer: Optimize
         batch = host.apply(())
         waited += batch.waits
         extra = extra_bytes(machine, chunks)
-        assert machine.lent_bytes() == extra, "counted exactly"
+        assert machine.lent_bytes() == extra, "the accounting must be exact"
         peak = max(peak, extra)
         assert extra <= budget
-    assert b"".join(written) == before, "the state of the moment it was asked for"
+    assert b"".join(written) == before, "the snapshot must show the state at its start"
     host.release(1)
     host.apply(())
     assert host.position()[0] == 1 + len(load)
     assert machine.lent_bytes() == 0
     assert bool(waited) == (budget < 1 << 30)
     if budget == 7 * BLOCK_BYTES:
-        assert peak > 4 * BLOCK_BYTES, "the budget is made use of"
+        assert peak > 4 * BLOCK_BYTES, "most of the budget must be used"
 
 
-def test_slots_change_in_place_again_when_their_block_is_written() -> None:
+def test_optimizer_state_is_copied_only_while_a_snapshot_needs_it() -> None:
+    """An update during a snapshot writes a new momentum array. After the snapshot, updates are in place again."""
     spec = model_spec(optimizer=momentum(0.1), blocks=BLOCKS)
     machine = machine_with(opening_commands(spec))
     shard = machine.shards[MODEL]
@@ -137,7 +143,8 @@ def test_slots_change_in_place_again_when_their_block_is_written() -> None:
     assert shard.private[0].slots[0] is slots[0]
 
 
-def test_what_is_given_up_costs_nothing_any_more() -> None:
+def test_abandoned_snapshot_releases_its_memory() -> None:
+    """Every block is updated during a snapshot. After the snapshot is ended early, no memory is charged to it."""
     spec = model_spec(optimizer=adam(), blocks=BLOCKS)
     machine = machine_with(opening_commands(spec))
     chunks = machine.snapshot()
@@ -152,7 +159,8 @@ def test_what_is_given_up_costs_nothing_any_more() -> None:
     assert content(machine) == content(machine)
 
 
-def test_skipped_steps_and_new_initial_values_count_too() -> None:
+def test_snapshot_memory_is_predicted_for_skips_and_initial_values() -> None:
+    """A skipped step costs no memory. Updates and new initial values cost exactly the arrays that they replace."""
     spec = model_spec(optimizer=momentum(0.1), blocks=BLOCKS)
     machine = machine_with(opening_commands(spec))
     chunks = machine.snapshot()
@@ -162,10 +170,10 @@ def test_skipped_steps_and_new_initial_values_count_too() -> None:
         machine.apply(entry)
         assert machine.lent_bytes() == expected == extra_bytes(machine, chunks) == 0, "nothing was replaced"
     entry = as_entry(update_command(spec, 0, 3))
-    assert machine.lent_bytes(entry) == BLOCK_BYTES, "the slot"
+    assert machine.lent_bytes(entry) == BLOCK_BYTES, "the old momentum"
     machine.apply(entry)
     entry = as_entry(update_command(spec, 0, 4))
-    assert machine.lent_bytes(entry) == 2 * BLOCK_BYTES, "and what was current"
+    assert machine.lent_bytes(entry) == 2 * BLOCK_BYTES, "the old momentum and weights"
     machine.apply(entry)
     assert machine.lent_bytes() == extra_bytes(machine, chunks) == 2 * BLOCK_BYTES
 

@@ -1,4 +1,7 @@
-"""Replicas compare digests on line (D1 compared-digests)."""
+"""Replicas compare block digests during training (D1 compared-digests).
+
+Followers send their digests to the leader in small messages called notes.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def exchange(node: Node, follower: Node) -> None:
         node.leader.noted(2, note)
 
 
-def test_equal_replicas_are_compared_and_nothing_is_said() -> None:
+def test_matching_digests_raise_no_alarm() -> None:
     node, follower, rank = pair()
     for step in range(3):
         rank.push(step, 0, 1, 2)
@@ -37,7 +40,10 @@ def test_equal_replicas_are_compared_and_nothing_is_said() -> None:
     assert node.alarms == []
 
 
-def test_one_flipped_bit_is_an_alarm_that_says_where() -> None:
+def test_flipped_bit_raises_one_alarm_with_its_location() -> None:
+    """A follower's block is corrupted after version 1. Two digests then differ, and a single alarm names the
+    replica, block and versions.
+    """
     node, follower, rank = pair()
     rank.push(0, 0, 1, 2)
     node.settle()
@@ -56,7 +62,7 @@ def test_one_flipped_bit_is_an_alarm_that_says_where() -> None:
     assert node.leader.alarms == node.alarms
 
 
-def test_a_follower_may_be_ahead_of_the_leader() -> None:
+def test_early_follower_digest_is_compared_once_the_leader_applies() -> None:
     node, follower, rank = pair()
     rank.push(0, 0)
     node.log.commit()
@@ -67,7 +73,8 @@ def test_a_follower_may_be_ahead_of_the_leader() -> None:
     assert node.leader.counters["digests_compared"] == before + 1
 
 
-def test_notes_are_bounded_and_the_oldest_is_dropped() -> None:
+def test_digest_backlog_and_note_size_are_limited() -> None:
+    """Of nine digests, four fit in the backlog. They are sent in notes of at most three digests each."""
     node, follower, rank = pair(digests_backlog=4, note_bytes_max=2 + 36 * 3)
     for step in range(3):
         rank.push(step, 0, 1, 2)
@@ -77,7 +84,7 @@ def test_notes_are_bounded_and_the_oldest_is_dropped() -> None:
     assert [len(follower.leader.note()) for _ in range(3)] == [2 + 36 * 3, 2 + 36, 0]
 
 
-def test_a_note_can_be_anything() -> None:
+def test_malformed_and_random_notes_are_counted_and_ignored() -> None:
     node, *_ = pair()
     random = np.random.default_rng(2)
     for note in (b"", b"D", b"D\x01x", b"D\x02", *(b"D\x01" + random.bytes(36 * 5) for _ in range(20))):
@@ -86,7 +93,7 @@ def test_a_note_can_be_anything() -> None:
     assert node.leader.counters["digests_missed"] == 100
 
 
-def test_early_digests_are_bounded() -> None:
+def test_at_most_one_backlog_of_early_digests_is_compared() -> None:
     node, follower, rank = pair(digests_backlog=2)
     rank.push(0, 0, 1, 2)
     node.log.commit()
@@ -96,8 +103,10 @@ def test_early_digests_are_bounded() -> None:
     assert node.leader.counters["digests_compared"] <= 2
 
 
-def test_what_is_remembered_is_bounded_also_where_everything_is_in_doubt() -> None:
-    """Followers that say nothing, or the wrong thing, or what will be, fill no memory."""
+def test_digest_tracking_is_limited_when_every_digest_differs() -> None:
+    """A follower sends wrong and future digests for 40 blocks. The leader tracks at most eight digests and eight
+    disputes.
+    """
     machine = machine_with(opening_commands(model_spec(blocks=40)))
     counts: Counter[str] = Counter()
     alarms: list[str] = []

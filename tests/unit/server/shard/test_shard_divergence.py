@@ -1,4 +1,8 @@
-"""Who is odd, what follows, and when nobody knows (D1 compared-digests, Fault: a replica that diverges)."""
+"""Detecting and repairing a replica that diverges (D1 compared-digests).
+
+The leader finds the divergent replica by majority and sends it a verdict. Without a majority, the group stops accepting
+writes.
+"""
 
 from __future__ import annotations
 
@@ -11,26 +15,29 @@ from tests.unit.server.shard.kit import MODEL, Rank, Replies, expected_weights, 
 from tests.unit.server.shard.replicas import Replicas
 
 
-def odd(replicas: Replicas, replica: int, block: int = 1) -> None:
-    """Step 0 is done and compared; then memory changes on one replica."""
+def corrupt_after_first_step(replicas: Replicas, replica: int, block: int = 1) -> None:
+    """Apply and compare step 0, and then flip one bit of the replica's weights."""
     replicas.step(0)
     replicas.talk()
     flip(replicas[replica].weights(block))
 
 
-def test_the_odd_one_of_three_serves_nothing_until_it_is_rebuilt() -> None:
+def test_divergent_follower_rejects_reads_until_it_is_rebuilt() -> None:
+    """One of three replicas is corrupted, and the other two continue training. After resynchronization, it serves
+    reads and has the correct weights.
+    """
     replicas = Replicas()
-    odd(replicas, 3)
+    corrupt_after_first_step(replicas, 3)
     replicas.step(1)
     replicas.talk()
     assert len(replicas[3].distrusted) == 1
     assert "model 7 block 1 version 2: equal last at version 1" in replicas[3].distrusted[0]
-    with pytest.raises(Refusal) as refused:
+    with pytest.raises(Refusal) as raised:
         replicas.read(3, version=1)
-    assert refused.value.reason is Reason.DAMAGED
+    assert raised.value.reason is Reason.DAMAGED
     assert replicas[1].distrusted == replicas[2].distrusted == []
     replicas.step(2)
-    assert replicas.rank.replies.seen[-1] == (2, 3, "APPLIED"), "the others go on"
+    assert replicas.rank.replies.seen[-1] == (2, 3, "APPLIED"), "the other replicas continue"
     replicas.talk()
     replicas.rebuild(3, after=2)
     replicas.talk()
@@ -44,9 +51,12 @@ def test_the_odd_one_of_three_serves_nothing_until_it_is_rebuilt() -> None:
     assert same_bits(replicas[3].weights(1), expected_weights(replicas.spec, 1, 4))
 
 
-def test_an_odd_leader_finds_itself_wrong_ends_its_streams_and_names_what_it_served() -> None:
+def test_divergent_leader_stops_serving_and_reports_affected_reads() -> None:
+    """The followers outvote a corrupted leader. It ends its streams and reports the two pulls that it served, and
+    training continues under a new leader.
+    """
     replicas = Replicas()
-    odd(replicas, 1)
+    corrupt_after_first_step(replicas, 1)
     replicas.step(1)
     replicas.read(1, block=1, version=2)
     replicas.read(1, block=1, version=2)
@@ -58,13 +68,13 @@ def test_an_odd_leader_finds_itself_wrong_ends_its_streams_and_names_what_it_ser
     refusal = replicas.rank.replies.refusal
     assert refusal is not None
     assert refusal.reason is Reason.NOT_READY
-    with pytest.raises(Refusal) as refused:
+    with pytest.raises(Refusal) as raised:
         replicas[1].leader.open_stream(hello(), Replies())
-    assert refused.value.reason is Reason.NOT_READY
+    assert raised.value.reason is Reason.NOT_READY
     replicas.new_leader(3, term=2)
-    with pytest.raises(Refusal) as refused:
+    with pytest.raises(Refusal) as raised:
         replicas[1].leader.open_stream(hello(), Replies())
-    assert refused.value.reason is Reason.NOT_LEADER
+    assert raised.value.reason is Reason.NOT_LEADER
     replicas.rank = Rank(replicas[3], replicas.spec)
     replicas.step(2)
     replicas.rebuild(1, after=3)
@@ -73,32 +83,38 @@ def test_an_odd_leader_finds_itself_wrong_ends_its_streams_and_names_what_it_ser
     assert not replicas[2].distrusted + replicas[3].distrusted
 
 
-def test_two_that_differ_stop_writes_until_somebody_decides() -> None:
+def test_two_replicas_that_disagree_stop_writes() -> None:
+    """Neither replica has a majority, so neither is distrusted. The leader raises one alarm and rejects pushes, but
+    still serves reads.
+    """
     replicas = Replicas(2)
-    odd(replicas, 2)
+    corrupt_after_first_step(replicas, 2)
     replicas.step(1)
     replicas.talk()
     assert not replicas[1].distrusted + replicas[2].distrusted
     assert any("no majority" in alarm for alarm in replicas[1].alarms)
     assert replicas.rank.replies.refusal is not None
-    with pytest.raises(Refusal) as refused:
+    with pytest.raises(Refusal) as raised:
         replicas[1].leader.open_stream(hello(), Replies())
-    assert refused.value.reason is Reason.NOT_READY
-    assert "no majority" in str(refused.value)
+    assert raised.value.reason is Reason.NOT_READY
+    assert "no majority" in str(raised.value)
     replicas.read(1, version=2)
-    assert replicas[1].holds == [True], "nobody is filled with a state in doubt"
+    assert replicas[1].holds == [True], "disputed state must not be sent to other replicas"
     replicas.pass_time()
     assert len([alarm for alarm in replicas[1].alarms if "no majority" in alarm]) == 1
 
 
-def test_the_third_is_asked_when_what_it_said_was_lost_and_then_writes_go_on() -> None:
+def test_leader_requests_a_lost_digest_to_break_a_tie() -> None:
+    """Two replicas disagree and the third one's digest is lost, so writes stop. The leader requests that digest,
+    finds the divergent replica and resumes.
+    """
     replicas = Replicas()
-    odd(replicas, 2)
+    corrupt_after_first_step(replicas, 2)
     replicas.step(1)
     while replicas[3].leader.note():
         pass
     replicas.talk(2)
-    assert replicas.rank.replies.refusal is not None, "one against one: nobody knows"
+    assert replicas.rank.replies.refusal is not None, "a tie must stop writes"
     assert not replicas[1].distrusted + replicas[2].distrusted
     replicas.pass_time(200)
     assert len(replicas[2].distrusted) == 1
@@ -109,10 +125,10 @@ def test_the_third_is_asked_when_what_it_said_was_lost_and_then_writes_go_on() -
     assert replicas.rank.replies.seen[-1] == (2, 3, "APPLIED")
 
 
-def found_odd_but_not_told() -> Replicas:
-    """Replica 2 was found wrong at version 2, the verdict was lost, and 3 is silent from then on."""
+def replicas_with_lost_verdict() -> Replicas:
+    """Return replicas whose leader has found replica 2 divergent at version 2, but whose verdict was lost."""
     replicas = Replicas()
-    odd(replicas, 2)
+    corrupt_after_first_step(replicas, 2)
     replicas.step(1)
     while note := replicas[3].leader.note():
         replicas[1].leader.noted(3, note)
@@ -123,9 +139,11 @@ def found_odd_but_not_told() -> Replicas:
     return replicas
 
 
-def test_what_is_known_to_be_odd_puts_later_versions_in_no_doubt() -> None:
-    """Found by `test_simulation_diverging.py`: the third was behind, and was not filled because of the new doubt."""
-    replicas = found_odd_but_not_told()
+def test_known_divergent_replica_does_not_stop_writes_again() -> None:
+    """Replica 2 keeps sending wrong digests while replica 3 is silent. This is not a new tie, which used to block
+    replica 3's resynchronization (found by `test_simulation_diverging.py`).
+    """
+    replicas = replicas_with_lost_verdict()
     replicas.step(2)
     replicas.talk(2)
     assert not any("no majority" in alarm for alarm in replicas[1].alarms)
@@ -135,22 +153,25 @@ def test_what_is_known_to_be_odd_puts_later_versions_in_no_doubt() -> None:
     assert replicas[1].holds == []
 
 
-def test_a_verdict_that_was_lost_is_told_again_though_nothing_is_written() -> None:
-    replicas = found_odd_but_not_told()
+def test_lost_verdict_is_resent_while_the_group_is_idle() -> None:
+    """The leader resends the verdict on a timer, and stops once the rebuilt replica's digests match."""
+    replicas = replicas_with_lost_verdict()
     replicas.pass_time(200)
     assert len(replicas[2].distrusted) == 1
     replicas.rebuild(2, after=1)
     replicas.pass_time(200)
     replicas[1].reports.clear()
     replicas[1].leader.tick(replicas.now_ms + 100)
-    assert replicas[1].reports == [], "it was compared equal since"
+    assert replicas[1].reports == [], "the digests match again"
     assert replicas[2].distrusted == []
 
 
-def test_what_was_under_way_when_writes_stopped_does_not_stop_the_window_afterwards() -> None:
-    """The window of open sums moves on although no stream was there to see it."""
+def test_window_advances_over_updates_applied_while_writes_are_stopped() -> None:
+    """A tie ends all streams while an update is still unapplied. Once the tie is resolved, training runs for 28 more
+    steps.
+    """
     replicas = Replicas()
-    odd(replicas, 2)
+    corrupt_after_first_step(replicas, 2)
     replicas.rank.push(1, 0, 1, 2)
     replicas[1].log.commit()
     replicas[2].apply()
@@ -168,10 +189,12 @@ def test_what_was_under_way_when_writes_stopped_does_not_stop_the_window_afterwa
     assert replicas.rank.replies.seen[-1] == (2, 30, "APPLIED")
 
 
-def test_a_newer_version_with_a_majority_settles_what_was_in_doubt_before() -> None:
-    """The third never gets to say what it had of the version in doubt."""
+def test_majority_on_a_newer_version_resolves_an_earlier_tie() -> None:
+    """The third replica's digest of the disputed version is lost. Its digest of the next version matches the
+    leader's, so writes resume.
+    """
     replicas = Replicas()
-    odd(replicas, 2, block=0)
+    corrupt_after_first_step(replicas, 2, block=0)
     replicas.rank.push(1, 0)
     replicas[1].log.commit()
     for replica in (1, 2, 3):
@@ -189,7 +212,7 @@ def test_a_newer_version_with_a_majority_settles_what_was_in_doubt_before() -> N
     assert len(replicas[2].distrusted) == 1
 
 
-def test_a_slot_of_the_optimizer_counts_too() -> None:
+def test_corrupt_optimizer_state_is_detected() -> None:
     replicas = Replicas(optimizer=momentum(0.1, 0.9))
     replicas.step(0)
     replicas.talk()
@@ -199,11 +222,11 @@ def test_a_slot_of_the_optimizer_counts_too() -> None:
     assert "block 2 version 2" in replicas[3].distrusted[0]
 
 
-def test_a_learner_that_is_odd_is_rebuilt_and_has_no_say() -> None:
+def test_divergent_learner_is_distrusted_without_stopping_writes() -> None:
     replicas = Replicas()
     for node in replicas.nodes.values():
         node.voters = (1, 2)
-    odd(replicas, 3)
+    corrupt_after_first_step(replicas, 3)
     replicas.step(1)
     replicas.talk(3)
     assert replicas.rank.replies.refusal is None
@@ -216,9 +239,10 @@ def verdicts(replicas: Replicas) -> list[bytes]:
     return [content for to, content in replicas[1].reports if content.startswith(b"V")]
 
 
-def test_a_verdict_that_comes_twice_late_or_from_anybody_else_does_no_harm() -> None:
+def test_duplicate_stale_and_misdirected_verdicts_are_ignored() -> None:
+    """A replica acts on a verdict only once, only if the leader sent it, and only while its own digest differs."""
     replicas = Replicas()
-    odd(replicas, 2)
+    corrupt_after_first_step(replicas, 2)
     replicas.step(1)
     for replica in (3, 2):
         while note := replicas[replica].leader.note():
@@ -227,33 +251,36 @@ def test_a_verdict_that_comes_twice_late_or_from_anybody_else_does_no_harm() -> 
     replicas[2].leader.noted(3, verdict)
     assert replicas[2].distrusted == [], "replica 3 does not lead"
     replicas[3].leader.noted(1, verdict)
-    assert replicas[3].distrusted == [], "it has what the verdict calls right"
+    assert replicas[3].distrusted == [], "replica 3 has the correct digest"
     replicas[2].leader.noted(1, verdict)
     replicas[2].leader.noted(1, verdict)
     assert len(replicas[2].distrusted) == 1
     replicas.rebuild(2, after=3)
     replicas[2].leader.noted(1, verdict)
-    assert replicas[2].distrusted == [], "it is about the state of before"
+    assert replicas[2].distrusted == [], "the verdict predates the rebuild"
 
 
-def test_a_verdict_can_be_anything() -> None:
+def test_malformed_and_unverifiable_verdicts_are_ignored() -> None:
+    """Malformed verdicts and verdicts about unknown blocks or versions are only counted. A valid verdict still takes
+    effect.
+    """
     replicas = Replicas()
     replicas.step(0)
-    whole = DigestVerdict(MODEL, 1, 1, bytes(16), None).encode()
-    for note in (b"V", b"V\x01", whole[:-1], whole + b"x", b"V\x02" + whole[2:]):
+    valid_verdict = DigestVerdict(MODEL, 1, 1, bytes(16), None).encode()
+    for note in (b"V", b"V\x01", valid_verdict[:-1], valid_verdict + b"x", b"V\x02" + valid_verdict[2:]):
         replicas[2].leader.noted(1, note)
     for model, block, version in ((8, 1, 1), (MODEL, 77, 1), (MODEL, 1, 5), (MODEL, 1, 1 << 60)):
         replicas[2].leader.noted(1, DigestVerdict(model, block, version, bytes(16), 3).encode())
     assert replicas[2].distrusted == []
     assert replicas[2].leader.counters["notes_malformed"] == 5
     assert replicas[2].leader.counters["verdicts_unfounded"] == 4
-    replicas[2].leader.noted(1, whole)
+    replicas[2].leader.noted(1, valid_verdict)
     assert "never compared equal" in replicas[2].distrusted[0]
 
 
-def test_a_new_leader_finds_out_anew() -> None:
+def test_new_leader_detects_an_earlier_divergence() -> None:
     replicas = Replicas()
-    odd(replicas, 2)
+    corrupt_after_first_step(replicas, 2)
     replicas.step(1)
     replicas.new_leader(3, term=2)
     replicas.rank = Rank(replicas[3], replicas.spec)

@@ -1,4 +1,4 @@
-"""Of an elastic model the ranks of the view contribute, and no others (E1 elastic-ranks)."""
+"""In elastic training, exactly the ranks in the current view contribute to a step (E1 elastic-ranks)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ def view(number: int, *epochs: int) -> SetView:
     return SetView(model=MODEL, generation=1, view=RankView(number, 0, epochs))
 
 
-def test_an_update_names_the_ranks_of_the_view_and_is_divided_by_their_number() -> None:
+def test_update_is_averaged_over_the_ranks_in_the_view() -> None:
+    """The view has ranks 0 and 2. An update from all three ranks is rejected, and one from those two is divided by
+    2.
+    """
     machine = machine_with(opening_commands(SPEC))
     assert isinstance(machine.apply(as_entry(view(2, 1, 0, 2))), StatusResult)
     values = gradient(SPEC, step=0, rank=0, block=0)
@@ -43,7 +46,7 @@ def test_an_update_names_the_ranks_of_the_view_and_is_divided_by_their_number() 
     assert np.array_equal(done.weights, initial_values(SPEC, 0) - rate * (values / np.float32(2)))
 
 
-def test_too_few_workers_update_nothing() -> None:
+def test_update_from_fewer_than_min_workers_is_rejected() -> None:
     machine = machine_with(opening_commands(SPEC))
     machine.apply(as_entry(view(2, 1, 0, 0)))
     alone = machine.apply(as_entry(update_command(SPEC, 0, 0, view=2, contributors=0b1, count=1)))

@@ -35,6 +35,9 @@ def from_snapshot() -> ShardMachine:
 
 @pytest.mark.parametrize("read", [from_commands, from_snapshot])
 def test_stored_commands_and_snapshots_give_the_complete_state(read):
+    """Replaying the format 4 log and restoring its snapshot both give the expected weights, optimizer state and
+    per-rank values.
+    """
     machine = read()
     shard = machine.shards[1]
     assert shard.info.create.spec == SPEC
@@ -47,11 +50,11 @@ def test_stored_commands_and_snapshots_give_the_complete_state(read):
     assert b"".join(map(bytes, machine.snapshot())) == (COMPAT / "shard-4.snapshot").read_bytes()
 
 
-def test_a_snapshot_without_the_new_features_keeps_the_format_that_older_servers_read():
+def test_snapshot_without_new_features_keeps_format_3():
     assert next(ShardMachine(1).snapshot()).startswith(b"PSSHARD\x03")
 
 
-def test_a_stored_checkpoint_of_version_2():
+def test_stored_format_2_checkpoint_is_readable():
     found, expected = files.read(COMPAT / "checkpoint-2.npz"), checkpoint()
     assert (found.spec, found.step, found.records) == (expected.spec, 3, expected.records)
     np.testing.assert_equal(

@@ -1,4 +1,4 @@
-"""Initial values through the leader (M3 initial-values-once)."""
+"""Uploading a model's initial values to a data group's leader (M3 initial-values-once)."""
 
 from __future__ import annotations
 
@@ -55,6 +55,7 @@ def created(**options: int) -> tuple[Node, ModelSpec]:
 
 
 def test_values_are_stored_when_committed_and_applied() -> None:
+    """Three blocks are acknowledged only after they are applied. The opened model has exactly those values."""
     node, spec = created()
     upload = Uploader(node, spec)
     assert upload.replies.opened
@@ -69,19 +70,20 @@ def test_values_are_stored_when_committed_and_applied() -> None:
         assert same_bits(node.weights(block), initial_values(spec, block))
 
 
-def test_values_on_their_way_take_room_of_the_node_and_one_block_goes_without() -> None:
+def test_upload_waits_for_the_node_window_after_its_first_block() -> None:
+    """The node's window is full. The first block is still admitted, and the second waits until memory is released."""
     node, spec = created()
     block_bytes = 4 * ELEMENTS
     node.leader.sum_window = sum_window = SumWindow(block_bytes)
-    assert sum_window.take(block_bytes, always=False, later=lambda: None), "others have all of it"
+    assert sum_window.take(block_bytes, always=False, later=lambda: None), "the window is now full"
     node.thread.at_once = False
     upload = Uploader(node, spec)
     upload.send(0)
     upload.send(1)
-    assert upload.admitted == 1, "what a stream has nothing in flight without has room always"
+    assert upload.admitted == 1, "a stream may always have one block in flight"
     assert sum_window.bytes == 2 * block_bytes
     node.thread.run_all()
-    assert sum_window.bytes == block_bytes, "encoded: it counts as uncommitted from here on"
+    assert sum_window.bytes == block_bytes, "an encoded block counts against the log instead"
     assert upload.admitted == 1
     for later in sum_window.give(block_bytes):
         later()
@@ -92,7 +94,7 @@ def test_values_on_their_way_take_room_of_the_node_and_one_block_goes_without() 
     assert sum_window.bytes == 0
 
 
-def test_a_log_without_room_refuses_values_with_a_time_to_retry() -> None:
+def test_busy_log_rejects_initial_values_with_a_retry_delay() -> None:
     node, spec = created()
     node.log.busy = True
     upload = Uploader(node, spec)
@@ -103,7 +105,7 @@ def test_a_log_without_room_refuses_values_with_a_time_to_retry() -> None:
     assert refusal.retry_after_ms == LeaderOptions().retry_after_ms
 
 
-def test_streams_of_initial_values_are_bounded() -> None:
+def test_initialization_streams_are_limited() -> None:
     node, spec = created(streams_max=2)
     uploads = [Uploader(node, spec) for _ in range(2)]
     with pytest.raises(Refusal) as caught:
@@ -114,7 +116,7 @@ def test_streams_of_initial_values_are_bounded() -> None:
     assert Uploader(node, spec).replies.opened
 
 
-def test_blocks_in_flight_are_bounded() -> None:
+def test_blocks_in_flight_are_limited() -> None:
     node, spec = created(initial_blocks_in_flight=1)
     upload = Uploader(node, spec)
     upload.send(0)
@@ -125,7 +127,8 @@ def test_blocks_in_flight_are_bounded() -> None:
     assert upload.admitted == 2
 
 
-def test_an_open_model_takes_none() -> None:
+def test_open_model_rejects_initial_values() -> None:
+    """Both an existing upload stream and a new one fail with ALREADY_OPEN."""
     node, spec = created()
     node.log.add(*(initial_command(spec, block) for block in range(3)))
     upload = Uploader(node, spec, epoch=EPOCH + 1)
@@ -140,7 +143,7 @@ def test_an_open_model_takes_none() -> None:
     assert caught.value.reason is Reason.ALREADY_OPEN
 
 
-def test_an_older_lease_is_refused() -> None:
+def test_upload_with_an_older_lease_is_rejected() -> None:
     node, spec = created()
     node.log.add(initial_command(spec, 0, epoch=EPOCH + 1))
     node.apply()
@@ -182,7 +185,7 @@ def test_values_must_be_finite() -> None:
     assert "'bias' element 3" in upload.replies.refusal.message
 
 
-def test_a_lost_leadership_ends_the_stream_and_drops_what_waits() -> None:
+def test_deposed_leader_ends_the_upload_and_drops_waiting_blocks() -> None:
     node, spec = created(initial_blocks_in_flight=1)
     upload = Uploader(node, spec)
     upload.send(0)
@@ -193,14 +196,14 @@ def test_a_lost_leadership_ends_the_stream_and_drops_what_waits() -> None:
     assert upload.replies.refusal.reason is Reason.NOT_LEADER
 
 
-def test_pushes_before_open_are_told_to_wait() -> None:
+def test_push_before_open_gets_a_retryable_error() -> None:
     node, spec = created()
     with pytest.raises(Refusal) as caught:
         Rank(node, spec)
     assert (caught.value.reason, caught.value.code, caught.value.retryable) == (Reason.NOT_OPEN, "UNAVAILABLE", True)
 
 
-def test_an_epoch_is_needed() -> None:
+def test_upload_requires_an_initialization_epoch() -> None:
     node, spec = created()
     with pytest.raises(Refusal) as caught:
         Uploader(node, spec, epoch=0)

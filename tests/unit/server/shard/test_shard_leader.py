@@ -1,5 +1,7 @@
-"""Who may push when, and what becomes of it: leadership, retries, back-pressure (S2 judge-after-no-op, S3
-acknowledged-is-applied, S5 one-block-order, S8 views)."""
+"""How a data group's leader handles pushes: leader changes, retries, backpressure and views.
+
+(S2 judge-after-no-op, S3 acknowledged-is-applied, S5 one-block-order, S8 views)
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,10 @@ from tests.unit.server.shard.kit import (
 )
 
 
-def test_a_step_is_summed_committed_applied_and_answered_with_the_new_weights() -> None:
+def test_push_is_acknowledged_with_new_weights_after_apply() -> None:
+    """Two ranks push three blocks, which become three log entries. Both ranks get the updated weights, but only
+    after the entries are applied.
+    """
     node, spec = started()
     ranks = [Rank(node, spec, rank) for rank in (0, 1)]
     for rank in ranks:
@@ -43,7 +48,7 @@ def test_a_step_is_summed_committed_applied_and_answered_with_the_new_weights() 
             assert bytes(frame.payload) == expected_weights(spec, frame.block, 1).tobytes()
 
 
-def test_weights_travel_only_when_wanted() -> None:
+def test_reply_includes_weights_only_on_request() -> None:
     node, spec = started(ranks=1)
     rank = Rank(node, spec, want_weights=False)
     rank.push(0, 0)
@@ -63,7 +68,7 @@ def test_weights_in_a_reply_are_not_copied() -> None:
 
 
 @pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 2, 0)])
-def test_bits_do_not_depend_on_the_order_of_arrival(order: tuple[int, ...]) -> None:
+def test_weights_are_bit_identical_for_any_arrival_order(order: tuple[int, ...]) -> None:
     node, spec = started(ranks=3)
     ranks = [Rank(node, spec, rank) for rank in range(3)]
     for step in range(3):
@@ -74,7 +79,7 @@ def test_bits_do_not_depend_on_the_order_of_arrival(order: tuple[int, ...]) -> N
         assert same_bits(node.weights(block), expected_weights(spec, block, 3))
 
 
-def test_a_sum_is_not_divided_when_the_model_says_sum() -> None:
+def test_sum_reduction_does_not_divide_by_the_rank_count() -> None:
     node, spec = started(reduction=Reduction.SUM)
     before = node.weights(0).copy()
     for rank in (0, 1):
@@ -83,11 +88,11 @@ def test_a_sum_is_not_divided_when_the_model_says_sum() -> None:
     assert same_bits(node.weights(0), before - np.float32(0.5) * np.float32(2.0))
 
 
-# --- S2: a new leader judges nothing before the no-op of its term ---------------------------------------------------
+# --- S2: a new leader checks no push before its no-op is applied ---------------------------------------------------
 
 
 def replaced_leader(behind: int) -> tuple[Node, Node, Log]:
-    """Node 1 led five steps of a one-rank model; node 2 was elected and still has `behind` entries to apply."""
+    """Return the old leader, the new leader and their log after five steps. The new leader lags by `behind` entries."""
     spec = model_spec(ranks=1, blocks=1)
     log = Log()
     log.add(*opening_commands(spec), *(update_command(spec, 0, step) for step in range(5)))
@@ -98,11 +103,12 @@ def replaced_leader(behind: int) -> tuple[Node, Node, Log]:
     return old, new, log
 
 
-def test_a_new_leader_parks_pushes_until_its_no_op_is_applied() -> None:
+def test_new_leader_holds_pushes_until_its_no_op_is_applied() -> None:
+    """A valid push of step 5 reaches a new leader that lags by three entries. The push waits and is then applied."""
     _, new, _ = replaced_leader(behind=3)
     rank = Rank(new, model_spec(ranks=1, blocks=1))
     rank.push(5, 0)
-    assert rank.replies.refusal is None, "step 5 is what the group is at; only this replica does not know yet"
+    assert rank.replies.refusal is None, "step 5 is valid although this replica lags"
     assert rank.held
     assert not rank.replies.opened
     new.apply()
@@ -113,7 +119,7 @@ def test_a_new_leader_parks_pushes_until_its_no_op_is_applied() -> None:
     assert rank.replies.seen == [(0, 6, "APPLIED")]
 
 
-def test_a_new_leader_answers_what_was_applied_before_with_duplicate_and_weights() -> None:
+def test_new_leader_replies_to_an_applied_push_with_duplicate_and_weights() -> None:
     old, new, _ = replaced_leader(behind=3)
     rank = Rank(new, model_spec(ranks=1, blocks=1))
     rank.push(4, 0)
@@ -122,8 +128,10 @@ def test_a_new_leader_answers_what_was_applied_before_with_duplicate_and_weights
     assert bytes(rank.replies.frames[0].payload) == old.weights(0).tobytes()
 
 
-def test_a_worker_one_step_ahead_of_the_leader_is_parked() -> None:
-    """It may have read the version at a follower (S2 judge-after-no-op)."""
+def test_push_one_step_ahead_of_the_leader_waits() -> None:
+    """A worker may have read version 1 from a follower before the leader applied it. Its push waits and then
+    succeeds (S2 judge-after-no-op).
+    """
     node, spec = started(ranks=1, blocks=1)
     first = Rank(node, spec)
     first.push(0, 0)
@@ -152,6 +160,9 @@ def test_a_follower_names_the_leader() -> None:
 
 
 def test_a_deposed_leader_drops_open_sums_and_ends_streams() -> None:
+    """A leader with one of two contributions is deposed and reelected. The sum completes only after that
+    contribution is resent.
+    """
     node, spec = started()
     rank = Rank(node, spec)
     rank.push(0, 0)
@@ -161,16 +172,16 @@ def test_a_deposed_leader_drops_open_sums_and_ends_streams() -> None:
     node.lead(3)
     other = Rank(node, spec, 1)
     other.push(0, 0)
-    assert node.log.pending == [], "a contribution to another tenure must not count"
+    assert node.log.pending == [], "a contribution from an earlier term must not count"
     Rank(node, spec, 0).push(0, 0)
     assert len(node.log.pending) == 1
 
 
 @pytest.mark.parametrize(("leads", "reason"), [(True, Reason.FAR_AHEAD), (False, Reason.NOT_LEADER)])
-def test_a_leader_confirms_its_leadership_before_it_rejects_a_rank_as_too_far_ahead(
-    leads: bool, reason: Reason
-) -> None:
-    """The leader may be deposed without knowing it, and the rank may have made those steps with its successor."""
+def test_leader_confirms_leadership_before_rejecting_a_far_ahead_push(leads: bool, reason: Reason) -> None:
+    """A rank pushes five steps ahead, perhaps after training with a newer leader. It gets FAR_AHEAD only if a quorum
+    confirms this leader, and NOT_LEADER otherwise.
+    """
     node, spec = started(ranks=1)
     node.asked = []
     rank = Rank(node, spec)
@@ -182,19 +193,19 @@ def test_a_leader_confirms_its_leadership_before_it_rejects_a_rank_as_too_far_ah
     assert rank.replies.refusal.reason is reason
 
 
-def test_what_comes_back_from_the_lane_after_the_tenure_is_ignored() -> None:
+def test_sum_computed_in_an_earlier_term_is_not_proposed() -> None:
     node, spec = started(ranks=1)
     node.thread.at_once = False
     Rank(node, spec).push(0, 0)
     work, done = node.thread.waiting.popleft()
-    made = work()
+    summed = work()
     node.leader.deposed(2)
     node.lead(3)
-    done(made)
+    done(summed)
     assert node.log.pending == []
 
 
-def test_parked_streams_end_when_somebody_else_leads() -> None:
+def test_waiting_stream_is_redirected_when_another_node_leads() -> None:
     _, new, _ = replaced_leader(behind=3)
     rank = Rank(new, model_spec(ranks=1, blocks=1))
     rank.push(5, 0)
@@ -204,8 +215,10 @@ def test_parked_streams_end_when_somebody_else_leads() -> None:
     assert not rank.held
 
 
-def test_a_step_survives_any_number_of_leaders_bit_by_bit() -> None:
-    """The command of the old leader is committed or lost; either way the step counts once (S1 exactly-once, P4)."""
+def test_step_is_applied_once_across_a_leader_change() -> None:
+    """The old leader's entries are either committed or lost, and the ranks resend the step. The weights match a
+    fault-free run in both cases (S1 exactly-once, P4).
+    """
     for committed in (False, True):
         node, spec = started()
         for rank in (0, 1):
@@ -230,7 +243,8 @@ def test_a_step_survives_any_number_of_leaders_bit_by_bit() -> None:
 # --- retries --------------------------------------------------------------------------------------------------------
 
 
-def test_a_contribution_sent_again_is_not_added_again_and_the_new_stream_gets_the_answer() -> None:
+def test_resent_contribution_counts_once_and_new_stream_gets_reply() -> None:
+    """A rank resends a block on a new stream, which supersedes its old one. The weights match the reference."""
     node, spec = started()
     old = Rank(node, spec, 0)
     old.push(0, 0)
@@ -245,7 +259,7 @@ def test_a_contribution_sent_again_is_not_added_again_and_the_new_stream_gets_th
     assert new.replies.seen == [(0, 1, "APPLIED")]
 
 
-def test_a_contribution_sent_again_while_its_command_is_proposed_waits_for_it() -> None:
+def test_resent_contribution_waits_for_its_pending_log_entry() -> None:
     node, spec = started(ranks=1)
     Rank(node, spec).push(0, 0)
     assert len(node.log.pending) == 1
@@ -268,7 +282,7 @@ def test_a_closed_stream_leaves_its_contributions_in_the_sum() -> None:
     assert gone.replies.frames == []
 
 
-def test_a_full_log_delays_a_command_and_does_not_lose_it() -> None:
+def test_sum_rejected_by_a_busy_log_is_proposed_again() -> None:
     node, spec = started(ranks=1)
     rank = Rank(node, spec)
     rank.push(0, 0)
@@ -279,8 +293,10 @@ def test_a_full_log_delays_a_command_and_does_not_lose_it() -> None:
     assert rank.replies.seen == [(0, 1, "APPLIED"), (1, 1, "APPLIED")]
 
 
-def test_a_full_disk_refuses_pushes_with_a_time_to_retry_and_takes_them_again() -> None:
-    """W5 disk-reserve: nothing was appended, so the rank may push the same blocks again."""
+def test_push_fails_on_a_full_disk_and_can_be_retried() -> None:
+    """The error includes a retry delay (W5 disk-reserve). Nothing was appended, so the same block succeeds once
+    there is space.
+    """
     node, spec = started(ranks=1)
     rank = Rank(node, spec)
     node.log.full = True
@@ -297,7 +313,7 @@ def test_a_full_disk_refuses_pushes_with_a_time_to_retry_and_takes_them_again() 
     assert again.replies.seen == [(0, 1, "APPLIED"), (1, 1, "APPLIED")]
 
 
-def test_an_offer_after_the_end_is_dropped_and_admitted() -> None:
+def test_frames_on_an_ended_stream_are_dropped_without_blocking() -> None:
     node, spec = started()
     rank = Rank(node, spec)
     node.leader.deposed(2)
@@ -309,7 +325,10 @@ def test_an_offer_after_the_end_is_dropped_and_admitted() -> None:
 # --- S5: the window -------------------------------------------------------------------------------------------------
 
 
-def test_a_rank_that_runs_ahead_is_held_back_and_not_refused() -> None:
+def test_fast_rank_is_throttled_by_the_window() -> None:
+    """With a window of two blocks, the fast rank's third block waits until the slow rank completes the first. All
+    blocks are eventually applied.
+    """
     node, spec = started(blocks=6, options=LeaderOptions(window_blocks=2))
     fast, slow = Rank(node, spec, 0), Rank(node, spec, 1)
     fast.push(0, *range(6))
@@ -323,14 +342,17 @@ def test_a_rank_that_runs_ahead_is_held_back_and_not_refused() -> None:
 
 
 @pytest.mark.parametrize("window", [1, 2, 3, 16])
-def test_ranks_at_different_blocks_never_wait_for_each_other_for_ever(window: int) -> None:
+def test_ranks_at_different_blocks_do_not_deadlock(window: int) -> None:
+    """One of three ranks reconnects during each step. Both steps complete with the reference weights for every
+    window size.
+    """
     node, spec = started(ranks=3, blocks=7, options=LeaderOptions(window_blocks=window))
     ranks = [Rank(node, spec, rank) for rank in range(3)]
     for step in range(2):
         for number, rank in enumerate(ranks):
             rank.push(step, *range(7))
             if number == 1:
-                # This one's stream breaks in the middle; it starts again at its lowest unacknowledged block.
+                # This rank reconnects and resends from its lowest unacknowledged block.
                 ranks[1] = Rank(node, spec, 1)
                 ranks[1].push(step, *range(7))
         node.settle()
@@ -339,14 +361,16 @@ def test_ranks_at_different_blocks_never_wait_for_each_other_for_ever(window: in
         assert same_bits(node.weights(block), expected_weights(spec, block, 2))
 
 
-def test_a_rank_with_an_order_of_its_own_is_told_so_instead_of_blocking_all() -> None:
-    """bug: any_block_order: in a bounded window two orders wait for each other for ever."""
+def test_out_of_order_blocks_are_rejected_to_prevent_deadlock() -> None:
+    """A rank pushes its blocks in reverse, which would deadlock a limited window. It gets OUT_OF_ORDER and can retry
+    in order (bug: any_block_order).
+    """
     node, spec = started(blocks=6, options=LeaderOptions(window_blocks=2))
     one, other = Rank(node, spec, 0), Rank(node, spec, 1)
     one.push(0, *range(6))
     other.push(0, *reversed(range(6)))
     refusal = other.replies.refusal
-    assert refusal is not None, "it would be held for ever"
+    assert refusal is not None, "the rank would wait forever"
     assert refusal.reason is Reason.OUT_OF_ORDER
     assert (refusal.field, refusal.expected, refusal.received) == ("block", "0", "5")
     again = Rank(node, spec, 1)
@@ -355,7 +379,7 @@ def test_a_rank_with_an_order_of_its_own_is_told_so_instead_of_blocking_all() ->
     assert node.versions() == [1] * 6
 
 
-def test_acknowledged_blocks_may_be_left_out() -> None:
+def test_new_stream_may_omit_acknowledged_blocks() -> None:
     node, spec = started(ranks=1, blocks=4)
     Rank(node, spec).push(0, 0, 1)
     node.settle()
@@ -365,7 +389,8 @@ def test_acknowledged_blocks_may_be_left_out() -> None:
     assert again.replies.seen == [(2, 1, "APPLIED"), (3, 1, "APPLIED")]
 
 
-def test_open_sums_are_bounded_by_the_window() -> None:
+def test_open_sums_are_limited_by_the_window() -> None:
+    """Three of four ranks push 40 blocks each into a window of three blocks. The leader accepts nine pushes."""
     node, spec = started(ranks=4, blocks=40, options=LeaderOptions(window_blocks=3))
     for rank in range(3):
         Rank(node, spec, rank).push(0, *range(40))
@@ -375,7 +400,7 @@ def test_open_sums_are_bounded_by_the_window() -> None:
 # --- S10, S6: skip and empty ----------------------------------------------------------------------------------------
 
 
-def test_one_skip_makes_the_step_a_skip() -> None:
+def test_skip_from_one_rank_skips_the_update() -> None:
     node, spec = started()
     before = node.weights(0)
     Rank(node, spec, 0).push(0, 0)
@@ -396,7 +421,7 @@ def test_an_empty_contribution_counts_as_zeros() -> None:
     assert same_bits(node.weights(0), before - np.float32(0.5) * np.float32(2.0))
 
 
-def test_only_empty_contributions_change_nothing_but_the_version() -> None:
+def test_all_empty_contributions_only_advance_the_version() -> None:
     node, spec = started()
     before = node.weights(0)
     for rank in (0, 1):
@@ -415,6 +440,9 @@ def set_view(node: Node, view: object) -> None:
 
 
 def test_a_new_view_drops_sums_and_ends_streams() -> None:
+    """The view changes after one of two contributions. That rank gets VIEW_CHANGED, and the step completes only
+    after it pushes again.
+    """
     node, spec = started()
     rank = Rank(node, spec, 0)
     rank.push(0, 0)
@@ -428,7 +456,10 @@ def test_a_new_view_drops_sums_and_ends_streams() -> None:
     assert same_bits(node.weights(0), expected_weights(spec, 0, 1))
 
 
-def test_a_command_of_the_old_view_is_refused_and_the_new_one_counts() -> None:
+def test_in_flight_update_of_the_old_view_is_rejected() -> None:
+    """An update commits after a view change and has no effect. The step then succeeds in the new view without an
+    alarm.
+    """
     node, spec = started()
     for rank in (0, 1):
         Rank(node, spec, rank).push(0, 0)
@@ -446,7 +477,10 @@ def test_a_command_of_the_old_view_is_refused_and_the_new_one_counts() -> None:
     assert node.alarms == []
 
 
-def test_a_push_of_a_newer_view_is_parked_and_an_older_one_refused() -> None:
+def test_push_for_newer_view_waits_and_older_view_is_rejected() -> None:
+    """A stream for view 2 opens once the leader applies that view. Streams for view 1 then fail with VIEW_CHANGED or
+    STALE_LEASE.
+    """
     node, spec = started()
     newer = Rank(node, spec, 0, view=2, lease_epoch=2)
     newer.push(0, 0)
@@ -463,8 +497,10 @@ def test_a_push_of_a_newer_view_is_parked_and_an_older_one_refused() -> None:
     assert (taken.value.reason, taken.value.epoch) == (Reason.STALE_LEASE, 2)
 
 
-def test_a_contribution_of_the_old_view_never_gets_into_a_sum_of_the_new_one() -> None:
-    """The apply thread may have the view before the listener hears of it."""
+def test_old_view_contribution_is_never_applied_in_the_new_view() -> None:
+    """The state machine applies a new view before the leader is notified. A sum that is built in that gap is
+    rejected.
+    """
     node, spec = started()
     old = Rank(node, spec, 0)
     node.log.add(SetView(model=MODEL, generation=1, view=view_of(spec, 2, (2, 1))))
@@ -476,7 +512,7 @@ def test_a_contribution_of_the_old_view_never_gets_into_a_sum_of_the_new_one() -
     assert node.machine.apply(node.log.committed[-1]).reason == "VIEW"
 
 
-def test_a_rank_that_nobody_ever_took_cannot_push() -> None:
+def test_unclaimed_rank_cannot_push() -> None:
     node, spec = started()
     set_view(node, view_of(spec, 2, (1, 0)))
     with pytest.raises(Refusal) as caught:
@@ -484,10 +520,10 @@ def test_a_rank_that_nobody_ever_took_cannot_push() -> None:
     assert caught.value.reason is Reason.STALE_LEASE
 
 
-# --- bounds ---------------------------------------------------------------------------------------------------------
+# --- limits ---------------------------------------------------------------------------------------------------------
 
 
-def test_streams_are_bounded() -> None:
+def test_push_streams_are_limited() -> None:
     node, spec = started(options=LeaderOptions(streams_max=2))
     for _ in range(2):
         Rank(node, spec, 0, view=9)
@@ -497,7 +533,7 @@ def test_streams_are_bounded() -> None:
     assert caught.value.retry_after_ms == LeaderOptions().retry_after_ms
 
 
-def test_a_sum_that_was_dropped_costs_the_lane_nothing_more() -> None:
+def test_worker_thread_skips_a_dropped_sum() -> None:
     node, spec = started(ranks=1)
     node.thread.at_once = False
     Rank(node, spec).push(0, 0)
@@ -520,11 +556,13 @@ def test_a_frame_may_not_be_offered_before_the_last_was_admitted() -> None:
         rank.stream.offer(rank.frame(0, 2), lambda: None)
 
 
-# --- C6: a planned hand-over ----------------------------------------------------------------------------------------
+# --- C6: leadership transfer ----------------------------------------------------------------------------------------
 
 
-def test_a_hand_over_takes_no_new_blocks_and_lets_whole_ones_commit() -> None:
-    """C6 planned-transfer: block 0 is whole and being summed, block 1 has one of two contributions."""
+def test_leadership_transfer_commits_complete_sums_and_holds_new_pushes() -> None:
+    """When the transfer begins, block 0 has both contributions and block 1 has one. Only block 0 is applied (C6
+    planned-transfer).
+    """
     node, spec = started()
     node.thread.at_once = False
     ranks = [Rank(node, spec, rank) for rank in (0, 1)]
@@ -547,8 +585,10 @@ def test_a_hand_over_takes_no_new_blocks_and_lets_whole_ones_commit() -> None:
         assert rank.replies.refusal.reason is Reason.NOT_LEADER
 
 
-def test_the_rest_goes_to_the_new_leader_and_counts_once() -> None:
-    """C6 planned-transfer, S1 exactly-once: workers send there what was not acknowledged."""
+def test_blocks_resent_after_a_leadership_transfer_count_once() -> None:
+    """The ranks resend all unacknowledged blocks to the new leader. The committed block is a duplicate, and the
+    weights match the reference (C6 planned-transfer, S1 exactly-once).
+    """
     old, spec = started()
     new = Node(old.log, 2)
     before = [Rank(old, spec, rank) for rank in (0, 1)]
@@ -569,8 +609,10 @@ def test_the_rest_goes_to_the_new_leader_and_counts_once() -> None:
     assert {rank.replies.seen[0] for rank in after} == {(0, 1, "DUPLICATE")}
 
 
-def test_a_hand_over_that_is_given_up_goes_on_where_it_stood() -> None:
-    """Nothing is applied that would bring the refused ones back: the end of the hand-over does."""
+def test_aborted_leadership_transfer_resumes_pending_pushes() -> None:
+    """During a transfer, one sum cannot be proposed and other pushes wait. Aborting the transfer resumes both, with
+    no applied entry to trigger it.
+    """
     node, spec = started()
     node.thread.at_once = False
     ranks = [Rank(node, spec, rank) for rank in (0, 1)]
@@ -579,7 +621,7 @@ def test_a_hand_over_that_is_given_up_goes_on_where_it_stood() -> None:
     node.leader.handing_over(2)
     for rank in ranks:
         rank.push(0, 1)
-    node.log.busy = True  # the core takes no proposals any more
+    node.log.busy = True  # Consensus rejects proposals during the transfer.
     node.thread.run_all()
     assert not node.leader.drained()
     node.log.busy = False

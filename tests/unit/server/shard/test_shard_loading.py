@@ -1,5 +1,4 @@
-"""Shards whose values come from a checkpoint, and shards that are deleted (M1 ids-never-reused, M3
-initial-values-once)."""
+"""Loading shards from a checkpoint, and deleting shards (M1 ids-never-reused, M3 initial-values-once)."""
 
 from __future__ import annotations
 
@@ -61,15 +60,15 @@ def applied(machine: ShardMachine, command: Command) -> Any:
 
 
 def trained(optimizer: OptimizerSpec) -> ShardMachine:
-    """A shard with a history of its own, and a learning rate that will change."""
+    """Return a shard that has trained for `STEPS` steps and has a pending learning rate change."""
     spec = model_spec(optimizer=optimizer)
     machine = machine_with([load_command(spec, 0), *parts(machine_with(opening_commands(spec))), *opening(spec)])
     for step in range(STEPS):
-        step_of_all(machine, step)
+        apply_step(machine, step)
     return machine
 
 
-def step_of_all(machine: ShardMachine, step: int) -> None:
+def apply_step(machine: ShardMachine, step: int) -> None:
     spec = machine.shards[MODEL].info.create.spec
     for block in range(machine.shards[MODEL].info.layout.blocks):
         applied(machine, update_command(spec, block, step))
@@ -87,7 +86,7 @@ def opening(spec: Any) -> list[Command]:
 
 
 def parts(source: ShardMachine, *, epoch: int = EPOCH) -> list[InitialBlock]:
-    """What a checkpoint of that shard holds, in the order in which it is sent."""
+    """Return the shard's checkpoint as commands in upload order: the weights, and then each optimizer slot."""
     shard = source.shards[MODEL]
     arrays = [
         [(block.weights, own.scalars) for block, own in zip(shard.published, shard.private, strict=True)],
@@ -112,27 +111,31 @@ def parts(source: ShardMachine, *, epoch: int = EPOCH) -> list[InitialBlock]:
 
 
 def restored(machine: ShardMachine) -> ShardMachine:
-    made = ShardMachine(machine.group)
+    restored_machine = ShardMachine(machine.group)
     chunks = snapshots.dump(tuple(machine.shards.values()), CopyOnWriteCost(), machine.deleted)
-    made.restore(iter([memoryview(bytes(chunk)) for chunk in chunks]))
-    return made
+    restored_machine.restore(iter([memoryview(bytes(chunk)) for chunk in chunks]))
+    return restored_machine
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=str)
-def test_training_goes_on_with_the_bits_of_a_run_that_never_stopped(optimizer: OptimizerSpec) -> None:
+def test_training_from_a_checkpoint_is_bit_identical(optimizer: OptimizerSpec) -> None:
+    """A loaded shard and its source train four more steps and have equal digests after each."""
     source = trained(optimizer)
     spec = source.shards[MODEL].info.create.spec
     other = machine_with([load_command(spec, STEPS), *parts(source), *opening(spec)])
     assert [block.version for block in other.shards[MODEL].published] == [STEPS] * 3
     for step in range(STEPS, STEPS + 4):  # the rate changes in between
         for machine in (source, other):
-            step_of_all(machine, step)
+            apply_step(machine, step)
     left, right = ([block.digests[-1] for block in machine.shards[MODEL].published] for machine in (source, other))
     assert left == right
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=str)
 def test_a_shard_opens_only_with_all_parts_of_one_epoch(optimizer: OptimizerSpec) -> None:
+    """The shard cannot open until all weights and slots have arrived. A block from a newer epoch makes it incomplete
+    again.
+    """
     source = trained(optimizer)
     spec = source.shards[MODEL].info.create.spec
     machine = machine_with([load_command(spec, STEPS)])
@@ -141,13 +144,13 @@ def test_a_shard_opens_only_with_all_parts_of_one_epoch(optimizer: OptimizerSpec
         answer = applied(machine, check)
         assert (answer.ok, answer.reason) == (False, RejectReason.NOT_COMPLETE)
         assert isinstance(applied(machine, one), Stored)
-        machine = restored(machine)  # a replica that is filled meanwhile knows as much
+        machine = restored(machine)  # The upload's progress must survive a snapshot.
     assert applied(machine, check).ok
     assert isinstance(applied(machine, parts(source, epoch=EPOCH + 1)[0]), Stored)
     assert applied(machine, check).reason is RejectReason.NOT_COMPLETE
 
 
-def test_weights_that_come_again_leave_what_came_beside_them() -> None:
+def test_resent_weights_keep_the_loaded_optimizer_state() -> None:
     source = trained(adam(0.5))
     spec = source.shards[MODEL].info.create.spec
     sent = parts(source)
@@ -156,7 +159,10 @@ def test_weights_that_come_again_leave_what_came_beside_them() -> None:
     assert machine.shards[MODEL].private[0].slots[0].tobytes() == source.shards[MODEL].private[0].slots[0].tobytes()
 
 
-def test_an_unfinished_step_is_loaded_as_it_was_whatever_is_repeated() -> None:
+def test_partly_applied_step_is_loaded_despite_repeated_commands() -> None:
+    """Block 0 of the checkpoint is one step ahead. Both of its versions are restored, and further training matches
+    the source.
+    """
     source = trained(adam(0.5))
     shard = source.shards[MODEL]
     spec = shard.info.create.spec
@@ -171,7 +177,7 @@ def test_an_unfinished_step_is_loaded_as_it_was_whatever_is_repeated() -> None:
         machine = restored(machine)
     for step in (None, STEPS, STEPS + 1):
         for one in (source, machine) if step else ():
-            step_of_all(one, step)
+            apply_step(one, step)
         left, right = (
             [(block.digests[-1], block.at(block.version - 1)[1]) for block in one.shards[MODEL].published[: step or 1]]
             for one in (source, machine)
@@ -192,7 +198,10 @@ def test_an_unfinished_step_is_rejected_until_every_node_can_load_it() -> None:
     assert "node 3" in replies.refusal.message
 
 
-def test_parts_that_do_not_fit_are_refused() -> None:
+def test_invalid_checkpoint_parts_are_rejected() -> None:
+    """The shard rejects a slot before its weights, an unknown slot, missing scalars, and a mix of checkpoint and
+    ordinary initial values.
+    """
     source = trained(adam(0.5))
     spec = source.shards[MODEL].info.create.spec
     sent = parts(source)
@@ -211,7 +220,7 @@ def test_parts_that_do_not_fit_are_refused() -> None:
     assert applied(plain, sent[0]).reason is RejectReason.MALFORMED
 
 
-def test_commands_are_read_back() -> None:
+def test_load_and_delete_commands_round_trip() -> None:
     spec = model_spec(optimizer=adam(0.5))
     source = trained(adam(0.5))
     for command in (load_command(spec, 5), DeleteShard(model=MODEL, generation=2, settled=9)):
@@ -225,7 +234,7 @@ def test_commands_are_read_back() -> None:
 
 
 @pytest.mark.parametrize("count", [7, 2**31], ids=str)
-def test_numbers_beyond_the_header_are_refused(count: int) -> None:
+def test_too_many_or_nan_scalars_in_the_header_are_rejected(count: int) -> None:
     raw = bytearray(encode(parts(trained(sgd(0.5)))[0]))
     struct.pack_into("<I", raw, 72, count)
     with pytest.raises(MalformedCommand):
@@ -237,7 +246,8 @@ def test_numbers_beyond_the_header_are_refused(count: int) -> None:
     assert HEADER_BYTES == 128
 
 
-def test_a_leader_takes_the_parts_that_a_client_sends() -> None:
+def test_leader_stores_uploaded_checkpoint_parts() -> None:
+    """The weights and momentum of three blocks are stored. A slot that the optimizer does not have ends the stream."""
     source = trained(momentum(0.5))
     spec = source.shards[MODEL].info.create.spec
     node = Node(machine_log(load_command(spec, STEPS)))
@@ -277,7 +287,10 @@ def delete(settled: int = MODEL + 1) -> DeleteShard:
     return DeleteShard(model=MODEL, generation=1, settled=settled)
 
 
-def test_a_deleted_shard_is_gone_and_does_not_come_back() -> None:
+def test_deleted_shard_cannot_be_recreated() -> None:
+    """Deletion frees the memory and is idempotent. A late create command for that ID is rejected, even after a
+    snapshot restore.
+    """
     spec = model_spec()
     machine = machine_with(opening_commands(spec))
     answer = applied(machine, delete())
@@ -292,7 +305,10 @@ def test_a_deleted_shard_is_gone_and_does_not_come_back() -> None:
     assert applied(restored(machine), create_command(spec)).reason is RejectReason.UNKNOWN_MODEL
 
 
-def test_a_model_that_is_on_its_way_into_the_group_still_comes() -> None:
+def test_deletion_does_not_block_creating_an_earlier_model() -> None:
+    """A model with a lower ID is still being created when another is deleted. Its shard is accepted, because its ID
+    is not yet settled.
+    """
     spec = model_spec()
     machine = machine_with(opening_commands(spec))
     applied(machine, delete(settled=MODEL - 2))
@@ -310,7 +326,10 @@ def test_a_deletion_of_an_earlier_generation_leaves_the_later_one() -> None:
     assert MODEL in machine.shards
 
 
-def test_a_snapshot_being_written_shows_what_was_there_and_counts_it() -> None:
+def test_snapshot_in_progress_keeps_a_deleted_shard() -> None:
+    """The shard is deleted after a snapshot starts. The snapshot contains it, and is charged for its memory until it
+    is written.
+    """
     machine = machine_with(opening_commands(model_spec(optimizer=momentum(0.5))))
     size = sum(
         own.slots[0].nbytes + seen.weights.nbytes
@@ -328,7 +347,8 @@ def test_a_snapshot_being_written_shows_what_was_there_and_counts_it() -> None:
     machine.end_snapshot()
 
 
-def test_workers_and_readers_of_a_deleted_model_are_told() -> None:
+def test_workers_and_readers_of_a_deleted_model_get_not_found() -> None:
+    """Deletion ends the open push stream and wakes the waiting reader. New reads and streams are rejected."""
     node, spec = started()
     rank = Rank(node, spec, 0)
     rank.push(0, 0)
@@ -349,7 +369,7 @@ def test_workers_and_readers_of_a_deleted_model_are_told() -> None:
     assert node.leader.drained()
 
 
-def test_a_model_that_is_deleted_while_it_is_initialised() -> None:
+def test_deletion_ends_an_initialization_stream() -> None:
     spec = model_spec()
     node = Node(machine_log(create_command(spec)))
     node.lead()
@@ -361,7 +381,7 @@ def test_a_model_that_is_deleted_while_it_is_initialised() -> None:
     assert replies.refusal.reason is Reason.NOT_FOUND
 
 
-def test_an_update_and_the_deletion_in_one_batch() -> None:
+def test_update_and_deletion_in_one_batch_end_the_stream() -> None:
     node, spec = started(ranks=1)
     rank = Rank(node, spec, 0)
     node.log.add(*(update_command(spec, block, 0) for block in range(3)), delete())

@@ -1,5 +1,7 @@
-"""What commands do to the state, and what they must never do (S1 exactly-once, S6 two-versions, S8 views, M1
-ids-never-reused, M3 initial-values-once, R6 immutable-buffers)."""
+"""How each log command changes a data group's state machine, and when it is rejected.
+
+(S1 exactly-once, S6 two-versions, S8 views, M1 ids-never-reused, M3 initial-values-once, R6 immutable-buffers)
+"""
 
 from __future__ import annotations
 
@@ -57,8 +59,10 @@ def apply(machine: ShardMachine, command: object) -> object:
 # --- S1 -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_command_that_stands_in_the_log_twice_counts_once() -> None:
-    """bug: duplicate_not_checked_in_apply: a new leader cannot know whether the old one's command will be committed."""
+def test_update_logged_twice_is_applied_once() -> None:
+    """The second copy of an update changes nothing (bug: duplicate_not_checked_in_apply). A new leader may propose
+    an update that its predecessor already logged.
+    """
     machine = opened()
     first = apply(machine, update_command(SPEC, 0, 0))
     assert isinstance(first, Updated)
@@ -81,7 +85,7 @@ def test_the_first_of_two_commands_for_a_step_wins() -> None:
     assert published.weights is published.previous
 
 
-def test_a_command_for_a_later_version_is_refused() -> None:
+def test_update_for_a_future_step_is_rejected() -> None:
     result = apply(opened(), update_command(SPEC, 0, 1))
     assert isinstance(result, Rejected)
     assert (result.reason, result.version) == (RejectReason.AHEAD, 0)
@@ -90,8 +94,8 @@ def test_a_command_for_a_later_version_is_refused() -> None:
 # --- S6, R6: two versions, published buffers are never written again -------------------------------------------------
 
 
-def test_the_version_before_stays_as_it_was() -> None:
-    """bug: weights_in_place: overwritten in place, a step could not be computed again."""
+def test_update_preserves_the_previous_version() -> None:
+    """Four updates overwrite no published buffer, so a worker can always recompute its step (bug: weights_in_place)."""
     machine = opened()
     kept: list[tuple[np.ndarray, bytes]] = []
     for step in range(4):
@@ -101,7 +105,7 @@ def test_the_version_before_stays_as_it_was() -> None:
         apply(machine, update_command(SPEC, 0, step))
         published = machine.shards[MODEL].published[0]
         assert published.previous is not None
-        assert published.previous.tobytes() == kept[-1][1], "version m is gone"
+        assert published.previous.tobytes() == kept[-1][1], "the previous version is gone"
         assert published.at(step) is not None
         assert published.at(step - 1) is None
     for array, bits in kept:
@@ -117,7 +121,7 @@ def test_published_buffers_are_read_only() -> None:
             block.weights[0] = 1.0
 
 
-def test_the_command_buffer_is_left_as_it_was() -> None:
+def test_apply_does_not_modify_the_log_entry() -> None:
     machine = opened(optimizer=adam())
     entry = as_entry(update_command(SPEC, 0, 0))
     before = bytes(entry.payload)
@@ -142,7 +146,7 @@ def test_the_command_buffer_is_left_as_it_was() -> None:
         ({"elements": 5, "values": np.zeros(5, np.float32)}, RejectReason.MALFORMED),
     ],
 )
-def test_updates_that_do_not_fit_are_refused_without_effect(change: dict[str, object], reason: RejectReason) -> None:
+def test_mismatched_update_is_rejected_without_effect(change: dict[str, object], reason: RejectReason) -> None:
     machine = opened()
     command = dataclasses.replace(update_command(SPEC, 0, 0), **change)
     result = apply(machine, command)
@@ -151,7 +155,10 @@ def test_updates_that_do_not_fit_are_refused_without_effect(change: dict[str, ob
     assert [block.version for block in machine.shards[MODEL].published] == [0, 0, 0]
 
 
-def test_a_view_is_set_once_and_only_forward() -> None:
+def test_set_view_is_idempotent_and_only_advances() -> None:
+    """Repeating a view changes nothing. An older view, a conflicting view and a view with the wrong rank count are
+    rejected.
+    """
     machine = opened()
     second = SetView(model=MODEL, generation=1, view=view_of(SPEC, 2, (1, 2)))
     answer = apply(machine, second)
@@ -160,12 +167,12 @@ def test_a_view_is_set_once_and_only_forward() -> None:
     assert isinstance(again, StatusResult)
     assert (again.ok, again.changed) == (True, False)
     for view in (view_of(SPEC, 1), view_of(SPEC, 2, (9, 9)), RankView(3, 0, (1, 2, 3))):
-        refused = apply(machine, SetView(model=MODEL, generation=1, view=view))
-        assert isinstance(refused, StatusResult)
-        assert (refused.ok, refused.view) == (False, 2)
+        rejected = apply(machine, SetView(model=MODEL, generation=1, view=view))
+        assert isinstance(rejected, StatusResult)
+        assert (rejected.ok, rejected.view) == (False, 2)
 
 
-def test_a_view_answers_with_the_lowest_version() -> None:
+def test_set_view_returns_the_lowest_block_version() -> None:
     machine = opened()
     for block in (0, 1):
         apply(machine, update_command(SPEC, block, 0))
@@ -181,7 +188,7 @@ def test_a_view_answers_with_the_lowest_version() -> None:
 # --- M1 to M3 -------------------------------------------------------------------------------------------------------
 
 
-def test_create_is_idempotent_and_another_spec_is_refused() -> None:
+def test_create_is_idempotent_and_rejects_a_different_spec() -> None:
     machine = ShardMachine(GROUP)
     assert apply(machine, create_command(SPEC)).changed  # type: ignore[attr-defined]
     again = apply(machine, create_command(SPEC))
@@ -193,16 +200,18 @@ def test_create_is_idempotent_and_another_spec_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("first", "blocks"), [(0, 0), (0, 4), (3, 1)])
-def test_a_shard_lies_within_its_model(first: int, blocks: int) -> None:
+def test_empty_or_out_of_range_shard_is_rejected(first: int, blocks: int) -> None:
     command = CreateShard(model=1, generation=1, spec=SPEC, first_block=first, blocks=blocks, placement_epoch=1)
     answer = apply(ShardMachine(GROUP), command)
     assert isinstance(answer, StatusResult)
     assert (answer.ok, answer.reason) == (False, RejectReason.NOT_HERE)
 
 
-def test_after_open_no_initial_values_are_taken() -> None:
-    """bug: old_generation_accepted, second half: a restarted worker must never reset a model (M3
-    initial-values-once)."""
+def test_initial_values_are_rejected_after_open() -> None:
+    """A restarted worker cannot reset a trained model, even with a higher epoch (M3 initial-values-once).
+
+    This covers the second half of bug: old_generation_accepted.
+    """
     machine = opened()
     apply(machine, update_command(SPEC, 0, 0))
     trained = machine.shards[MODEL].published[0]
@@ -213,7 +222,7 @@ def test_after_open_no_initial_values_are_taken() -> None:
     assert machine.shards[MODEL].published[0] is trained
 
 
-def test_initial_values_of_a_higher_epoch_replace_and_of_a_lower_are_refused() -> None:
+def test_initial_values_of_the_highest_epoch_win() -> None:
     machine = machine_with([create_command(SPEC)])
     ones, twos = np.full(1024, 1.0, np.float32), np.full(1024, 2.0, np.float32)
     assert isinstance(apply(machine, initial_command(SPEC, 0, epoch=2, values=ones)), Stored)
@@ -227,6 +236,9 @@ def test_initial_values_of_a_higher_epoch_replace_and_of_a_lower_are_refused() -
 
 
 def test_open_needs_every_block_of_its_epoch() -> None:
+    """Opening fails while a block is missing or has another epoch. It then succeeds idempotently, and an older epoch
+    is rejected.
+    """
     machine = machine_with([create_command(SPEC), *(initial_command(SPEC, block) for block in (0, 1))])
     opening = OpenShard(model=MODEL, generation=1, epoch=EPOCH)
     missing = apply(machine, opening)
@@ -250,7 +262,7 @@ def test_open_needs_every_block_of_its_epoch() -> None:
     assert (late.ok, late.reason) == (False, RejectReason.EPOCH)
 
 
-def test_a_check_opens_nothing() -> None:
+def test_check_only_does_not_open_the_shard() -> None:
     machine = machine_with([create_command(SPEC), *(initial_command(SPEC, block) for block in range(3))])
     answer = apply(machine, OpenShard(model=MODEL, generation=1, epoch=EPOCH, check_only=True))
     assert isinstance(answer, StatusResult)
@@ -258,13 +270,13 @@ def test_a_check_opens_nothing() -> None:
     assert not machine.shards[MODEL].info.is_open
 
 
-def test_updates_before_open_are_refused() -> None:
+def test_update_before_open_is_rejected() -> None:
     result = apply(machine_with([create_command(SPEC)]), update_command(SPEC, 0, 0))
     assert isinstance(result, Rejected)
     assert result.reason is RejectReason.NOT_OPEN
 
 
-def test_a_shard_may_be_the_middle_of_a_model() -> None:
+def test_shard_in_the_middle_of_a_model_accepts_only_its_blocks() -> None:
     spec = model_spec(blocks=5)
     machine = machine_with(opening_commands(spec, first=2, blocks=2))
     assert isinstance(apply(machine, update_command(spec, 3, 0)), Updated)
@@ -280,7 +292,7 @@ def test_a_shard_may_be_the_middle_of_a_model() -> None:
 @pytest.mark.parametrize(
     "payload", [b"", b"\x01", b"\x01\x01short", b"\x01\x02" + bytes(200), b"\x63\x01" + bytes(200), b"\x10\x01\xff\xff"]
 )
-def test_bytes_that_are_no_command_are_a_result(payload: bytes) -> None:
+def test_malformed_command_is_rejected_without_raising(payload: bytes) -> None:
     result = opened().apply(as_entry(payload))
     assert isinstance(result, Rejected)
     assert result.reason is RejectReason.MALFORMED
@@ -307,7 +319,7 @@ def test_initial_values_must_be_finite_unless_allowed() -> None:
     )
 
 
-def test_a_learning_rate_in_the_command_overrides_the_optimizers() -> None:
+def test_learning_rate_in_the_command_overrides_the_default() -> None:
     machine, other = opened(), opened()
     apply(machine, update_command(SPEC, 0, 0, learning_rate=0.0))
     apply(other, update_command(SPEC, 0, 0))
@@ -318,20 +330,20 @@ def test_a_learning_rate_in_the_command_overrides_the_optimizers() -> None:
     assert not same_bits(weights[0], weights[1])
 
 
-def test_results_for_the_catalogue() -> None:
+def test_results_are_encoded_for_the_catalogue() -> None:
     machine = opened()
     result = machine.apply(as_entry(SetView(model=MODEL, generation=1, view=view_of(SPEC, 4))))
     parsed = pb.ShardResult.FromString(encode_result(result))
     assert (parsed.ok, parsed.lowest_version, parsed.view) == (True, 0, 4)
-    refused = pb.ShardResult.FromString(encode_result(machine.apply(as_entry(update_command(SPEC, 0, 3)))))
-    assert (refused.ok, refused.reason) == (False, "AHEAD")
+    rejected = pb.ShardResult.FromString(encode_result(machine.apply(as_entry(update_command(SPEC, 0, 3)))))
+    assert (rejected.ok, rejected.reason) == (False, "AHEAD")
 
 
 # --- D1 -------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("optimizer", [momentum(0.1), adam()], ids=["momentum", "adam"])
-def test_replicas_that_apply_the_same_have_the_same_digests(optimizer: object) -> None:
+def test_replicas_with_the_same_log_have_the_same_digests(optimizer: object) -> None:
     spec = model_spec(optimizer=optimizer)  # type: ignore[arg-type]
     machines = [machine_with(opening_commands(spec)) for _ in range(2)]
     for step in range(12):
@@ -343,7 +355,8 @@ def test_replicas_that_apply_the_same_have_the_same_digests(optimizer: object) -
     assert [version for version, _ in blocks[0][0].digests] == list(range(5, 13)), "the last 8 are kept"
 
 
-def test_a_digest_covers_slots_and_powers() -> None:
+def test_digest_covers_optimizer_slots_and_scalars() -> None:
+    """Changing one element of an Adam moment, or Adam's scalar state, changes the block's digest."""
     spec = model_spec(optimizer=adam())
     machine = machine_with(opening_commands(spec))
     apply(machine, update_command(spec, 0, 0))
@@ -363,8 +376,10 @@ def test_size_counts_both_versions_and_slots() -> None:
     assert opened(optimizer=adam()).size_bytes() == SPEC.parameters * 4 * 4
 
 
-def test_what_was_applied_is_answered_again_without_a_log() -> None:
-    """A new leader of group 0 asks so much of every model: it would commit each of it once more."""
+def test_repeated_command_gets_its_result_without_a_log_entry() -> None:
+    """A new metadata leader repeats its commands for every model. Exact repeats get their result directly; any other
+    command must be logged.
+    """
     machine = opened()
     create, *_, opening, view = opening_commands(SPEC)
     apply(machine, update_command(SPEC, 0, 0))
@@ -389,7 +404,9 @@ def test_what_was_applied_is_answered_again_without_a_log() -> None:
 
 
 def test_a_small_model_takes_little_memory() -> None:
-    """A server holds a thousand of them: what is needed for one update at a time must not be there for each."""
+    """Each one-block model adds less than 100 kB. A server may hold 1,000 models, so they must share their scratch
+    buffers.
+    """
     machine = ShardMachine(GROUP)
     before = 0
     tracemalloc.start()

@@ -48,6 +48,9 @@ def stored_commands():
 
 @pytest.mark.parametrize("ranks", [65, 1024])
 def test_a_held_step_of_many_ranks_equals_the_reference(ranks):
+    """Up to 1,024 ranks push with a hold. Nothing is logged until the last one releases the step, and the weights
+    match the reference.
+    """
     node, spec = started(ranks=ranks, blocks=1, options=kit.LeaderOptions(streams_max=ranks))
     everyone = [Rank(node, spec, rank) for rank in reversed(range(ranks))]
     for rank in everyone:
@@ -90,7 +93,7 @@ def test_only_more_than_64_ranks_need_the_feature():
     assert [MANY_RANKS in needed(kit.model_spec(ranks=ranks)) for ranks in (64, 65)] == [False, True]
 
 
-def test_the_values_of_a_gather_fit_in_one_message():
+def test_gather_value_size_is_limited_to_fit_one_message():
     everyone = (1 << 1024) - 1
     NO_VALUES.with_gathered(gathered(0, bytes(4096)), everyone, 0)
     with pytest.raises(ValuesRejected, match="the limits are 4096"):
@@ -111,6 +114,7 @@ def test_a_gather_wakes_its_waiters_only_when_it_is_complete():
 
 
 def test_ranks_that_join_one_by_one_send_their_gradient_once():
+    """Four ranks each cause a new view and push. The open sum survives every view change, so no rank has to resend."""
     node, spec = started(ranks=4, blocks=1)
     everyone = []
     for rank in range(4):
@@ -123,6 +127,9 @@ def test_ranks_that_join_one_by_one_send_their_gradient_once():
 
 
 def test_a_returning_rank_makes_the_others_resend_on_their_open_streams():
+    """Rank 1 is replaced after it has contributed. Only the other contributor is asked to resend, and the old
+    gradient does not affect the result.
+    """
     node, spec = started(ranks=3, blocks=2)
     staying, replaced, idle = (Rank(node, spec, rank, resends=True) for rank in range(3))
     staying.push(0, 0)
@@ -139,7 +146,7 @@ def test_a_returning_rank_makes_the_others_resend_on_their_open_streams():
     assert all(same_bits(node.weights(block), expected_weights(spec, block, 1)) for block in (0, 1))
 
 
-def test_a_complete_sum_does_not_carry_over():
+def test_complete_sum_must_be_resent_after_a_view_change():
     node, spec = started(ranks=1, blocks=1)
     rank = Rank(node, spec, resends=True)
     rank.push(0, 0, hold=True)
@@ -147,7 +154,10 @@ def test_a_complete_sum_does_not_carry_over():
     assert statuses(rank) == ["RESEND"]
 
 
-def test_a_release_survives_a_new_view_only_if_its_rank_and_norm_do():
+def test_view_change_drops_only_the_releases_that_it_invalidates():
+    """Rank 1's norm depends on the view, and rank 2 is replaced. Only rank 0's release remains, and its norm still
+    rejects a conflicting one.
+    """
     releases = Releases()
     for rank in range(3):
         releases.add(rank, 5, 1.0, of_view=rank == 1)
@@ -157,7 +167,10 @@ def test_a_release_survives_a_new_view_only_if_its_rank_and_norm_do():
         releases.add(1, 5, 2.0)
 
 
-def test_the_plan_of_a_worker_that_has_died_unnoticed_rejects_no_new_worker():
+def test_dead_workers_step_plan_does_not_reject_a_new_worker():
+    """A restarted worker's learning rate differs from one pushed in an earlier view. That is a conflict only if the
+    other worker is alive and resends it.
+    """
     node, spec = started(ranks=2, blocks=1, param_groups=(sgd(0.5),))
     old, new = (encode_plan(StepPlan(groups=(sgd(rate),))) for rate in (0.1, 0.2))
     dead = Rank(node, spec, 0, resends=True)
@@ -172,6 +185,9 @@ def test_the_plan_of_a_worker_that_has_died_unnoticed_rejects_no_new_worker():
 
 
 def test_an_asynchronous_push_is_resent_only_if_it_was_not_applied():
+    """At a view change, one push is applied and one is pending. Only the pending push is resent, and each counts
+    once.
+    """
     node, spec = started(ranks=3, blocks=1, mode=Mode.SSP, staleness=0)
     applied, pending = Rank(node, spec, 0, resends=True), Rank(node, spec, 1, resends=True)
     applied.push(0, 0)

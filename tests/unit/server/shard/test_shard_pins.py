@@ -1,4 +1,4 @@
-"""One version of a whole shard, kept while training goes on (R4 pinned-step)."""
+"""Pins, which keep one version of a shard while training continues (R4 pinned-step)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def unpin(number: int = 1) -> UnpinShard:
     return UnpinShard(model=MODEL, generation=1, number=number)
 
 
-def answered(machine: ShardMachine, command: object) -> StatusResult:
+def apply_for_status(machine: ShardMachine, command: object) -> StatusResult:
     answer = machine.apply(as_entry(command))  # type: ignore[arg-type]
     assert isinstance(answer, StatusResult)
     return answer
@@ -48,7 +48,7 @@ def opened(optimizer: OptimizerSpec) -> ShardMachine:
     return machine_with(opening_commands(model_spec(optimizer=optimizer)))
 
 
-def step_of_all(machine: ShardMachine, step: int) -> None:
+def apply_step(machine: ShardMachine, step: int) -> None:
     for block in range(3):
         spec = machine.shards[MODEL].info.create.spec
         kind = PushKind.SKIP if step == 1 else PushKind.GRADIENT
@@ -56,7 +56,7 @@ def step_of_all(machine: ShardMachine, step: int) -> None:
 
 
 def state(machine: ShardMachine, block: int) -> tuple[object, ...]:
-    """All that the next update depends on, in bytes."""
+    """Return a block's version, weights and optimizer state in a comparable form."""
     shard = machine.shards[MODEL]
     seen, own = shard.published[block], shard.private[block]
     assert seen.weights is not None
@@ -70,89 +70,95 @@ def kept_state(machine: ShardMachine, block: int) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("command", [pin(5), unpin(3)])
-def test_commands_come_back_as_they_were(command: PinShard | UnpinShard) -> None:
+def test_pin_commands_round_trip(command: PinShard | UnpinShard) -> None:
     assert decode(encode(command)) == command
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("placed_at", [0, 2, 3])
-def test_the_pinned_version_is_kept_with_all_that_the_optimizer_holds(optimizer: OptimizerSpec, placed_at: int) -> None:
-    """Placed while it lies ahead, or at the very version; then many updates go by."""
-    machine, there = opened(optimizer), []
+def test_pin_keeps_weights_and_optimizer_state(optimizer: OptimizerSpec, placed_at: int) -> None:
+    """Version 3 is pinned in advance or when it is current. Its complete state is unchanged at version 8."""
+    machine, expected = opened(optimizer), []
     for step in range(8):
         if step == placed_at:
-            assert answered(machine, pin(3)).changed
+            assert apply_for_status(machine, pin(3)).changed
         if step == 3:
-            there = [state(machine, block) for block in range(3)]
-        step_of_all(machine, step)
-    assert [kept_state(machine, block) for block in range(3)] == there
+            expected = [state(machine, block) for block in range(3)]
+        apply_step(machine, step)
+    assert [kept_state(machine, block) for block in range(3)] == expected
     assert machine.shards[MODEL].published[0].version == 8
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
-def test_a_pin_changes_no_bit_of_training(optimizer: OptimizerSpec) -> None:
+def test_pin_does_not_affect_training(optimizer: OptimizerSpec) -> None:
     pinned, plain = opened(optimizer), opened(optimizer)
-    answered(pinned, pin(2))
+    apply_for_status(pinned, pin(2))
     for step in range(5):
-        step_of_all(pinned, step)
-        step_of_all(plain, step)
+        apply_step(pinned, step)
+        apply_step(plain, step)
     assert [state(pinned, block) for block in range(3)] == [state(plain, block) for block in range(3)]
 
 
-def test_what_is_kept_goes_when_the_pin_ends_and_a_late_pin_brings_nothing_back() -> None:
+def test_unpin_frees_memory_and_rejects_a_delayed_pin_command() -> None:
+    """After unpinning, the shard returns to its original size. The old pin number is rejected, but a new one works."""
     machine = opened(adam(0.5))
     before = machine.size_bytes()
-    answered(machine, pin(0))
+    apply_for_status(machine, pin(0))
     assert machine.size_bytes() == before + 3 * 4 * (3 * ELEMENTS - 100)
-    assert answered(machine, unpin()).changed
+    assert apply_for_status(machine, unpin()).changed
     assert machine.shards[MODEL].kept == [None] * 3
     assert machine.size_bytes() == before
-    late = answered(machine, pin(0))
+    late = apply_for_status(machine, pin(0))
     assert (late.ok, late.reason) == (False, RejectReason.NUMBER)
-    assert not answered(machine, unpin()).changed
-    assert answered(machine, pin(4, 2)).changed
+    assert not apply_for_status(machine, unpin()).changed
+    assert apply_for_status(machine, pin(4, 2)).changed
 
 
-def test_a_pin_that_comes_too_late_says_from_where_it_could_be() -> None:
+def test_pin_of_a_past_step_reports_the_earliest_possible_step() -> None:
     machine = opened(sgd(0.5))
     spec = machine.shards[MODEL].info.create.spec
-    step_of_all(machine, 0)
-    machine.apply(as_entry(update_command(spec, 0, 1)))  # blocks are in {1, 2}
-    late = answered(machine, pin(1))
+    apply_step(machine, 0)
+    machine.apply(as_entry(update_command(spec, 0, 1)))  # The blocks are now at versions 1 and 2.
+    late = apply_for_status(machine, pin(1))
     assert (late.ok, late.reason, late.highest_version) == (False, RejectReason.PASSED, 2)
-    assert answered(machine, pin(2)).ok
+    assert apply_for_status(machine, pin(2)).ok
 
 
-def test_a_pin_is_raised_and_never_lowered() -> None:
+def test_pin_can_move_only_to_a_later_step() -> None:
     machine = opened(sgd(0.5))
-    answered(machine, pin(1))
-    assert answered(machine, pin(3)).changed
-    lower = answered(machine, pin(1))
+    apply_for_status(machine, pin(1))
+    assert apply_for_status(machine, pin(3)).changed
+    lower = apply_for_status(machine, pin(1))
     assert (lower.reason, lower.highest_version) == (RejectReason.PASSED, 3)
     for step in range(4):
-        step_of_all(machine, step)
+        apply_step(machine, step)
     assert kept_state(machine, 0)[0] == 3
 
 
 @pytest.mark.parametrize("steps", [0, 2, 3, 5])
-def test_a_snapshot_holds_what_is_pinned(steps: int) -> None:
-    """Not reached yet, just reached, and long past."""
+def test_snapshot_preserves_the_pin(steps: int) -> None:
+    """A snapshot is taken before, at or after the pinned step. The restored replica keeps the same pinned state as
+    the original.
+    """
     machine = opened(adam(0.5))
-    answered(machine, pin(2))
+    apply_for_status(machine, pin(2))
     for step in range(steps):
-        step_of_all(machine, step)
+        apply_step(machine, step)
     chunks = [memoryview(bytes(chunk)) for chunk in snapshots.dump(tuple(machine.shards.values()), CopyOnWriteCost())]
     restored = ShardMachine(1)
     restored.restore(iter(chunks))
     for step in range(steps, 6):
-        step_of_all(machine, step)
-        step_of_all(restored, step)
+        apply_step(machine, step)
+        apply_step(restored, step)
     for block in range(3):
         assert kept_state(restored, block) == kept_state(machine, block)
         assert state(restored, block) == state(machine, block)
 
 
-def test_pulls_of_the_pinned_version_bring_every_part() -> None:
+def test_pinned_weights_and_optimizer_state_can_be_pulled() -> None:
+    """At version 5, all arrays of pinned version 2 are readable until the pin ends. The optimizer state of an
+    unpinned version is not readable.
+    """
     node, spec = started(optimizer=adam(0.5))
     node.log.add(pin(2), *(update_command(spec, block, step) for step in range(5) for block in range(3)))
     node.apply()
@@ -170,11 +176,11 @@ def test_pulls_of_the_pinned_version_bring_every_part() -> None:
         assert value.scalars == kept.scalars != (1.0, 1.0)
         assert np.array_equal(np.frombuffer(value.payload, np.float32), array)
     for version, part, reason in ((1, 0, Reason.GONE), (5, 1, Reason.GONE), (2, 3, Reason.INVALID)):
-        with pytest.raises(Refusal) as refused:
+        with pytest.raises(Refusal) as raised:
             read(version, part)
-        assert refused.value.reason is reason
+        assert raised.value.reason is reason
     node.log.add(unpin())
     node.apply()
-    with pytest.raises(Refusal) as refused:
+    with pytest.raises(Refusal) as raised:
         read(2, 0)
-    assert refused.value.reason is Reason.GONE
+    assert raised.value.reason is Reason.GONE

@@ -1,7 +1,6 @@
-"""Ranks that follow the rules, under random schedules of everything that may happen to them and their leader.
+"""Well-behaved ranks under random schedules of faults.
 
-Leaders come and go and their commands are committed or lost, streams break, ranks die and come back under a new view,
-the sums run late. Afterwards all heals, every rank finishes, and the weights are the faultless run's, bit by bit (P4).
+Leaders change, their entries are committed or lost, streams break, ranks restart in a new view, and sums are delayed.
 """
 
 from __future__ import annotations
@@ -71,13 +70,13 @@ class Group:
         del self.pending[:count]
 
     def set_view(self, view: RankView) -> None:
-        """Goes through the leader's log like any command: behind what is appended already."""
+        """Append a view change to the leader's log, after the pending entries."""
         entry = as_entry(SetView(model=MODEL, generation=1, view=view))
         self.pending.append((entry.payload, entry.crc, lambda outcome: None))
         self.view = view
 
     def apply(self, node: Node, count: int) -> None:
-        """Apply goes on; the listener hears of it some other time."""
+        """Apply up to `count` entries. The node's listener is not notified until `hear` is called."""
         for entry in self.log.committed[node.applied : node.applied + count]:
             self.unheard[node.replica].append(Applied(1, entry.index, node.machine.apply(entry)))
             node.applied += 1
@@ -110,7 +109,7 @@ class Group:
 
 
 class Worker:
-    """One rank as S5 one-block-order to S9 view-changes want it."""
+    """A rank that follows the protocol of invariants S5 one-block-order to S9 view-changes."""
 
     def __init__(self, group: Group, rank: int) -> None:
         self.group, self.rank, self.step, self.epoch = group, rank, 0, 1
@@ -170,7 +169,7 @@ class Worker:
             stream.close()
 
     def crash(self) -> None:
-        """Comes back under a higher lease epoch, at m: the lowest version when its view took effect."""
+        """Restart with a higher lease epoch, and resume at the lowest version that any block has in the new view."""
         self.disconnect()
         group = self.group
         self.epoch += 1
@@ -204,7 +203,7 @@ class _Sink:
             self.worker.stream = None
 
 
-def happen(rng: random.Random, group: Group, workers: list[Worker], *, faults: bool) -> None:
+def random_event(rng: random.Random, group: Group, workers: list[Worker], *, faults: bool) -> None:
     node, worker = rng.choice(group.nodes), rng.choice(workers)
     if faults and rng.random() < 0.03:
         rng.choice([lambda: group.elect(node), worker.disconnect, worker.crash])()
@@ -227,20 +226,23 @@ def happen(rng: random.Random, group: Group, workers: list[Worker], *, faults: b
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_any_schedule_ends_with_the_same_bits(seed: int) -> None:
+def test_any_fault_schedule_gives_bit_identical_weights(seed: int) -> None:
+    """After 1,500 random events, the faults stop. Every rank finishes, and all replicas have the weights of a
+    fault-free run (P4).
+    """
     rng = random.Random(seed)
     spec = model_spec(ranks=rng.choice([1, 2, 3]), blocks=BLOCKS, optimizer=adam(0.01))
     group = Group(rng, spec)
     workers = [Worker(group, rank) for rank in range(spec.ranks)]
     group.elect(group.nodes[0])
     for _ in range(1500):
-        happen(rng, group, workers, faults=True)
+        random_event(rng, group, workers, faults=True)
     group.ready()
     for _ in range(20_000):
-        happen(rng, group, workers, faults=False)
+        random_event(rng, group, workers, faults=False)
         if all(worker.step == STEPS for worker in workers):
             break
-    assert [worker.step for worker in workers] == [STEPS] * spec.ranks, "somebody waits for ever"
+    assert [worker.step for worker in workers] == [STEPS] * spec.ranks, "a worker is stuck"
     for node in group.nodes:
         group.apply(node, len(group.log.committed))
         assert node.versions() == [STEPS] * BLOCKS

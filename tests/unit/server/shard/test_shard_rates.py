@@ -1,5 +1,7 @@
-"""The learning rate as a function of the step, in one data group (S11 rate-by-step): what commands do, what leaders
-do."""
+"""Learning rate changes in one data group (S11 rate-by-step).
+
+A hold stops the group at the step of a change until the new rate arrives.
+"""
 
 from __future__ import annotations
 
@@ -45,13 +47,13 @@ def apply(machine: ShardMachine, command: object) -> object:
     return machine.apply(as_entry(command))  # type: ignore[arg-type]
 
 
-def answered(machine: ShardMachine, command: object) -> StatusResult:
+def apply_for_status(machine: ShardMachine, command: object) -> StatusResult:
     answer = apply(machine, command)
     assert isinstance(answer, StatusResult)
     return answer
 
 
-def step_of_all(machine: ShardMachine, step: int) -> list[object]:
+def apply_step(machine: ShardMachine, step: int) -> list[object]:
     return [apply(machine, update_command(SPEC, block, step)) for block in range(3)]
 
 
@@ -59,35 +61,37 @@ def step_of_all(machine: ShardMachine, step: int) -> list[object]:
 
 
 @pytest.mark.parametrize("command", [hold(5), hold(5, 2, check_only=True), rate(5, 0.25)])
-def test_commands_come_back_as_they_were(command: HoldShard | SetRate) -> None:
+def test_hold_and_rate_commands_round_trip(command: HoldShard | SetRate) -> None:
     assert decode(encode(command)) == command
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -1.0])
-def test_a_rate_that_is_none_is_no_command(value: float) -> None:
+def test_invalid_learning_rate_fails_to_decode(value: float) -> None:
     command = SetRate(model=MODEL, generation=1, number=1, step=0, learning_rate=value)
     with pytest.raises(MalformedCommand, match="learning rate"):
         decode(encode(command))
 
 
-def test_nothing_of_a_step_is_applied_while_a_hold_stands_and_the_change_ends_it() -> None:
+def test_hold_blocks_its_step_until_the_rate_is_set() -> None:
     machine = machine_with(opening_commands(SPEC))
-    assert answered(machine, hold(1)).changed
-    assert all(isinstance(result, Updated) for result in step_of_all(machine, 0))
-    refused = step_of_all(machine, 1)
-    assert all(isinstance(result, Rejected) and result.reason is RejectReason.HELD for result in refused)
-    assert answered(machine, rate(1, 0.125)).changed
-    assert all(isinstance(result, Updated) for result in step_of_all(machine, 1))
+    assert apply_for_status(machine, hold(1)).changed
+    assert all(isinstance(result, Updated) for result in apply_step(machine, 0))
+    rejected = apply_step(machine, 1)
+    assert all(isinstance(result, Rejected) and result.reason is RejectReason.HELD for result in rejected)
+    assert apply_for_status(machine, rate(1, 0.125)).changed
+    assert all(isinstance(result, Updated) for result in apply_step(machine, 1))
 
 
 @pytest.mark.parametrize("optimizer", [sgd(0.5), momentum(0.5), adam(0.5)])
-def test_the_rate_changes_at_its_step_and_not_when_it_is_told(optimizer: object) -> None:
-    """As a machine whose optimizer had the one rate before, and one that had the other after, with the same slots."""
+def test_new_rate_takes_effect_at_its_step(optimizer: object) -> None:
+    """A change for step 2 is logged before step 0. The results are bit-identical to passing the new rate explicitly
+    from step 2 on.
+    """
     spec = model_spec(optimizer=optimizer)  # type: ignore[arg-type]
     changing = machine_with(opening_commands(spec))
     plain = machine_with(opening_commands(spec))
-    answered(changing, hold(2))
-    answered(changing, rate(2, 0.125))
+    apply_for_status(changing, hold(2))
+    apply_for_status(changing, rate(2, 0.125))
     for step in range(4):
         for block in range(3):
             own = {"learning_rate": float32(0.125)} if step >= 2 else {}
@@ -100,55 +104,60 @@ def test_the_rate_changes_at_its_step_and_not_when_it_is_told(optimizer: object)
             assert here.digests == there.digests
 
 
-def test_a_hold_that_comes_too_late_says_from_where_it_could_be() -> None:
+def test_hold_of_a_past_step_reports_the_earliest_possible_step() -> None:
     machine = machine_with(opening_commands(SPEC))
-    step_of_all(machine, 0)
-    apply(machine, update_command(SPEC, 0, 1))  # blocks are in {1, 2}
-    late = answered(machine, hold(1))
+    apply_step(machine, 0)
+    apply(machine, update_command(SPEC, 0, 1))  # The blocks are now at versions 1 and 2.
+    late = apply_for_status(machine, hold(1))
     assert (late.ok, late.reason, late.highest_version) == (False, RejectReason.PASSED, 2)
-    assert answered(machine, hold(2)).ok
+    assert apply_for_status(machine, hold(2)).ok
     assert isinstance(apply(machine, update_command(SPEC, 1, 1)), Updated)
     assert isinstance(apply(machine, update_command(SPEC, 0, 2)), Rejected)
 
 
-def test_a_hold_is_raised_and_never_lowered() -> None:
-    """What an old leader of group 0 sent comes after what the new one did."""
+def test_hold_can_move_only_to_a_later_step() -> None:
+    """A hold moves from step 3 to step 5. A delayed command for step 3, as from a former metadata leader, is
+    rejected.
+    """
     machine = machine_with(opening_commands(SPEC))
-    assert answered(machine, hold(3)).changed
-    assert answered(machine, hold(5)).changed
-    lower = answered(machine, hold(3))
+    assert apply_for_status(machine, hold(3)).changed
+    assert apply_for_status(machine, hold(5)).changed
+    lower = apply_for_status(machine, hold(3))
     assert (lower.ok, lower.reason, lower.highest_version) == (False, RejectReason.PASSED, 5)
     assert machine.shards[MODEL].info.steps.hold == StepBarrier(1, 5)
-    repeated = answered(machine, hold(5))
+    repeated = apply_for_status(machine, hold(5))
     assert (repeated.ok, repeated.changed) == (True, False)
 
 
-def test_a_change_needs_the_hold_of_its_number_and_step_and_is_taken_once() -> None:
+def test_rate_change_requires_a_matching_hold_and_applies_once() -> None:
+    """A change without a hold at its step is rejected. After it succeeds, repeating the change or the hold has no
+    effect.
+    """
     machine = machine_with(opening_commands(SPEC))
-    assert answered(machine, rate(1, 0.125)).reason is RejectReason.NUMBER
-    answered(machine, hold(2))
-    assert answered(machine, rate(1, 0.125)).reason is RejectReason.NUMBER
-    assert answered(machine, rate(2, 0.125)).changed
-    again = answered(machine, rate(2, 0.25))
+    assert apply_for_status(machine, rate(1, 0.125)).reason is RejectReason.NUMBER
+    apply_for_status(machine, hold(2))
+    assert apply_for_status(machine, rate(1, 0.125)).reason is RejectReason.NUMBER
+    assert apply_for_status(machine, rate(2, 0.125)).changed
+    again = apply_for_status(machine, rate(2, 0.25))
     assert (again.ok, again.changed) == (True, False)
     assert machine.shards[MODEL].info.steps.rate_at(2) == 0.125
-    late_hold = answered(machine, hold(2))
+    late_hold = apply_for_status(machine, hold(2))
     assert (late_hold.ok, late_hold.changed) == (True, False)
     assert machine.shards[MODEL].info.steps.hold is None
 
 
-def test_asking_changes_nothing() -> None:
+def test_check_only_hold_reports_versions_without_effect() -> None:
     machine = machine_with(opening_commands(SPEC))
     apply(machine, update_command(SPEC, 0, 0))
-    answer = answered(machine, hold(0, 0, check_only=True))
+    answer = apply_for_status(machine, hold(0, 0, check_only=True))
     assert (answer.ok, answer.changed, answer.lowest_version, answer.highest_version) == (True, False, 0, 1)
     assert machine.shards[MODEL].info.steps == NO_STEPS
 
 
-def test_another_generation_is_refused() -> None:
+def test_hold_for_another_generation_is_rejected() -> None:
     machine = machine_with(opening_commands(SPEC))
     other = HoldShard(model=MODEL, generation=2, number=1, step=1)
-    assert answered(machine, other).reason is RejectReason.GENERATION
+    assert apply_for_status(machine, other).reason is RejectReason.GENERATION
 
 
 def test_rates_are_remembered_as_long_as_a_step_can_need_them() -> None:
@@ -156,7 +165,7 @@ def test_rates_are_remembered_as_long_as_a_step_can_need_them() -> None:
     for number, step in enumerate((10, 20, 5, 20, 30), 1):
         steps = steps.with_rate(number, RateFrom(step, float(number)), 0)
     assert [steps.rate_at(step) for step in (4, 5, 9, 10, 19, 20, 29, 30, 99)] == [None, 3, 3, 1, 1, 4, 4, 5, 5]
-    # Every block is at 20 or beyond: what was in force before can't be asked for again.
+    # Every block has reached step 20, so the earlier rates are dropped.
     assert steps.with_rate(6, RateFrom(40, 6.0), 20).rates == (
         RateFrom(20, 4.0),
         RateFrom(30, 5.0),
@@ -164,18 +173,18 @@ def test_rates_are_remembered_as_long_as_a_step_can_need_them() -> None:
     )
 
 
-def test_changes_that_lie_ahead_are_bounded() -> None:
+def test_pending_rate_changes_are_limited() -> None:
     machine = machine_with(opening_commands(SPEC))
     many = tuple(RateFrom(step, 0.5) for step in range(1, RATE_CHANGES_MAX + 2))
     machine.shards[MODEL].set_steps(StepState(None, 1, many))
-    assert answered(machine, hold(0, 0, check_only=True)).reason is RejectReason.TOO_MANY
+    assert apply_for_status(machine, hold(0, 0, check_only=True)).reason is RejectReason.TOO_MANY
 
 
-def test_a_snapshot_holds_the_hold_and_the_rates() -> None:
+def test_snapshot_preserves_the_hold_and_the_rates() -> None:
     machine = machine_with(opening_commands(SPEC))
-    answered(machine, hold(7))
-    answered(machine, rate(7, 0.1))
-    answered(machine, hold(9, 2))
+    apply_for_status(machine, hold(7))
+    apply_for_status(machine, rate(7, 0.1))
+    apply_for_status(machine, hold(9, 2))
     chunks = [memoryview(bytes(chunk)) for chunk in snapshots.dump(tuple(machine.shards.values()), CopyOnWriteCost())]
     restored = ShardMachine(1)
     restored.restore(iter(chunks))
@@ -183,17 +192,18 @@ def test_a_snapshot_holds_the_hold_and_the_rates() -> None:
     assert restored.shards[MODEL].info.steps == machine.shards[MODEL].info.steps == expected
 
 
-def test_a_snapshot_of_the_formats_before_is_read() -> None:
+def test_snapshot_formats_1_and_2_are_readable() -> None:
+    """A current snapshot is converted to each older format. Both restore the same shard metadata."""
     machine = machine_with(opening_commands(SPEC))
     raw = b"".join(bytes(chunk) for chunk in snapshots.dump(tuple(machine.shards.values()), CopyOnWriteCost()))
     at = len(snapshots.MAGIC) + 4
-    # Nothing was deleted: a length of 0. The shard's creation is a command now, and was bare.
+    # Format 2 has no list of deleted models, and does not wrap the create message in a command.
     assert raw[at : at + 4] == bytes(4)
     length = int.from_bytes(raw[at + 4 : at + 8], "little")
     rest = raw[at + 8 + length :]
     bare = pb.ShardCommand.FromString(raw[at + 8 : at + 8 + length]).create.SerializeToString()
     second = raw[:at] + len(bare).to_bytes(4, "little") + bare + rest
-    # Nothing is bound to steps: its part is a length of 0, behind the view.
+    # Format 1 also lacks the step state, which follows the view and is empty here.
     behind = 4 + int.from_bytes(rest[:4], "little")
     assert rest[behind : behind + 4] == bytes(4)
     first = second[: -len(rest)] + rest[:behind] + rest[behind + 4 :]
@@ -212,7 +222,8 @@ def test_a_snapshot_of_the_formats_before_is_read() -> None:
 # --- what its leader does -------------------------------------------------------------------------------------------
 
 
-def test_a_leader_holds_contributions_back_and_goes_on_without_a_new_stream() -> None:
+def test_leader_delays_pushes_during_a_hold_and_keeps_streams_open() -> None:
+    """Pushes for the held step wait without being logged. They are applied once the new rate arrives."""
     node, spec = started()
     ranks = [Rank(node, spec, rank) for rank in range(2)]
     node.log.add(hold(1))
@@ -232,8 +243,10 @@ def test_a_leader_holds_contributions_back_and_goes_on_without_a_new_stream() ->
     assert node.leader.counters["updates_held"] == 0
 
 
-def test_a_sum_that_was_on_its_way_when_the_hold_came_is_proposed_again() -> None:
-    """It stands in the log behind the hold: refused there, and nobody has to send it a second time."""
+def test_sum_logged_after_a_hold_is_proposed_again() -> None:
+    """A hold overtakes three proposed sums, so they are rejected. The leader proposes them again after the rate
+    change, and no rank has to resend.
+    """
     node, spec = started()
     ranks = [Rank(node, spec, rank) for rank in range(2)]
     for rank in ranks:
@@ -254,7 +267,7 @@ def test_a_sum_that_was_on_its_way_when_the_hold_came_is_proposed_again() -> Non
         assert np.array_equal(node.weights(block), single.shards[MODEL].published[block].weights)  # type: ignore[arg-type]
 
 
-def test_a_new_leader_knows_of_the_hold() -> None:
+def test_new_leader_respects_an_existing_hold() -> None:
     node, spec = started()
     node.log.add(hold(0))
     node.apply()

@@ -1,4 +1,4 @@
-"""Pulls of versions (R1 versioned-pulls, bad input: versions that never come)."""
+"""Pulling a specific version of a block, including versions that never arrive (R1 versioned-pulls)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def want(**more: Any) -> BlockRead:
 
 
 def never() -> None:
-    raise AssertionError("woken for nothing")
+    raise AssertionError("unexpected wakeup")
 
 
 def value(node: Node, **more: Any) -> Value:
@@ -34,7 +34,8 @@ def refusal(node: Node, **more: Any) -> Refusal:
     return caught.value
 
 
-def test_an_exact_version_is_the_same_bits_on_every_replica() -> None:
+def test_exact_version_is_bit_identical_on_every_replica() -> None:
+    """After three steps, the leader and a follower return the same bytes and checksums for versions 2 and 3."""
     node, spec = started(ranks=1)
     for step in range(3):
         Rank(node, spec).push(step, 0, 1, 2)
@@ -57,7 +58,10 @@ def test_a_version_that_is_no_longer_kept_is_gone() -> None:
     assert (gone.reason, gone.version) == (Reason.GONE, 3)
 
 
-def test_a_pull_waits_for_its_version_and_then_gets_exactly_that() -> None:
+def test_pull_waits_for_its_exact_version() -> None:
+    """Readers wait for versions 1 and 2. Each is woken by its own version, and version 1 is still readable
+    afterwards.
+    """
     node, spec = started(ranks=1)
     woken: list[str] = []
     for name, version in (("one", 1), ("two", 2)):
@@ -72,7 +76,7 @@ def test_a_pull_waits_for_its_version_and_then_gets_exactly_that() -> None:
     assert value(node, version=1).version == 1
 
 
-def test_a_minimum_version_gets_what_is_committed() -> None:
+def test_min_version_returns_the_latest_version_or_waits() -> None:
     node, spec = started(ranks=1)
     Rank(node, spec).push(0, 0, 1, 2)
     node.settle()
@@ -83,7 +87,7 @@ def test_a_minimum_version_gets_what_is_committed() -> None:
     waiter.cancel()
 
 
-def test_waiters_are_bounded_and_make_room_when_cancelled() -> None:
+def test_waiters_are_limited_and_cancelling_frees_one_slot() -> None:
     node, _ = started(options=LeaderOptions(waiters_max=2))
     waiters = [node.leader.read(want(version=10**9), never) for _ in range(2)]
     assert refusal(node, version=10**9).reason is Reason.BUSY
@@ -95,7 +99,7 @@ def test_waiters_are_bounded_and_make_room_when_cancelled() -> None:
     assert refusal(node, version=10**9).code == "RESOURCE_EXHAUSTED"
 
 
-def test_a_snapshot_wakes_everybody() -> None:
+def test_snapshot_restore_wakes_waiting_readers() -> None:
     node, _ = started()
     woken: list[int] = []
     node.leader.read(want(version=1), lambda: woken.append(1))
@@ -115,12 +119,12 @@ def test_a_snapshot_wakes_everybody() -> None:
         ({"placement_epoch": 6}, Reason.STALE_EPOCH),
     ],
 )
-def test_what_the_leader_does_not_have(fields: dict[str, int], reason: Reason) -> None:
+def test_leader_rejects_read_of_unknown_block_or_placement(fields: dict[str, int], reason: Reason) -> None:
     node, _ = started()
     assert refusal(node, version=0, **fields).reason is reason
 
 
-def test_a_follower_that_is_behind_says_not_ready() -> None:
+def test_lagging_follower_reports_not_ready() -> None:
     node, _ = started()
     follower = Node(node.log, 2)
     assert refusal(follower, version=0).reason is Reason.NOT_READY
@@ -137,7 +141,7 @@ def test_a_model_without_values_is_not_open() -> None:
     assert refusal(node, version=0).reason is Reason.NOT_OPEN
 
 
-def test_exactly_one_kind_of_version_is_asked_for() -> None:
+def test_read_requires_exactly_one_of_version_and_min_version() -> None:
     node, _ = started()
     assert refusal(node).reason is Reason.INVALID
     assert refusal(node, version=1, min_version=1).reason is Reason.INVALID

@@ -1,5 +1,4 @@
-"""In rounds a data group sums what the roster says, by its weights, and nothing of another round (E2 roster-first, E5
-round-weights)."""
+"""A data group averages each round over the members of that round's roster (E2 roster-first, E5 round-weights)."""
 
 from __future__ import annotations
 
@@ -30,7 +29,8 @@ def roster(number: int, round_: int, *weights: int) -> SetView:
     return SetView(model=MODEL, generation=1, view=RankView(number, round_, epochs, weights))
 
 
-def test_a_round_is_the_mean_by_weight() -> None:
+def test_round_applies_the_weighted_mean() -> None:
+    """Two members with weights 50 and 20 push. The update uses their weighted sum divided by 70."""
     node, spec = started(ranks=3, blocks=1, mode=Mode.ROUNDS, grace_ms=100)
     node.log.add(roster(2, 0, 50, 0, 20))
     node.apply()
@@ -43,7 +43,8 @@ def test_a_round_is_the_mean_by_weight() -> None:
     assert np.array_equal(node.weights(0), initial_values(spec, 0) - np.float32(0.5) * mean)
 
 
-def test_a_roster_is_for_one_round() -> None:
+def test_roster_is_valid_for_one_round_only() -> None:
+    """An update is rejected without a roster and accepted with one. The next round cannot reuse that roster."""
     machine = machine_with(opening_commands(SPEC))
     none_yet = machine.apply(as_entry(update_command(SPEC, 0, 0, contributors=0b111, count=3)))
     assert isinstance(none_yet, Rejected)

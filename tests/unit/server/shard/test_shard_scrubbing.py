@@ -1,4 +1,4 @@
-"""Memory that nothing is written to is looked at, too (D1 compared-digests)."""
+"""Background scrubbing, which detects memory corruption in blocks that are not being updated (D1 compared-digests)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from tests.unit.server.shard.replicas import Replicas
 
 @pytest.mark.parametrize("replica", [1, 2])
 @pytest.mark.parametrize("part", ["weights", "version before", "slot"])
-def test_a_flipped_bit_of_a_block_that_nobody_touches_is_found(replica: int, part: str) -> None:
+def test_scrubber_finds_a_flipped_bit_in_an_idle_block(replica: int, part: str) -> None:
+    """A bit flips on the leader or a follower. Only that replica is distrusted, and it is healthy again after
+    resynchronization.
+    """
     replicas = Replicas(optimizer=momentum(0.1, 0.9))
     for step in range(2):
         replicas.step(step)
@@ -36,7 +39,7 @@ def test_a_flipped_bit_of_a_block_that_nobody_touches_is_found(replica: int, par
     assert same_bits(replicas[replica].weights(2), replicas[3].weights(2))
 
 
-def test_a_sound_group_is_compared_while_it_rests() -> None:
+def test_idle_replicas_keep_comparing_digests_without_alarms() -> None:
     replicas = Replicas()
     replicas.step(0)
     replicas.talk()
@@ -53,7 +56,7 @@ def scrubber(blocks: int, period_ms: int) -> tuple[Scrubber, HeldThread, list[Fi
     return Scrubber(machine, thread, period_ms=period_ms, found=found.extend), thread, found
 
 
-def test_each_block_has_its_turn_within_the_period_and_the_lane_is_left_in_between() -> None:
+def test_scrubber_checks_every_block_per_period_in_small_jobs() -> None:
     scrub, thread, found = scrubber(blocks=50, period_ms=10_000)
     for now_ms in range(0, 10_001, 1000):
         scrub.tick(now_ms)
@@ -66,7 +69,7 @@ def test_each_block_has_its_turn_within_the_period_and_the_lane_is_left_in_betwe
     assert all(finding.digest is not None and not finding.wrong for finding in found)
 
 
-def test_a_long_pause_is_not_made_up_for() -> None:
+def test_scrubber_does_not_catch_up_after_a_long_pause() -> None:
     scrub, thread, found = scrubber(blocks=50, period_ms=100_000)
     scrub.tick(0)
     scrub.tick(10**9)
@@ -74,14 +77,14 @@ def test_a_long_pause_is_not_made_up_for() -> None:
     assert len(found) <= 50 * ELAPSED_MS_MAX // 100_000
 
 
-def test_a_slow_lane_gets_no_more_than_one_job() -> None:
+def test_scrubber_queues_at_most_one_job() -> None:
     scrub, thread, _ = scrubber(blocks=50, period_ms=1000)
     for now_ms in range(0, 5000, 100):
         scrub.tick(now_ms)
     assert len(thread.waiting) == 1
 
 
-def test_nothing_is_there_to_look_at() -> None:
+def test_scrubbing_an_empty_group_does_not_raise() -> None:
     machine = machine_with([])
     thread = HeldThread()
     scrub = Scrubber(machine, thread, period_ms=10, found=lambda _: None)
@@ -89,7 +92,7 @@ def test_nothing_is_there_to_look_at() -> None:
         scrub.tick(now_ms)
 
 
-def test_values_that_are_not_open_yet_have_nothing_to_compare() -> None:
+def test_unopened_block_has_no_digest_but_is_still_checked() -> None:
     spec = model_spec(blocks=2)
     machine = machine_with(opening_commands(spec)[:2])
     shard = machine.shards[MODEL]

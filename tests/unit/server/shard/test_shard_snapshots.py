@@ -1,5 +1,4 @@
-"""A snapshot is the whole state: everything that apply looks at (W6 snapshot-order), and installed whole or not at
-all."""
+"""A shard snapshot holds the complete state (W6 snapshot-order) and is restored atomically."""
 
 from __future__ import annotations
 
@@ -49,7 +48,8 @@ def cut(data: bytes, size: int) -> Iterator[memoryview]:
 
 @pytest.mark.parametrize("optimizer", [sgd(0.1), momentum(0.1), adam()], ids=["sgd", "momentum", "adam"])
 @pytest.mark.parametrize("chunk_bytes", [7, 4096, 1 << 20])
-def test_a_restored_replica_goes_on_with_the_same_bits(optimizer: OptimizerSpec, chunk_bytes: int) -> None:
+def test_restored_replica_continues_bit_identically(optimizer: OptimizerSpec, chunk_bytes: int) -> None:
+    """A snapshot is restored from chunks of any size. The next step gives the same digests on both replicas."""
     machine = trained(optimizer)
     restored = ShardMachine(GROUP)
     restored.restore(cut(stream(machine), chunk_bytes))
@@ -62,7 +62,7 @@ def test_a_restored_replica_goes_on_with_the_same_bits(optimizer: OptimizerSpec,
         assert results[0].crc == results[1].crc  # type: ignore[union-attr]
 
 
-def test_both_versions_are_in_it() -> None:
+def test_snapshot_includes_current_and_previous_versions() -> None:
     machine = trained(sgd(0.1))
     restored = ShardMachine(GROUP)
     restored.restore(cut(stream(machine), 1000))
@@ -86,7 +86,7 @@ def test_a_skipped_step_keeps_one_buffer_for_both_versions() -> None:
     assert block.weights is block.previous
 
 
-def test_a_half_initialised_model_is_in_it() -> None:
+def test_snapshot_includes_a_partly_initialized_model() -> None:
     spec = model_spec()
     machine = machine_with([create_command(spec), initial_command(spec, 1, epoch=4)])
     restored = ShardMachine(GROUP)
@@ -98,7 +98,7 @@ def test_a_half_initialised_model_is_in_it() -> None:
 
 
 @pytest.mark.parametrize("optimizer", [sgd(0.1), momentum(0.1), adam()], ids=["sgd", "momentum", "adam"])
-def test_apply_may_go_on_while_a_snapshot_is_written(optimizer: OptimizerSpec) -> None:
+def test_updates_during_a_snapshot_do_not_change_it(optimizer: OptimizerSpec) -> None:
     machine, untouched = trained(optimizer), trained(optimizer)
     chunks = machine.snapshot()
     spec = model_spec(optimizer=optimizer)
@@ -110,13 +110,14 @@ def test_apply_may_go_on_while_a_snapshot_is_written(optimizer: OptimizerSpec) -
     assert b"".join(written) == stream(untouched)
 
 
-def test_an_empty_group_has_a_snapshot_too() -> None:
+def test_restoring_an_empty_snapshot_removes_all_shards() -> None:
     restored = trained(sgd(0.1))
     restored.restore(cut(stream(ShardMachine(GROUP)), 10))
     assert restored.shards == {}
 
 
-def test_damage_is_noticed_and_the_old_state_stays() -> None:
+def test_corrupt_snapshot_is_rejected_and_old_state_is_kept() -> None:
+    """Truncated, extended, bit-flipped and random snapshots all raise ShardSnapshotCorrupt."""
     machine = trained(adam())
     data = stream(machine)
     keeper = trained(sgd(0.1))
@@ -134,8 +135,10 @@ def test_damage_is_noticed_and_the_old_state_stays() -> None:
     assert stream(keeper) == before
 
 
-def test_what_does_not_decode_stops_the_group_and_not_the_node(tmp_path: Path) -> None:
-    """The file's own checks pass, its content is no state: the runtime is told, instead of the process ending."""
+def test_undecodable_snapshot_is_reported_without_crashing_the_node(tmp_path: Path) -> None:
+    """A snapshot file has valid checksums but truncated contents. The restore returns the problem instead of
+    raising.
+    """
     store = SnapshotFiles(OsFileSystem(), str(tmp_path))
     configuration = Configuration(voters=(1,))
     writer = store.create(GROUP, SnapshotMeta(index=5, term=1, configuration=configuration, snapshot_id="s5"))
@@ -147,4 +150,4 @@ def test_what_does_not_decode_stops_the_group_and_not_the_node(tmp_path: Path) -
     unreadable = host.restore(store, meta)
     assert unreadable is not None
     assert "snapshot" in unreadable.problem
-    assert not unreadable.damaged, "its file is sound: nothing is to be forgotten for that"
+    assert not unreadable.damaged, "the file is intact, so this is not disk corruption"

@@ -1,4 +1,7 @@
-"""Staged and returned sums (S19 staged-sums, S20 checked-copies) in one data group, with every commit under control."""
+"""Staged and returned sums in one data group (S19 staged-sums, S20 checked-copies).
+
+A staged sum is logged early, and applied when the ranks release its step.
+"""
 
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +30,7 @@ NORM = 8.0
 
 
 def started(*, striped=True):
-    """A leader of blocks 1 and 3. Without stripes it has the blocks in between too, and stages nothing."""
+    """Return the leader of striped blocks 1 and 3. With `striped=False`, it has all four blocks and stages nothing."""
     create = replace(kit.create_command(SPEC, first=1, blocks=2), stride=2) if striped else kit.create_command(SPEC)
     log, initial = Log(), (kit.initial_command(SPEC, block) for block in (BLOCKS if striped else range(4)))
     log.add(create, *initial, *kit.opening_commands(SPEC)[-2:])
@@ -69,7 +72,10 @@ def pending(node):
 
 
 @pytest.mark.parametrize("norm", [NORM, SKIPPED])
-def test_sums_are_logged_before_the_release_and_one_small_command_applies_them(norm):
+def test_staged_sums_are_applied_by_one_command_after_the_release(norm):
+    """The sums are logged immediately but applied only after both ranks release the step. The result matches a run
+    without staging.
+    """
     node = started()
     ranks = pushed(node)
     assert [(one.block, one.staged) for one in pending(node)] == [(1, True), (3, True)]
@@ -91,6 +97,9 @@ def restored(chunks):
 
 
 def test_a_snapshot_between_the_two_commits_keeps_the_staged_sums():
+    """A snapshot is taken between staging and release. The restored replica applies the release and gets the
+    reference digests.
+    """
     node = started()
     ranks = pushed(node)
     node.settle()
@@ -105,7 +114,10 @@ def test_a_snapshot_between_the_two_commits_keeps_the_staged_sums():
     assert digests(machine) == without_staging()
 
 
-def test_stored_commands_and_a_stored_snapshot_of_format_7():
+def test_stored_format_7_log_and_snapshot_agree():
+    """Replaying the stored log up to the release reproduces the stored snapshot. The release then updates both
+    staged blocks.
+    """
     data, entries = (COMPAT / "shard-7.commands").read_bytes(), []
     while data:
         end = 4 + int.from_bytes(data[:4], "little")
@@ -125,7 +137,9 @@ def test_stored_commands_and_a_stored_snapshot_of_format_7():
 
 
 def test_a_new_leader_applies_the_sums_that_it_staged_itself():
-    """The ranks' first gradients stay staged, and the log is too busy for the new ones when the release arrives."""
+    """Sums from an earlier term are still staged, and a busy log delays their replacements. The release waits until
+    the new sums are logged.
+    """
     node = started()
     pushed(node, scale=3)
     node.settle()
@@ -173,6 +187,9 @@ def test_a_repeated_command_applies_nothing():
 
 
 def test_staged_sums_wait_for_a_change_of_the_learning_rate():
+    """A hold blocks a released step. The step is applied once the new rate of 0 arrives, so the weights are
+    unchanged.
+    """
     node, change = started(), {"model": MODEL, "generation": 1, "number": 1, "step": 0}
     ranks = pushed(node)
     release(ranks)
@@ -194,7 +211,9 @@ def test_a_block_of_another_stripe_is_rejected_with_a_hint():
 
 @pytest.mark.parametrize("stale", [False, True])
 def test_a_worker_keeps_its_update_only_if_the_digest_matches(stale):
-    """`stale`: the worker has a sum that was computed differently afterwards, and missed the new one."""
+    """A worker computes the update locally from the returned sums. If those sums are stale, its digests differ from
+    the server's and it discards the result.
+    """
     node, copy, target = started(), LocalCopy(Layout(SPEC), None), np.zeros(SPEC.parameters, np.float32)
     shard = node.machine.shards[MODEL]
     for block, seen, own in zip(BLOCKS, shard.published, shard.private, strict=True):
@@ -213,7 +232,10 @@ def test_a_worker_keeps_its_update_only_if_the_digest_matches(stale):
 
 
 @pytest.mark.parametrize("holds", [False, True])
-def test_a_model_of_one_block_is_clipped_without_a_release_unless_a_rank_holds_it(holds):
+def test_single_block_model_needs_no_release_unless_held(holds):
+    """The leader computes the clipping norm itself and proposes the update. It waits for a release only if a rank
+    requested a hold.
+    """
     spec, log = kit.model_spec(blocks=1, optimizer=adamw(0.1), param_groups=(adamw(0.1),)), Log()
     log.add(*kit.opening_commands(spec))
     node = Node(log)

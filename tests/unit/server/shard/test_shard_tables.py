@@ -1,4 +1,4 @@
-"""A shard with a table, driven by hand: pieces, holds, pins, snapshots, corruption, and frames that no client sends."""
+"""A shard with an embedding table: multi-entry updates, holds, pins, snapshots, corruption and invalid frames."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ OF_MODEL = {"model": MODEL, "generation": 1}
 
 
 def pieces(value: float = 1.0) -> list[memoryview]:
-    """The log entries of the part's step 0."""
+    """Return the three log entries (pieces) of the table's update for step 0."""
     node = leading()
     push(Rank(node, SPEC), 0, row_frames(0, value))
     return [entry.payload for entry, _ in node.log.pending[1:]]
@@ -58,7 +58,10 @@ def trained(node: Node, steps: range) -> None:
         node.settle()
 
 
-def test_pieces_count_once_in_any_order_and_show_only_together():
+def test_pieces_are_applied_atomically_in_any_order():
+    """Three pieces arrive out of order and with duplicates. The rows change once, when the last missing piece
+    arrives.
+    """
     node, (first, second, third) = leading(), pieces()
     assert applied(node, third, third, first) == [Stored] * 3
     assert values(node) == {0}
@@ -66,7 +69,8 @@ def test_pieces_count_once_in_any_order_and_show_only_together():
     assert (values(node), values(node, version=0)) == ({-1}, {0})
 
 
-def test_pieces_of_another_attempt_discard_the_kept_ones():
+def test_pieces_of_a_new_attempt_replace_an_incomplete_update():
+    """Pieces of two different gradients are never mixed. A view change also prevents the old update from completing."""
     node, old, new = leading(), pieces(1.0), pieces(2.0)
     assert applied(node, *old[:2], new[2], *new[:2]) == [Stored] * 4 + [Updated]
     assert values(node) == {-2}
@@ -76,6 +80,9 @@ def test_pieces_of_another_attempt_discard_the_kept_ones():
 
 
 def test_a_busy_log_and_a_hold_delay_all_pieces():
+    """An update is blocked by a busy log and then by a hold. All its pieces are proposed again and applied at the
+    new rate.
+    """
     node = leading()
     rank, node.log.busy = Rank(node, SPEC), True
     push(rank, 0)
@@ -110,6 +117,9 @@ def with_payload(frame, payload):
     ],
 )
 def test_a_bad_contribution_is_rejected_and_can_be_sent_again(monkeypatch, change, reason, words):
+    """Each kind of invalid frame gets a specific error and leaves the table's version unchanged. A valid retry is
+    applied once.
+    """
     monkeypatch.setattr(streams, "CONTRIBUTION_BYTES_MAX", 4 * SPEC.block_bytes)
     node, frames = leading(), change(row_frames(0))
     rank = Rank(node, SPEC)
@@ -165,7 +175,7 @@ def test_a_snapshot_shows_its_step_while_training_continues():
     assert node.machine.shards[MODEL].stores[0].views == []
 
 
-def test_a_snapshot_that_cannot_save_old_rows_is_given_up_and_training_continues(monkeypatch, tmp_path):
+def test_snapshot_fails_without_spill_space_and_training_continues(monkeypatch, tmp_path):
     monkeypatch.setattr(frozen, "MEMORY_BYTES", 0)
     node = Node(opened_log())
     node.machine._spill = tmp_path / "missing"
@@ -180,6 +190,9 @@ def test_a_snapshot_that_cannot_save_old_rows_is_given_up_and_training_continues
 
 @pytest.mark.parametrize("trains", [False, True], ids=["scrubbed", "updated"])
 def test_a_replica_with_a_corrupt_row_stops_serving(trains):
+    """A bit flips in a follower's row. Scrubbing or the next digest comparison detects it, and only that replica is
+    distrusted.
+    """
     log, options = opened_log(), LeaderOptions(scrub_period_ms=1000)
     leader, *followers = (Node(log, replica, options=options, voters=(1, 2, 3)) for replica in (1, 2, 3))
     leader.lead()
@@ -204,6 +217,9 @@ def test_a_replica_with_a_corrupt_row_stops_serving(trains):
 
 
 def test_the_stored_commands_and_snapshot_give_the_same_state():
+    """The format 6 log and snapshot both stop in the middle of an update. The remaining pieces complete it in either
+    case.
+    """
     data, payloads = (COMPAT / "shard-6.commands").read_bytes(), []
     while data:
         end = 4 + int.from_bytes(data[:4], "little")
@@ -240,6 +256,6 @@ def test_a_follower_that_is_far_behind_rejects_a_lookup_instead_of_waiting():
     follower.log.commit()
     follower.apply()
     request = pb.LookupRequest(group=GROUP, **OF_MODEL, block=PART, version=5)
-    with pytest.raises(Refusal, match="at version 0, far behind 5") as refused:
+    with pytest.raises(Refusal, match="at version 0, far behind 5") as raised:
         asyncio.run(anext(Lookup(request, None, {GROUP: follower.leader}, None).frames(None)))
-    assert refused.value.reason is Reason.NOT_READY
+    assert raised.value.reason is Reason.NOT_READY

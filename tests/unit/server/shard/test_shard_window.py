@@ -1,5 +1,7 @@
-"""Bytes in open sums are bounded over all groups of a node, and no model waits for another's ranks (S5
-one-block-order)."""
+"""The window that limits the bytes in open sums across all groups of a node.
+
+It never makes one model wait indefinitely for another model's ranks (S5 one-block-order).
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,10 @@ def leading(sum_window: SumWindow, *, ranks: int = 2, blocks: int = 6) -> tuple[
     return node, [Rank(node, spec, rank) for rank in range(ranks)]
 
 
-def test_a_rank_that_runs_ahead_takes_no_more_than_the_nodes_window() -> None:
+def test_fast_rank_is_limited_by_the_node_window() -> None:
+    """A fast rank fills a two-block window and waits. The slow rank may exceed the window by one block, so the step
+    completes.
+    """
     sum_window = SumWindow(2 * BLOCK)
     node, (fast, slow) = leading(sum_window)
     fast.push(0, *range(6))
@@ -47,16 +52,17 @@ def test_a_rank_that_runs_ahead_takes_no_more_than_the_nodes_window() -> None:
     assert sum_window.bytes_most == 3 * BLOCK, "the lowest block is always taken"
 
 
-def test_a_group_that_waits_for_room_goes_on_when_another_gives_some() -> None:
+def test_waiting_group_resumes_when_another_frees_window_space() -> None:
+    """One group fills the shared window. The other group's second block waits until the first group's sums complete."""
     sum_window = SumWindow(2 * BLOCK)
     one, (fast, slow) = leading(sum_window)
     other, (left, right) = leading(sum_window)
     fast.push(0, 0, 1)
     left.push(0, 0, 1)
-    assert sum_window.bytes == 3 * BLOCK, "two of the first, and the lowest of the second"
+    assert sum_window.bytes == 3 * BLOCK, "two blocks of the first group and one of the second"
     assert left.held
     slow.push(0, 0, 1)
-    assert not left.held, "it was told of the room"
+    assert not left.held, "the freed space must wake the other group"
     right.push(0, 0, 1)
     for node in (one, other):
         node.settle()
@@ -65,7 +71,10 @@ def test_a_group_that_waits_for_room_goes_on_when_another_gives_some() -> None:
 
 
 @pytest.mark.parametrize("ending", ["deposed", "view", "closed", "rejected"])
-def test_room_comes_back_however_a_sum_ends(ending: str) -> None:
+def test_window_space_is_freed_when_open_sums_are_dropped(ending: str) -> None:
+    """Losing leadership or restoring a snapshot frees all space. A rejected push or a single closed stream does not
+    change the usage.
+    """
     sum_window = SumWindow(8 * BLOCK)
     node, (rank, other) = leading(sum_window)
     rank.push(0, 0, 1, 2)
@@ -74,30 +83,32 @@ def test_room_comes_back_however_a_sum_ends(ending: str) -> None:
         node.leader.deposed(2)
     elif ending == "rejected":
         other.push(0, 0, crc=1)
-        assert sum_window.bytes == 3 * BLOCK, "what was rejected takes none"
+        assert sum_window.bytes == 3 * BLOCK, "a rejected push uses no space"
         node.leader.deposed(2)
     elif ending == "view":
         node.leader.restored(node.applied)
     else:
         rank.stream.close()
-        assert sum_window.bytes == 3 * BLOCK, "what was taken stays taken"
+        assert sum_window.bytes == 3 * BLOCK, "accepted contributions are kept"
         node.leader.deposed(2)
     assert sum_window.bytes == 0
 
 
-def test_what_workers_sent_that_are_all_gone_leaves_the_room_to_others() -> None:
-    """It stayed until the model's ranks were taken up again: jobs given up for good slowed down all others."""
+def test_open_sums_are_freed_when_all_workers_disconnect() -> None:
+    """When a model's last stream closes, its incomplete sums are dropped and another group proceeds. Abandoned jobs
+    used to slow down all others.
+    """
     sum_window = SumWindow(4 * BLOCK)
     node, ranks = leading(sum_window, ranks=3)
     other, (left, right) = leading(sum_window)
     for rank in ranks[:2]:
         rank.push(0, 0, 1)
     left.push(0, 0, 1, 2)
-    assert left.held, "the lowest goes always"
+    assert left.held, "only the lowest block may exceed the window"
     assert sum_window.bytes == 5 * BLOCK
     ranks[0].stream.close()
     ranks[2].stream.close()
-    assert sum_window.bytes == 5 * BLOCK, "one of them is there, and waits"
+    assert sum_window.bytes == 5 * BLOCK, "one rank is still connected"
     ranks[1].stream.close()
     assert not left.held
     assert sum_window.bytes == 3 * BLOCK
@@ -112,7 +123,10 @@ def test_what_workers_sent_that_are_all_gone_leaves_the_room_to_others() -> None
     assert sum_window.bytes == 0
 
 
-def test_a_sum_that_is_not_whole_after_all_is_let_go_too() -> None:
+def test_abandoned_sum_is_freed_when_a_contribution_proves_invalid() -> None:
+    """Both ranks push and disconnect before the checksums are verified. One checksum is wrong, so the sum is
+    dropped.
+    """
     sum_window = SumWindow(100 * BLOCK)
     node, (rank, other) = leading(sum_window)
     node.thread.at_once = False
@@ -120,12 +134,13 @@ def test_a_sum_that_is_not_whole_after_all_is_let_go_too() -> None:
     other.push(0, 0, crc=1)
     for one in (rank, other):
         one.stream.close()
-    assert sum_window.bytes == 2 * BLOCK, "it is whole"
+    assert sum_window.bytes == 2 * BLOCK, "the sum still appears complete"
     node.thread.run_all()
     assert sum_window.bytes == 0
 
 
-def test_a_sum_that_is_whole_is_proposed_although_everybody_is_gone() -> None:
+def test_complete_sum_is_proposed_after_all_workers_disconnect() -> None:
+    """Both ranks push two blocks and disconnect while summing is still queued. Both blocks are applied."""
     node, ranks = leading(SumWindow(100 * BLOCK))
     node.thread.at_once = False
     for rank in ranks:
@@ -140,8 +155,10 @@ def test_a_sum_that_is_whole_is_proposed_although_everybody_is_gone() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_the_window_everybody_gets_through(seed: int) -> None:
-    """Groups with ranks in any turn, a window of less than a block up to enough for all: the bits of the plain run."""
+def test_all_groups_finish_for_any_window_size(seed: int) -> None:
+    """Three groups share a window of 1 byte to 100 blocks, and their ranks push in random order. All get the
+    reference weights, with at most one extra block in memory per rank.
+    """
     source = random.Random(seed)
     sum_window = SumWindow(source.choice((1, BLOCK, 2 * BLOCK, 5 * BLOCK, 100 * BLOCK)))
     groups = [leading(sum_window, ranks=source.choice((1, 2, 3)), blocks=4) for _ in range(3)]
@@ -156,7 +173,7 @@ def test_whatever_the_window_everybody_gets_through(seed: int) -> None:
             most = max(most, sum_window.bytes)
         for node, _ in groups:
             node.settle()
-        for node, _ in groups:  # what one gave another took
+        for node, _ in groups:  # Space freed by one group may have unblocked another.
             node.settle()
     lowest_of_all = sum(len(ranks) for _, ranks in groups) * BLOCK
     assert most <= sum_window.bytes_max + lowest_of_all

@@ -1,4 +1,4 @@
-"""A table in several parts, driven as workers and leaders drive it."""
+"""Builders for embedding table specs, gradient batches and row stores."""
 
 import io
 
@@ -30,11 +30,13 @@ def batch_of(spec, keys, gradients=None):
 
 
 def drawn(spec, draw, size=300, ids=1000):
+    """Return a batch of random keys and gradients."""
     keys = draw.integers(-ids // 2, ids // 2, draw.integers(0, size))
     return batch_of(spec, keys, draw.standard_normal((len(keys), spec.dim), np.float32))
 
 
 def whole(spec, step=0):
+    """Return an empty store that owns all buckets of the table."""
     return RowStore(spec, range(spec.buckets), step)
 
 
@@ -47,7 +49,7 @@ def pages_of(view, **options):
 
 
 def contents(pages):
-    """Key -> step and bytes of the row."""
+    """Map each key in the pages to its step and the bytes of its row."""
     rows = [
         (int(key), (int(step), row.tobytes()))
         for page in pages
@@ -76,6 +78,8 @@ def restored(store, data):
 
 
 class Parts:
+    """A table that is partitioned over several row stores."""
+
     def __init__(self, spec, parts, step=0):
         self.spec = spec
         self.stores = [RowStore(spec, spec.part(index, parts), step) for index in range(parts)]

@@ -44,7 +44,7 @@ def test_an_invalid_argument_is_rejected_by_name(field, value):
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
-def test_a_spec_equals_itself_after_json(optimizer):
+def test_table_spec_round_trips_and_invalid_json_is_rejected(optimizer):
     spec = paramserver.table(np.int64(8), optimizer, max_rows=1e7, init_scale=1, expire_after_steps=5).named("é")
     assert TableSpec.from_json(spec.to_json()) == spec
     for text in ("", "[]", "{}", spec.to_json().replace('"dim":8', '"dim":0'), spec.to_json().replace("kind", "k")):
@@ -67,7 +67,8 @@ def test_initial_values_are_uniform_and_depend_on_name_seed_and_key():
     assert (initial_rows(seeded.named("users"), hashes) == initial_rows(seeded.named("items"), hashes)).all()
 
 
-def test_repeats_are_added_in_batch_order():
+def test_gradients_of_repeated_keys_are_added_in_batch_order():
+    """The sums are bit-identical to sequential addition, and occurrence counts saturate at 255."""
     spec, draw = spec_of(3, admit_after=2), np.random.default_rng(0)
     keys = np.concatenate([draw.integers(-20, 20, 500), np.full(300, 99), [1000]])
     gradients = draw.standard_normal((len(keys), 3), np.float32)
@@ -83,7 +84,8 @@ def test_repeats_are_added_in_batch_order():
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 6])
-def test_ranks_are_added_over_the_tree_of_dense_blocks(ranks):
+def test_row_gradients_use_the_same_sum_tree_as_dense_blocks(ranks):
+    """Each key's merged gradient is bit-identical to the tree sum over the ranks that have that key."""
     spec, draw = spec_of(admit_after=2), np.random.default_rng(ranks)
     batches = [None if rank == 4 else drawn(spec, draw, 200, 60) for rank in range(ranks)]
     result = merged(spec, batches)
@@ -106,7 +108,7 @@ def test_deduplication_is_reused_only_for_equal_keys():
         assert np.array_equal(unhashed(found.hashes)[found.inverse], changed.reshape(-1))
 
 
-def test_the_norm_does_not_depend_on_the_parts():
+def test_gradient_norm_is_independent_of_partitioning():
     spec = spec_of()
     batch = drawn(spec, np.random.default_rng(0))
     parts = [batch[cut(spec, batch.hashes, spec.part(index, 11))] for index in range(11)]
@@ -115,7 +117,8 @@ def test_the_norm_does_not_depend_on_the_parts():
 
 
 @pytest.mark.parametrize("admit_after", [1, 2])
-def test_a_batch_is_decoded_or_rejected(admit_after):
+def test_batch_round_trips_and_malformed_batch_is_rejected(admit_after):
+    """Decoding fails for a truncated batch, a duplicate key, or a key outside the given buckets."""
     spec = spec_of(admit_after=admit_after)
     batch = batch_of(spec, range(100))
     data = b"".join(batch.buffers())
@@ -128,7 +131,10 @@ def test_a_batch_is_decoded_or_rejected(admit_after):
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 7, 20, 64, 500, 10**6])
-def test_pieces_that_end_anywhere_unpack_like_their_concatenation(piece_bytes):
+def test_batches_split_at_any_byte_are_reassembled(piece_bytes):
+    """Batches of five tables survive any piece size. A missing piece, extra bytes or keys of other buckets are
+    rejected.
+    """
     draw = np.random.default_rng(piece_bytes)
     specs = [spec_of(), spec_of(1, admit_after=2), spec_of(), spec_of(3), spec_of(40, admit_after=3)]
     batches = [

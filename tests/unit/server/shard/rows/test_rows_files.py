@@ -1,4 +1,4 @@
-"""Tables in files: what can be imported, and which damage is rejected."""
+"""Importing embedding tables from files, and rejecting corrupt files."""
 
 import json
 from pathlib import Path
@@ -18,7 +18,7 @@ SPEC = paramserver.table(3, paramserver.sgd(0.1), max_rows=6).named("users")
 KEYS, ROWS = np.array([5, -1, 2**62, 0]), np.arange(12, dtype=np.float32).reshape(4, 3) / 4
 
 
-def pairs(tmp_path, arrays):
+def save_and_import(tmp_path, arrays):
     save_file(arrays, tmp_path / "rows.safetensors")
     keys, rows = zip(*imported(SPEC, tmp_path / "rows.safetensors")(), strict=True)
     return np.concatenate(keys).tolist(), np.concatenate(rows).tolist()
@@ -26,7 +26,7 @@ def pairs(tmp_path, arrays):
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16, np.float32, np.float64])
 def test_rows_of_any_float_type_are_imported(tmp_path, dtype):
-    assert pairs(tmp_path, {"keys": KEYS, "weights": ROWS.astype(dtype)}) == (KEYS.tolist(), ROWS.tolist())
+    assert save_and_import(tmp_path, {"keys": KEYS, "weights": ROWS.astype(dtype)}) == (KEYS.tolist(), ROWS.tolist())
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_rows_of_any_float_type_are_imported(tmp_path, dtype):
     ],
 )
 def test_the_usual_layouts_are_recognized(tmp_path, arrays, keys):
-    assert pairs(tmp_path, arrays) == (list(keys), ROWS.tolist())
+    assert save_and_import(tmp_path, arrays) == (list(keys), ROWS.tolist())
 
 
 @pytest.mark.parametrize(
@@ -75,12 +75,12 @@ def test_the_usual_layouts_are_recognized(tmp_path, arrays, keys):
         ({}, "no arrays"),
     ],
 )
-def test_wrong_contents_are_rejected_by_name(tmp_path, arrays, message):
+def test_invalid_contents_are_rejected_with_table_file_and_reason(tmp_path, arrays, message):
     with pytest.raises(CheckpointError, match=f"table 'users'.*rows.safetensors.*{message}"):
-        pairs(tmp_path, arrays)
+        save_and_import(tmp_path, arrays)
 
 
-def test_a_path_that_is_no_safetensors_file_is_rejected(tmp_path):
+def test_path_that_is_not_a_safetensors_file_is_rejected(tmp_path):
     for path, message in (
         (tmp_path / "none.safetensors", "does not exist"),
         (tmp_path, "is not a"),
@@ -90,27 +90,29 @@ def test_a_path_that_is_no_safetensors_file_is_rejected(tmp_path):
             imported(SPEC, path)
 
 
-def damaged(data):
+def corrupted(data):
     yield from (b"", b"keys,weights\n1,2\n", data + b"\0", data.replace(b"\n", b"\r\n") + b"\r\n")
     yield from (data[:size] for size in range(1, len(data), len(data) // 23))
 
 
 @pytest.mark.parametrize("weights_only", [False, True])
-def test_a_damaged_export_or_checkpoint_is_not_imported(tmp_path, weights_only):
+def test_corrupt_export_or_checkpoint_is_not_imported(tmp_path, weights_only):
+    """Truncation, extra bytes, converted line endings and a flipped bit each raise an error that names the file."""
     checkpoint, path = files.read(COMPAT), tmp_path / "saved.safetensors"
     files.write(path, checkpoint, weights_only=weights_only)
     data, spec, weights = path.read_bytes(), checkpoint.spec.tables[0], load_file(path)["tables/users/weights"]
     assert np.array_equal(next(imported(spec, path)())[1], weights)
     flipped = bytearray(data)
     flipped[data.index(weights.tobytes())] ^= 1
-    for bad in (*damaged(data), flipped):
+    for bad in (*corrupted(data), flipped):
         path.write_bytes(bad)
         with pytest.raises(CheckpointError, match=r"saved\.safetensors"):
             imported(spec, path)
 
 
 @pytest.mark.parametrize("suffix", [".safetensors", ".npz"])
-def test_a_checkpoint_with_any_damaged_array_of_a_table_is_rejected(tmp_path, suffix):
+def test_checkpoint_with_a_corrupt_table_array_is_rejected(tmp_path, suffix):
+    """Reading fails after a bit flip in any array of the table, and after truncation."""
     checkpoint, path = files.read(COMPAT), tmp_path / f"saved{suffix}"
     files.write(path, checkpoint)
     data = path.read_bytes()
@@ -127,7 +129,7 @@ def test_a_checkpoint_with_any_damaged_array_of_a_table_is_rejected(tmp_path, su
             files.read(path)
 
 
-def test_a_checkpoint_without_an_array_of_a_table_is_rejected(tmp_path):
+def test_checkpoint_with_a_missing_table_array_is_rejected(tmp_path):
     with np.load(COMPAT) as stored:
         arrays = dict(stored)
     text = arrays.pop("/paramserver").tobytes().decode()

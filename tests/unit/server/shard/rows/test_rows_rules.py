@@ -1,4 +1,4 @@
-"""The revised rules of a row store for FTRL, admission and expiry, and raising its limit."""
+"""The row store's revised rules for FTRL, admission and expiry, and growing a table."""
 
 from dataclasses import replace
 
@@ -25,11 +25,14 @@ from tests.unit.server.shard.rows.rows_helpers import (
 FTRL = paramserver.ftrl(0.5, l1=0.3, l2=0.1, initial_accumulator_value=0.2)
 
 
-def first_rules(spec):
+def store_with_original_rules(spec):
     return RowStore(spec, range(spec.buckets), revised=False)
 
 
 def test_ftrl_follows_the_paper_under_any_schedule():
+    """The learning rate rises and falls over eight steps, and the weights match the FTRL-Proximal formulas. A
+    near-zero rate leaves them unchanged.
+    """
     spec, draw = spec_of(8, FTRL, init_scale=0.0), np.random.default_rng(0)
     store, (weights, linear, squares, inverse_rate) = whole(spec), np.zeros((4, 8))
     for rate in [0.5, 0.5, 0.1, 0.001, 0.3, 2.0, 0.05, 0.05]:
@@ -44,9 +47,12 @@ def test_ftrl_follows_the_paper_under_any_schedule():
     np.testing.assert_allclose(store.lookup(hashed(np.array([7])))[1][0], weights, atol=1e-5)
 
 
-def test_a_constant_rate_and_steady_training_give_the_bits_of_the_first_rules():
+def test_revised_rules_match_original_rules_at_a_constant_rate():
+    """With a constant learning rate and no skipped step, both versions of the rules give the same digest after 20
+    steps.
+    """
     spec, draw = spec_of(optimizer=FTRL, expire_after_steps=3), np.random.default_rng(1)
-    old, new = first_rules(spec), whole(spec)
+    old, new = store_with_original_rules(spec), whole(spec)
     for _ in range(20):
         batch = drawn(spec, draw)
         old.apply([batch])
@@ -64,11 +70,14 @@ def test_ftrl_keeps_pretrained_rows():
 
 @pytest.mark.parametrize("per_step", [100, 8192, 200_000])
 def test_keys_that_occur_once_get_no_row_at_any_batch_size(per_step):
+    """With `admit_after=2`, at most three one-off keys get a row. All repeated keys are admitted, or some of them if
+    the filter overflows.
+    """
     spec = spec_of(1, max_rows=10_000, admit_after=2)
     store, frequent = whole(spec), -np.arange(1, 101)
     for step in range(6):
         store.apply([batch_of(spec, np.arange(per_step) + step * per_step)])
-    assert store.counters.rows <= 3  # one in a million
+    assert store.counters.rows <= 3  # The false positive rate is about one in a million.
     assert store.filter.overflowed == (per_step > 10_000)
     for step in range(6, 9):
         store.apply([batch_of(spec, np.concatenate([np.arange(per_step) + step * per_step, frequent]))])
@@ -76,9 +85,9 @@ def test_keys_that_occur_once_get_no_row_at_any_batch_size(per_step):
     assert admitted > 0 if store.filter.overflowed else admitted == 100
 
 
-def test_a_revised_store_continues_with_the_counts_of_the_first_rules():
+def test_admission_counts_survive_the_switch_to_revised_rules():
     spec = spec_of(admit_after=3)
-    store = first_rules(spec)
+    store = store_with_original_rules(spec)
     store.apply([batch_of(spec, [1, 1, 2])])
     store.revise(spec)
     for expected in ({1}, {1, 2}, {1, 2, 3}):
@@ -87,6 +96,9 @@ def test_a_revised_store_continues_with_the_counts_of_the_first_rules():
 
 
 def test_steps_without_a_gradient_do_not_age_rows_or_hide_changes():
+    """Rows that expire after two steps survive five skipped steps. Later updates are reported as changes, and expiry
+    resumes.
+    """
     spec = spec_of(expire_after_steps=2)
     store = whole(spec)
     store.apply([batch_of(spec, [1, 2])])
@@ -100,7 +112,10 @@ def test_steps_without_a_gradient_do_not_age_rows_or_hide_changes():
     assert rows_of(store).keys() == {2, 3}
 
 
-def test_a_grown_store_keeps_its_rows_and_views_and_continues_like_its_snapshot():
+def test_growing_a_store_keeps_its_rows_and_open_views():
+    """A full store grows from 80 to 20,000 rows. It admits new keys and stays bit-identical to a copy restored from
+    its snapshot.
+    """
     spec, draw = spec_of(max_rows=80, admit_after=2, expire_after_steps=4), np.random.default_rng(2)
     store = whole(spec)
     for _ in range(12):

@@ -1,4 +1,4 @@
-"""The temporary files of views and checkpoints reach the disk, and leave it, in steps."""
+"""The temporary files of views and checkpoints are synced and freed incrementally."""
 
 import os
 import threading
@@ -32,7 +32,10 @@ def test_a_view_syncs_its_rows_as_they_accumulate(tmp_path, monkeypatch, synced)
         assert (synced, view.intact()) == ([1200, 2400], True)
 
 
-def test_a_spool_is_synced_and_freed_in_steps(tmp_path, monkeypatch, synced):
+def test_spool_is_synced_and_freed_incrementally(tmp_path, monkeypatch, synced):
+    """A 2,500-byte file is synced every 1,000 bytes. When its last reference is dropped, it is truncated 1,000 bytes
+    at a time.
+    """
     monkeypatch.setattr(scratch_file, "FREE_BYTES", 1000)
     sizes, closed, close = [], threading.Event(), os.close
     spool = Spool(tmp_path, (), np.uint8)
@@ -50,6 +53,7 @@ def test_a_spool_is_synced_and_freed_in_steps(tmp_path, monkeypatch, synced):
 
 
 def test_a_forked_child_leaves_the_file_intact(tmp_path, monkeypatch):
+    """A process with another PID drops the file. It closes its descriptor but does not truncate the file."""
     monkeypatch.setattr(scratch_file, "FREE_BYTES", 1000)
     file = scratch_file.ScratchFile(tmp_path)
     file.append(memoryview(bytes(5000)))

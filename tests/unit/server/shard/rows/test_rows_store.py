@@ -25,6 +25,9 @@ BUSY = {"max_rows": 80, "admit_after": 2, "expire_after_steps": 9}
 
 @pytest.mark.parametrize("capacity", [1, 7, 300])
 def test_the_index_agrees_with_a_dict_through_insertions_and_removals(capacity):
+    """The index is filled and partly emptied 100 times. Every lookup matches the dict, and removed keys free their
+    cells.
+    """
     draw, index, known = np.random.default_rng(capacity), Index(capacity), {}
     universe = hashed(np.arange(3 * capacity))
     for _ in range(100):
@@ -39,7 +42,8 @@ def test_the_index_agrees_with_a_dict_through_insertions_and_removals(capacity):
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=lambda optimizer: optimizer.kind)
-def test_results_do_not_depend_on_parts_or_pieces(optimizer):
+def test_results_are_independent_of_partitioning_and_piece_size(optimizer):
+    """Tables in 1, 3 and 11 parts have identical rows and counters after 25 steps."""
     spec, draw = spec_of(11, optimizer, **BUSY), np.random.default_rng(1)
     one, three, many = Parts(spec, 1), Parts(spec, 3), Parts(spec, 11)
     for _ in range(25):
@@ -48,10 +52,13 @@ def test_results_do_not_depend_on_parts_or_pieces(optimizer):
         three.apply(batch, 900, divisor=3)
         many.apply(batch, divisor=3)
     assert one.state() == three.state() == many.state()
-    assert all(one.state()[1]), "every counter took part"
+    assert all(one.state()[1]), "every counter must be exercised"
 
 
 def test_a_lookup_changes_nothing_and_reads_the_current_or_previous_step():
+    """Looking up unknown keys creates no rows. The previous step stays readable after each update, and other steps
+    raise StepGone.
+    """
     spec, draw = spec_of(**BUSY), np.random.default_rng(2)
     store, hashes = whole(spec), hashed(np.arange(-500, 500))
     seen = store.lookup(hashes)[1]
@@ -108,7 +115,8 @@ def test_rare_keys_do_not_saturate_the_admission_filter():
 
 
 @pytest.mark.parametrize("after", [1, 5, 70])
-def test_a_row_expires_exactly_after_so_many_steps_and_starts_again(after):
+def test_row_expires_after_the_configured_steps_and_is_reinitialized(after):
+    """Over 220 random steps, the row count and values match a reference that resets each idle key on time."""
     spec, draw = (
         spec_of(expire_after_steps=after, optimizer=paramserver.sgd(1.0), init_scale=0),
         np.random.default_rng(3),
@@ -127,7 +135,7 @@ def test_a_row_expires_exactly_after_so_many_steps_and_starts_again(after):
     assert store.counters.evicted
 
 
-def test_keys_of_another_part_or_out_of_order_change_nothing():
+def test_foreign_or_unordered_keys_are_rejected_without_effect():
     spec = spec_of()
     store, batch = RowStore(spec, range(4)), batch_of(spec, range(100))
     before = store.digest()
@@ -138,6 +146,9 @@ def test_keys_of_another_part_or_out_of_order_change_nothing():
 
 
 def test_a_restored_part_continues_like_the_original():
+    """A store restored from a snapshot can read the previous step, and matches the original's digest for 20 more
+    steps.
+    """
     spec, draw = spec_of(optimizer=OPTIMIZERS[3], **BUSY), np.random.default_rng(4)
     store, hashes = whole(spec), hashed(np.arange(-500, 500))
     for _ in range(20):
@@ -169,6 +180,9 @@ def test_a_corrupt_or_truncated_snapshot_is_rejected():
 
 @pytest.mark.parametrize("parts", [1, 5])
 def test_pages_load_into_any_number_of_parts_and_training_continues(parts):
+    """Pages saved from three parts are loaded out of order and with duplicates. Both tables are identical after 15
+    more steps.
+    """
     spec, draw = spec_of(optimizer=OPTIMIZERS[3], **BUSY), np.random.default_rng(5)
     saved, loaded = Parts(spec, 3), Parts(spec, parts, step=15)
     for _ in range(15):

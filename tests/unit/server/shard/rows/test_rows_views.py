@@ -35,6 +35,9 @@ def trained(steps=12, **options):
 
 @pytest.mark.parametrize("memory", [0, 2000, 1 << 20])
 def test_a_view_keeps_its_step_through_updates_evictions_and_reused_rows(memory, monkeypatch, tmp_path):
+    """The store trains between the pages of a view. The view returns its original rows, whether it keeps them in
+    memory or on disk.
+    """
     monkeypatch.setattr(frozen, "MEMORY_BYTES", memory)
     store, step = trained()
     hashes = hashed(np.arange(-500, 500))
@@ -53,7 +56,8 @@ def test_a_view_keeps_its_step_through_updates_evictions_and_reused_rows(memory,
         view.page()
 
 
-def test_the_previous_view_is_the_view_before_the_last_step_until_the_next_one():
+def test_previous_view_shows_the_state_before_the_last_step():
+    """`previous_view` matches a view taken one step earlier. It becomes invalid at the next step."""
     store, step = trained(max_rows=80, admit_after=2)
     hashes = hashed(np.arange(-500, 500))
     for turn in range(12):
@@ -73,7 +77,7 @@ def test_the_previous_view_is_the_view_before_the_last_step_until_the_next_one()
         previous.page()
 
 
-def test_a_snapshot_in_another_thread_has_one_step(monkeypatch, tmp_path):
+def test_snapshot_is_consistent_during_concurrent_training(monkeypatch, tmp_path):
     monkeypatch.setattr(frozen, "MEMORY_BYTES", 4000)
     store, step = trained(dim=2048, admit_after=2)
     digest, view, chunks = store.digest(), store.view(tmp_path), []
@@ -96,7 +100,8 @@ def test_a_view_that_cannot_spill_is_lost_and_training_continues(monkeypatch, tm
         view.page()
 
 
-def test_a_reader_that_applies_changes_has_the_table_including_evictions():
+def test_incremental_pages_reproduce_the_table_including_evictions():
+    """A reader repeatedly applies the changes since its last step. Its copy always equals the table."""
     store, step = trained(0)
     copy, since, evicted = {}, 0, 0
     for steps in (1, 3, 0, 9, 2, 1):
@@ -114,7 +119,7 @@ def test_a_reader_that_applies_changes_has_the_table_including_evictions():
     assert evicted
 
 
-def test_changes_are_refused_once_their_evictions_are_forgotten():
+def test_incremental_read_fails_beyond_the_eviction_history():
     spec = spec_of(1, max_rows=100_000, expire_after_steps=1)
     store = whole(spec)
     for step in range(4):
