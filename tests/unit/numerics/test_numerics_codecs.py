@@ -1,5 +1,7 @@
-"""Codecs against exact arithmetic: to nearest, ties to even, with subnormals, infinities and NaN (S12 encode-once, S13
-deterministic-arithmetic)."""
+"""Floating-point codecs compared with exact arithmetic (S12 encode-once, S13 deterministic-arithmetic).
+
+The tests cover rounding to nearest with ties to even, subnormals, infinities and NaN.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ def shorts(codec: Codec, values: np.ndarray) -> list[int]:
 
 
 def value_of(codec: Codec, short: int) -> Fraction:
-    """A finite number by the definition of its format, exactly."""
+    """Return the exact value of a finite 16-bit encoding, computed from the format's definition."""
     digits, least, _ = SHAPES[codec]
     exponent, significand = (short & 0x7FFF) >> (digits - 1), short & ((1 << (digits - 1)) - 1)
     if exponent:
@@ -53,8 +55,7 @@ def value_of(codec: Codec, short: int) -> Fraction:
 
 
 def rounded(codec: Codec, value: float) -> int:
-    """What a finite float32 is written as, by exact arithmetic: the nearest of two neighbours, of two equally near ones
-    the even one."""
+    """Return the encoding of a finite float32, using exact arithmetic to round to nearest with ties to even."""
     sign = 0x8000 if struct.unpack("<I", struct.pack("<f", value))[0] >> 31 else 0
     wanted = abs(Fraction(value))
     low, high = 0, INFINITE[codec]
@@ -115,12 +116,15 @@ def rounded(codec: Codec, value: float) -> int:
         (Codec.FP16, float("-inf"), 0xFC00),
     ],
 )
-def test_known_answers(codec: Codec, number: float, expected: int) -> None:
+def test_boundary_values_have_the_expected_encoding(codec: Codec, number: float, expected: int) -> None:
     assert shorts(codec, floats(number)) == [expected]
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_every_encoding_has_the_value_of_its_definition_and_encodes_to_itself(codec: Codec) -> None:
+def test_every_16_bit_pattern_decodes_exactly_and_round_trips(codec: Codec) -> None:
+    """All 65,536 patterns decode as the format defines. Each encodes back to itself, except that NaNs become
+    canonical.
+    """
     decoded = decode(codec, ALL_SHORTS.tobytes(), ALL_SHORTS.size)
     magnitude = ALL_SHORTS & 0x7FFF
     finite, infinite, nan = (magnitude < INFINITE[codec], magnitude == INFINITE[codec], magnitude > INFINITE[codec])
@@ -135,8 +139,8 @@ def test_every_encoding_has_the_value_of_its_definition_and_encodes_to_itself(co
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_every_nan_stays_one_and_in_one_form(codec: Codec) -> None:
-    """The least significant payloads would be cut off, and make an infinity of it; the greatest would carry over."""
+def test_every_nan_encodes_to_the_canonical_nan(codec: Codec) -> None:
+    """Naive rounding would turn the smallest NaN payloads into infinity, and overflow on the largest."""
     nans = from_bits(0x7F800001, 0xFF800001, 0x7FC00000, 0xFFC00000, 0x7FFFFFFF, 0xFFFFFFFF, 0x7F80FFFF, 0x7F808000)
     assert np.isnan(nans).all()
     assert shorts(codec, nans) == [NAN[codec]] * 8
@@ -150,7 +154,7 @@ def test_every_nan_stays_one_and_in_one_form(codec: Codec) -> None:
 
 
 def bits32() -> Any:
-    """Any float32, and often one close to where rounding turns: few bits set below those that stay."""
+    """Generate float32 bit patterns, favoring those near a rounding boundary."""
     close = st.builds(
         lambda high, low: (high << 12 | low) & 0xFFFFFFFF,
         st.integers(0, (1 << 20) - 1),
@@ -171,7 +175,10 @@ def bits32() -> Any:
 @pytest.mark.parametrize("codec", LOSSY)
 @settings(SEEDED)
 @given(st.lists(bits32(), min_size=1, max_size=40))
-def test_each_number_goes_to_the_nearest(codec: Codec, bits: list[int]) -> None:
+def test_encoding_rounds_to_nearest_even(codec: Codec, bits: list[int]) -> None:
+    """Generated finite values encode as exact arithmetic predicts. Infinities keep their sign, and NaNs become
+    canonical.
+    """
     values = from_bits(*bits)
     found = shorts(codec, values)
     for value, short in zip(values.tolist(), found, strict=True):
@@ -186,7 +193,8 @@ def test_each_number_goes_to_the_nearest(codec: Codec, bits: list[int]) -> None:
 @pytest.mark.parametrize("codec", tuple(Codec))
 @settings(SEEDED)
 @given(st.lists(bits32(), min_size=1, max_size=40))
-def test_what_is_not_finite_is_found_before_and_after_encoding(codec: Codec, bits: list[int]) -> None:
+def test_non_finite_values_are_detected_before_and_after_encoding(codec: Codec, bits: list[int]) -> None:
+    """The checks on the input and on the encoded block both find the first element that decodes to infinity or NaN."""
     values = from_bits(*bits)
     encoded = codecs.received(codec, encode(codec, values), values.size)
     decoded = codecs.floats(encoded)
@@ -197,7 +205,7 @@ def test_what_is_not_finite_is_found_before_and_after_encoding(codec: Codec, bit
         assert codecs.first_non_finite(encoded) == wrong[0]
 
 
-def test_half_precision_as_numpy_has_it() -> None:
+def test_fp16_encoding_matches_numpy() -> None:
     random = np.random.default_rng(1)
     bits = random.integers(0, 1 << 32, 1 << 18, dtype=np.uint64).astype(np.uint32)
     values = bits.view(np.float32)
@@ -212,7 +220,10 @@ def test_half_precision_as_numpy_has_it() -> None:
 
 @pytest.mark.parametrize("codec", tuple(Codec))
 @pytest.mark.parametrize("elements", [1, 2, 7, PIECE_ELEMENTS - 1, PIECE_ELEMENTS + 1, 3 * PIECE_ELEMENTS + 5])
-def test_a_block_of_any_size_in_pieces_and_at_any_address(codec: Codec, elements: int) -> None:
+def test_codec_handles_any_block_size_and_alignment(codec: Codec, elements: int) -> None:
+    """A block encodes like its individual elements. An unaligned payload decodes to the same values without
+    overrunning the output.
+    """
     values = np.random.default_rng(elements).standard_normal(elements, dtype=np.float32)
     values[-1] = np.inf
     payload = bytes(encode(codec, values))
@@ -221,22 +232,24 @@ def test_a_block_of_any_size_in_pieces_and_at_any_address(codec: Codec, elements
     width = codecs.payload_bytes(codec, 1)
     picked = b"".join(payload[start * width : (start + 1) * width] for start in range(0, elements, 997))
     assert picked == one_by_one
-    whole = decode(codec, payload, elements)
+    full_block = decode(codec, payload, elements)
     shifted = memoryview(b"x" + payload)[1:]  # as in a frame, where nothing is aligned
     out = np.zeros(elements + 1, np.float32)
     assert decode(codec, shifted, elements, out[:-1]) is not None
-    assert out[:-1].tobytes() == whole.tobytes()
+    assert out[:-1].tobytes() == full_block.tobytes()
     assert out[-1] == 0.0
     assert not codecs.finite(codecs.received(codec, shifted, elements))
-    assert np.isinf(codecs.piece(codecs.received(codec, payload, elements), slice(elements - 1, elements), whole)[0])
+    assert np.isinf(
+        codecs.piece(codecs.received(codec, payload, elements), slice(elements - 1, elements), full_block)[0]
+    )
 
 
-def test_optimizers_work_on_pieces_that_codecs_can_decode() -> None:
+def test_optimizer_chunk_fits_in_a_codec_piece() -> None:
     assert CHUNK_ELEMENTS <= PIECE_ELEMENTS
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_encoding_into_given_bytes_writes_these_and_no_more(codec: Codec) -> None:
+def test_encoding_into_a_buffer_leaves_adjacent_bytes_unchanged(codec: Codec) -> None:
     buffer = np.full(2 * 5 + 4, 0xAB, np.uint8)
     encode(codec, floats(1, 2, 3, 4, 5), buffer[2:-2])
     assert bytes(buffer[:2]) == bytes(buffer[-2:]) == b"\xab\xab"
@@ -245,6 +258,7 @@ def test_encoding_into_given_bytes_writes_these_and_no_more(codec: Codec) -> Non
 
 
 def test_threads_do_not_share_scratch_memory() -> None:
+    """Two threads encode different blocks 50 times concurrently, and every result is correct."""
     values = [np.full(4 * PIECE_ELEMENTS, number, np.float32) for number in (1.5, -3.0)]
     expected = [bytes(encode(Codec.BF16, one)) for one in values]
     wrong: list[int] = []
@@ -269,8 +283,10 @@ def test_threads_do_not_share_scratch_memory() -> None:
 
 @settings(SEEDED)
 @given(st.lists(st.sampled_from((*Codec, None)), min_size=1, max_size=6), st.randoms(use_true_random=False))
-def test_encoded_contributions_sum_like_what_they_decode_to(kinds: list[Codec | None], random: Any) -> None:
-    """Whatever order they come in, mixed with each other and with empty ones (S4 fixed-sum-tree)."""
+def test_encoded_and_decoded_contributions_have_the_same_sum(kinds: list[Codec | None], random: Any) -> None:
+    """Contributions in mixed codecs, some empty, arrive in random order. The sum is bit-identical to the sum of
+    their decoded values (S4 fixed-sum-tree).
+    """
     elements = 300
     parts: list[codecs.Values | None] = []
     for rank, codec in enumerate(kinds):
@@ -291,7 +307,7 @@ def test_encoded_contributions_sum_like_what_they_decode_to(kinds: list[Codec | 
 
 
 def test_sums_are_not_rounded_to_the_codec() -> None:
-    """1 + 2^-8 is no bf16; the sum of two that are is fp32."""
+    """Adding the bf16 values 1 and 2^-8 gives the exact fp32 sum, which bf16 cannot represent."""
     encoded: list[Any] = [
         codecs.received(Codec.BF16, encode(Codec.BF16, floats(number)), 1) for number in (1.0, 2.0**-8)
     ]
@@ -302,12 +318,12 @@ def test_sums_are_not_rounded_to_the_codec() -> None:
     assert tree_sum([floats(1.0), floats(2.0**-8)]).tolist() == [1.00390625]
 
 
-# --- bounds and names -----------------------------------------------------------------------------------------------
+# --- limits and names -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("codec", "width"), [(Codec.FP32, 4), (Codec.BF16, 2), (Codec.FP16, 2)])
 @pytest.mark.parametrize("off", [-1, 1, -1000])
-def test_another_size_is_refused_with_both_numbers(codec: Codec, width: int, off: int) -> None:
+def test_wrong_payload_size_is_rejected_with_both_sizes(codec: Codec, width: int, off: int) -> None:
     size = 1000 * width + off
     with pytest.raises(Refusal) as caught:
         decode(codec, bytes(size), 1000)
@@ -317,7 +333,7 @@ def test_another_size_is_refused_with_both_numbers(codec: Codec, width: int, off
 
 
 @pytest.mark.parametrize("codec", [0, 4, 77, -1])
-def test_an_unknown_codec_is_refused_by_name(codec: int) -> None:
+def test_unknown_codec_error_lists_the_valid_codecs(codec: int) -> None:
     with pytest.raises(Refusal) as caught:
         check_size(codec, 4, 1)
     assert (caught.value.code, caught.value.field, caught.value.expected) == (
@@ -328,7 +344,7 @@ def test_an_unknown_codec_is_refused_by_name(codec: int) -> None:
 
 
 @pytest.mark.parametrize("codec", tuple(Codec))
-def test_a_payload_that_decodes_to_more_than_a_block_is_refused_before_that(codec: Codec) -> None:
+def test_oversized_payload_is_rejected_before_decoding(codec: Codec) -> None:
     most = codecs.payload_bytes(codec, BLOCK_BYTES_MAX // 4)
     check_bound(codec, most)
     with pytest.raises(Refusal) as caught:
@@ -337,14 +353,14 @@ def test_a_payload_that_decodes_to_more_than_a_block_is_refused_before_that(code
     assert codec.name in caught.value.message
 
 
-def test_values_of_another_kind_are_a_mistake_of_ours() -> None:
+def test_encode_rejects_float64_and_strided_arrays() -> None:
     for wrong in (np.zeros(4), np.zeros(8, np.float32)[::2]):
         with pytest.raises(ValueError, match="cannot encode"):
             encode(Codec.BF16, wrong)
 
 
 @pytest.mark.parametrize("codec", tuple(Codec))
-def test_the_largest_number_is_the_largest(codec: Codec) -> None:
+def test_largest_value_round_trips_and_larger_values_overflow(codec: Codec) -> None:
     largest = floats(LARGEST[codec])
     assert codecs.first_beyond(codec, largest) is None
     assert decode(codec, bytes(encode(codec, largest)), 1)[0] == LARGEST[codec]
@@ -353,7 +369,8 @@ def test_the_largest_number_is_the_largest(codec: Codec) -> None:
         assert codecs.first_beyond(codec, floats(float(Fraction(LARGEST[codec]) + step / 2))) == 0
 
 
-def test_names_as_people_write_them() -> None:
+def test_codec_names_and_aliases_are_parsed() -> None:
+    """Names, aliases and enum members are accepted. Any other value raises an error that lists the valid names."""
     assert [codec_named(name) for name in ("fp32", "bf16", "fp16", "bfloat16", Codec.FP16)] == [
         Codec.FP32,
         Codec.BF16,

@@ -1,4 +1,4 @@
-"""int8 and topk against their definitions, written out for one group after the other; and payloads that lie."""
+"""The int8 and topk gradient codecs: accuracy per group of elements, and rejection of malformed payloads."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def numbers(elements: int, seed: int = 1) -> np.ndarray:
     return np.random.default_rng(seed).standard_normal(elements, dtype=np.float32)
 
 
-def there_and_back(codec: GradientCodec, values: np.ndarray) -> np.ndarray:
+def round_trip(codec: GradientCodec, values: np.ndarray) -> np.ndarray:
     return codecs.floats(received(codec, encode(codec, values), values.size))
 
 
@@ -40,10 +40,11 @@ def groups(values: np.ndarray) -> list[np.ndarray]:
 
 
 @pytest.mark.parametrize("elements", SIZES)
-def test_int8_is_off_by_half_a_127th_of_its_groups_largest_at_most(elements: int) -> None:
+def test_int8_error_is_at_most_half_a_quantization_step(elements: int) -> None:
+    """Each group has its own scale, so the error is at most 1/254 of the largest magnitude in that group."""
     values = numbers(elements) * np.repeat(np.float32(10) ** np.arange(-(-elements // GROUP)) % 30, GROUP)[:elements]
     values = values.astype(np.float32)
-    for before, after in zip(groups(values), groups(there_and_back(GradientCodec.INT8, values)), strict=True):
+    for before, after in zip(groups(values), groups(round_trip(GradientCodec.INT8, values)), strict=True):
         largest = np.abs(before).max()
         assert np.abs(after - before).max() <= largest / 127 * 0.5001
         assert np.abs(after).max() == pytest.approx(largest, rel=1e-6)
@@ -51,8 +52,11 @@ def test_int8_is_off_by_half_a_127th_of_its_groups_largest_at_most(elements: int
 
 @pytest.mark.parametrize("elements", SIZES)
 def test_topk_keeps_the_largest_of_each_group_as_bf16(elements: int) -> None:
+    """One in every `ONE_OF` elements of a group survives the round trip. These are the largest by magnitude, rounded
+    to bf16.
+    """
     values = numbers(elements)
-    for before, after in zip(groups(values), groups(there_and_back(GradientCodec.TOPK, values)), strict=True):
+    for before, after in zip(groups(values), groups(round_trip(GradientCodec.TOPK, values)), strict=True):
         kept = np.flatnonzero(after)
         assert kept.size == -(-before.size // ONE_OF)
         dropped = np.delete(np.abs(before), kept)
@@ -69,7 +73,7 @@ def test_topk_keeps_the_largest_of_each_group_as_bf16(elements: int) -> None:
     ],
 )
 def test_equal_floats_give_equal_bytes_on_every_machine(codec: GradientCodec, expected: str) -> None:
-    """Also where magnitudes are equal, so that the largest are not the only ones."""
+    """A fixed input encodes to a recorded digest. The input has equal magnitudes, so tie-breaking is covered too."""
     values = ((np.arange(3 * GROUP + 100) * 2654435761 % 1009).astype(np.float32) - 504) / 64
     assert digest([bytes(encode(codec, values))]).hex() == expected
 
@@ -77,26 +81,26 @@ def test_equal_floats_give_equal_bytes_on_every_machine(codec: GradientCodec, ex
 @pytest.mark.parametrize("codec", BOTH)
 @settings(SEEDED)
 @given(st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=1, max_size=70))
-def test_what_is_finite_stays_finite_and_keeps_its_sign(codec: GradientCodec, values: list[float]) -> None:
+def test_finite_values_stay_finite_and_never_flip_sign(codec: GradientCodec, values: list[float]) -> None:
     before = np.clip(np.array(values, np.float32), -codecs.LARGEST[Codec.BF16], codecs.LARGEST[Codec.BF16])
-    after = there_and_back(codec, before)
+    after = round_trip(codec, before)
     assert np.isfinite(after).all()
     assert (after * np.sign(before) >= 0).all()
 
 
 @pytest.mark.parametrize("largest", [np.finfo(np.float32).max, 1e-45, 1.9e-43, 0.0])
-def test_int8_at_the_ends_of_the_range(largest: float) -> None:
-    after = there_and_back(GradientCodec.INT8, np.array([largest, -largest, 0], np.float32))
+def test_int8_stays_finite_for_extreme_values(largest: float) -> None:
+    after = round_trip(GradientCodec.INT8, np.array([largest, -largest, 0], np.float32))
     assert np.isfinite(after).all()
     assert after[2] == 0
 
 
 @pytest.mark.parametrize("codec", BOTH)
 @pytest.mark.parametrize("wrong", [np.nan, np.inf, -np.inf])
-def test_what_is_not_finite_is_seen_by_the_server(codec: GradientCodec, wrong: float) -> None:
+def test_non_finite_value_stays_detectable_and_affects_only_its_group(codec: GradientCodec, wrong: float) -> None:
     values = numbers(3 * GROUP)
     values[GROUP + 7] = wrong
-    after = there_and_back(codec, values)
+    after = round_trip(codec, values)
     assert not codecs.finite(after)
     assert codecs.finite(after[:GROUP])
     assert codecs.finite(after[2 * GROUP :])
@@ -104,7 +108,7 @@ def test_what_is_not_finite_is_seen_by_the_server(codec: GradientCodec, wrong: f
 
 @pytest.mark.parametrize("codec", BOTH)
 @pytest.mark.parametrize("off", [-1, 1, -4, 4, -1000])
-def test_another_size_is_refused_with_both_numbers(codec: GradientCodec, off: int) -> None:
+def test_wrong_payload_size_is_rejected_with_both_sizes(codec: GradientCodec, off: int) -> None:
     size = payload_bytes(codec, 100_000)
     with pytest.raises(Refusal) as caught:
         received(codec, bytes(size + off), 100_000)
@@ -114,7 +118,7 @@ def test_another_size_is_refused_with_both_numbers(codec: GradientCodec, off: in
 
 
 @pytest.mark.parametrize("codec", [*Codec, *BOTH])
-def test_a_payload_that_decodes_to_more_than_a_block_is_refused_before_that(codec: Codec | GradientCodec) -> None:
+def test_oversized_payload_is_rejected_before_decoding(codec: Codec | GradientCodec) -> None:
     most = payload_bytes(codec, BLOCK_BYTES_MAX // 4)
     check_bound(codec, most)
     with pytest.raises(Refusal) as caught:
@@ -127,7 +131,7 @@ def test_a_payload_that_decodes_to_more_than_a_block_is_refused_before_that(code
     [(0, GROUP), (5, 0), (40, 65535), (33, 3)],
     ids=["beyond its group", "twice or not ascending", "far beyond", "beyond the end of the block"],
 )
-def test_places_that_there_are_not_are_refused(at: int, place: int) -> None:
+def test_topk_rejects_out_of_range_or_unordered_indexes(at: int, place: int) -> None:
     elements = GROUP + 3 * ONE_OF
     pairs = np.frombuffer(encode(GradientCodec.TOPK, numbers(elements)), "<u2").copy().reshape(-1, 2)
     if at == 33:
@@ -138,7 +142,7 @@ def test_places_that_there_are_not_are_refused(at: int, place: int) -> None:
         received(GradientCodec.TOPK, pairs.tobytes(), elements)
 
 
-def test_an_unknown_codec_is_refused_by_name() -> None:
+def test_unknown_codec_error_lists_the_valid_codecs() -> None:
     assert [known(number) for number in range(1, 6)] == [*Codec, *GradientCodec]
     with pytest.raises(Refusal, match="one of FP32, BF16, FP16, INT8, TOPK"):
         known(6)

@@ -1,4 +1,4 @@
-"""The bits of a sum are a function of the ranks' values alone (S4 fixed-sum-tree)."""
+"""A sum depends only on each rank's values, not on their arrival order (S4 fixed-sum-tree)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def values(rank: int, size: int = 6) -> np.ndarray:
 
 
 def test_the_shape_of_the_tree_is_fixed() -> None:
-    """((0 + 1) + (2 + 3)) + 4, and so on: these must never change, recorded gradients depend on them."""
+    """The order of additions for 1 to 7 ranks must never change, because recorded gradients depend on it."""
 
     def text(ranks: int) -> str:
         nodes = tree(ranks)
@@ -42,7 +42,7 @@ def test_the_shape_of_the_tree_is_fixed() -> None:
 
 
 @pytest.mark.parametrize("ranks", range(1, 6))
-def test_any_order_of_arrival_gives_the_same_bits(ranks: int) -> None:
+def test_sum_is_bit_identical_for_every_arrival_order(ranks: int) -> None:
     contributions = [values(rank) for rank in range(ranks)]
     expected = tree_sum(contributions).tobytes()
     for order in itertools.permutations(range(ranks)):
@@ -54,7 +54,8 @@ def test_any_order_of_arrival_gives_the_same_bits(ranks: int) -> None:
 
 @settings(SEEDED)
 @given(st.integers(1, 64), st.randoms(use_true_random=False), st.sets(st.integers(0, 63)))
-def test_with_empty_contributions_too(ranks: int, random: object, empty: set[int]) -> None:
+def test_sum_with_empty_contributions_is_independent_of_order(ranks: int, random: object, empty: set[int]) -> None:
+    """Up to 64 ranks, some without a gradient, contribute in two random orders. The sums are bit-identical."""
     contributions = [None if rank in empty else values(rank) for rank in range(ranks)]
     results = []
     for _ in range(2):
@@ -69,8 +70,8 @@ def test_with_empty_contributions_too(ranks: int, random: object, empty: set[int
     assert results[0] == results[1]
 
 
-def test_order_matters_at_all() -> None:
-    """Otherwise the tests above would show nothing."""
+def test_sample_values_are_sensitive_to_summation_order() -> None:
+    """A left-to-right sum differs from the tree sum. Otherwise, the tests above would prove nothing."""
     contributions = [values(rank) for rank in range(4)]
     left_to_right = ((contributions[0] + contributions[1]) + contributions[2]) + contributions[3]
     assert tree_sum(contributions).tobytes() != left_to_right.tobytes()
@@ -85,13 +86,14 @@ def test_the_last_addition_goes_straight_to_the_output() -> None:
 
 
 def test_contributions_are_never_written() -> None:
+    """The contributions are read-only, so a write would raise."""
     contributions = [values(rank) for rank in range(7)]
     for contribution in contributions:
         contribution.flags.writeable = False
     tree_sum(contributions)
 
 
-def test_a_rank_counts_once() -> None:
+def test_duplicate_or_out_of_range_rank_is_rejected() -> None:
     total = TreeSum(3)
     total.add(0, values(0))
     for rank in (0, 3, -1):
@@ -102,7 +104,7 @@ def test_a_rank_counts_once() -> None:
         total.add(1, values(1))
 
 
-def test_minus_zero_stays_what_it_is_beside_an_empty_contribution() -> None:
+def test_empty_contribution_preserves_negative_zero() -> None:
     total = TreeSum(2)
     total.add(0, np.array([-0.0], np.float32))
     total.add(1, None)

@@ -1,4 +1,4 @@
-"""The C extension once per instruction set."""
+"""A fixture that runs each test once per instruction set of the C extension."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -21,14 +21,18 @@ pytestmark = pytest.mark.usefixtures("native")
 EXAMPLES = [example for kind in OPTIMIZERS.values() for example in kind.examples()]
 
 
-def test_known_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_known_answers_match_with_and_without_the_extension(monkeypatch: pytest.MonkeyPatch) -> None:
     check_arithmetic()
     monkeypatch.setattr(kernels, "native", None)
     check_arithmetic()
 
 
 @pytest.mark.parametrize("optimizer", EXAMPLES, ids=lambda one: one.kind)
-def test_optimizers(optimizer: OptimizerSpec) -> None:
+def test_optimizer_updates_match_numpy(optimizer: OptimizerSpec) -> None:
+    """Random updates, in place or not, give bit-identical weights and state. The AVX kernels also return the correct
+    checksum.
+    """
+
     def run(draw: np.random.Generator, size: int) -> Any:
         slots = tuple(floats(draw, size) for _ in optimizer.slots)
         update = Update(
@@ -50,7 +54,7 @@ def test_optimizers(optimizer: OptimizerSpec) -> None:
 
 
 @pytest.mark.parametrize("scale", [1, 70])
-def test_norms(scale: int) -> None:
+def test_norms_match_numpy(scale: int) -> None:
     def run(draw: np.random.Generator, size: int) -> list[str]:
         plain = placed(draw, draw.standard_normal(size * scale, np.float32))
         return [norm_of(one).hex() for one in (plain, plain * np.float32(1e30), floats(draw, size))]
@@ -58,7 +62,9 @@ def test_norms(scale: int) -> None:
     same_with_numpy(run)
 
 
-def test_sums() -> None:
+def test_sums_match_numpy() -> None:
+    """Blocks in any codec give bit-identical sums, even when the output is one of the inputs."""
+
     def run(draw: np.random.Generator, size: int) -> bytes:
         left, right = values(draw, size), values(draw, size)
         out = [left, right, None][draw.integers(3)]
@@ -77,7 +83,8 @@ def test_a_sum_reports_its_peak_and_checksum(native: Any) -> None:
         assert crc == (None if native.selected() == "baseline" else crc32c(out.tobytes()))
 
 
-def test_scan_of_any_payload() -> None:
+def test_scan_returns_checksum_and_finiteness() -> None:
+    """The checksum is correct for every payload. An int8 or truncated payload is never reported as finite."""
     for draw, size in cases():
         block = values(draw, size)
         codec, array = codecs.raw(block)
@@ -88,7 +95,7 @@ def test_scan_of_any_payload() -> None:
             assert codecs.scan(codec, payload[1:]) == (crc32c(payload[1:]), False)
 
 
-def test_range_checks() -> None:
+def test_range_checks_match_numpy() -> None:
     def run(draw: np.random.Generator, size: int) -> Any:
         block = floats(draw, size)
         return codecs.finite(values(draw, size)), [codecs.first_beyond(codec, block) for codec in Codec]
@@ -97,7 +104,7 @@ def test_range_checks() -> None:
 
 
 @pytest.mark.parametrize("codec", [*SCHEMES, *GradientCodec], ids=lambda codec: codec.name)
-def test_encoding(codec: Codec | GradientCodec) -> None:
+def test_encoding_matches_numpy(codec: Codec | GradientCodec) -> None:
     same_with_numpy(lambda draw, size: bytes(gradient_codecs.encode(codec, floats(draw, size + 1))))
 
 
@@ -109,7 +116,7 @@ def test_int8_scale_of_zeros_is_positive(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("codec", [*SCHEMES, GradientCodec.INT8], ids=lambda codec: codec.name)
-def test_decoding_arbitrary_bytes(codec: Codec | GradientCodec) -> None:
+def test_decoding_arbitrary_bytes_matches_numpy(codec: Codec | GradientCodec) -> None:
     def run(draw: np.random.Generator, size: int) -> bytes:
         payload = placed(draw, draw.integers(0, 256, gradient_codecs.payload_bytes(codec, size), np.uint8))
         return codecs.floats(gradient_codecs.received(codec, payload.data, size)).tobytes()
@@ -117,7 +124,7 @@ def test_decoding_arbitrary_bytes(codec: Codec | GradientCodec) -> None:
     same_with_numpy(run)
 
 
-def test_arrays_that_the_extension_cannot_take_are_left_to_numpy() -> None:
+def test_strided_and_float64_arrays_fall_back_to_numpy() -> None:
     strided = np.arange(20, dtype=np.float32)[::2]
     codecs.add(strided, strided, strided)
     assert strided.tolist() == list(range(0, 40, 4))
@@ -126,7 +133,7 @@ def test_arrays_that_the_extension_cannot_take_are_left_to_numpy() -> None:
 
 
 @pytest.mark.parametrize("codec", SCHEMES, ids=lambda codec: codec.name)
-def test_encoding_around_every_rounding_boundary(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_encoding_matches_numpy_at_every_rounding_boundary(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
     high = np.arange(1 << 20, dtype=np.uint32) << np.uint32(12)
     block = np.concatenate([high, high + np.uint32(1), high + np.uint32(0xFFF)]).view(np.float32)
     found = bytes(codecs.encode(codec, block))

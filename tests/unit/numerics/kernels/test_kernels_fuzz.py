@@ -40,14 +40,14 @@ def valid_calls(draw: np.random.Generator, size: int) -> list[tuple[str, list[An
     return calls
 
 
-def spoiled(draw: np.random.Generator, argument: Any, function: str) -> Any:
+def invalid_argument(draw: np.random.Generator, argument: Any, function: str) -> Any:
     """A replacement that makes the call invalid."""
     if isinstance(argument, Codec):
         return [0, -1, 4, 1 << 40, None][draw.integers(5)]
     if isinstance(argument, tuple) and argument and draw.integers(2):
         return argument[1:]
     if isinstance(argument, tuple) and argument:
-        return (*argument[:-1], spoiled(draw, argument[-1], function))
+        return (*argument[:-1], invalid_argument(draw, argument[-1], function))
     if isinstance(argument, np.ndarray) and draw.integers(4):
         change = int(draw.choice([-1, 1] if function in ("scan", "squares") else [-64, -4, -2, -1, 1, 2, 4, 4096]))
         return np.zeros(argument.size + (change if argument.size + change >= 0 else -change), np.uint8)
@@ -55,6 +55,9 @@ def spoiled(draw: np.random.Generator, argument: Any, function: str) -> Any:
 
 
 def test_every_invalid_argument_is_rejected_before_anything_is_written(native: Any) -> None:
+    """Each argument of each function is made invalid in turn. The call raises and changes no array or reference
+    count.
+    """
     for draw, size in cases():
         for function, arguments in valid_calls(draw, size):
             arrays = [one for one in arguments if isinstance(one, np.ndarray)]
@@ -62,13 +65,13 @@ def test_every_invalid_argument_is_rejected_before_anything_is_written(native: A
             for at in range(len(arguments) - (arguments[-1] is True)):
                 with pytest.raises((ValueError, TypeError, OverflowError)):
                     getattr(native, function)(
-                        *arguments[:at], spoiled(draw, arguments[at], function), *arguments[at + 1 :]
+                        *arguments[:at], invalid_argument(draw, arguments[at], function), *arguments[at + 1 :]
                     )
             assert [(array.tobytes(), sys.getrefcount(array)) for array in arrays] == before
             getattr(native, function)(*arguments)
 
 
-def test_calls_take_no_reference_from_none(native: Any) -> None:
+def test_calls_do_not_decrement_the_reference_count_of_none(native: Any) -> None:
     """On Python 3.11, None is not immortal. `make test-wheels` runs this on the binaries of later Pythons."""
     for function, arguments in valid_calls(np.random.default_rng(0), 64):
         before = sys.getrefcount(None)

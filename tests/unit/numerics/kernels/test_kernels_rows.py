@@ -1,4 +1,4 @@
-"""The C loops of tables give the bits of NumPy, and reject arguments that would leave their buffers."""
+"""The C kernels for embedding tables are bit-identical to NumPy and reject out-of-bounds arguments."""
 
 import numpy as np
 import pytest
@@ -15,7 +15,7 @@ SPECIAL = np.array([0.0, -0.0, np.inf, -np.inf, np.nan, -np.nan, 1e-42, 3e38, -1
 
 
 def trained(optimizer, dim):
-    """Everything that can be seen of a run with three ranks, unaligned batches and special values."""
+    """Return all lookups, digests and pages of a run with three ranks, unaligned batches and special values."""
     options = {"admit_after": 1 + dim % 2, "expire_after_steps": 3, "init_scale": 0.1 * (dim != 7)}
     spec, draw, seen = spec_of(dim, optimizer, max_rows=70, buckets=1, **options), np.random.default_rng(dim), []
     store = whole(spec)
@@ -47,7 +47,8 @@ def test_training_is_bit_identical_to_numpy(native, monkeypatch, optimizer):
     assert found == [trained(optimizer, dim) for dim in dims]
 
 
-def test_arguments_that_would_leave_a_buffer_are_rejected(native):
+def test_out_of_bounds_arguments_are_rejected(native):
+    """Short buffers, invalid indexes and invalid row numbers raise ValueError and leave the table unchanged."""
     arrays = RowArrays(spec_of(4, paramserver.sgd(0.1)), 10)
     table, cells, stored = arrays._native, arrays.index.cells, arrays.hashes
     hashes, steps, rows = hashed(np.arange(3)), np.zeros(3, np.int64), np.arange(3, dtype=np.int32)

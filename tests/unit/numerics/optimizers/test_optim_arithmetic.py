@@ -1,4 +1,4 @@
-"""Bits are a function of the inputs alone (S13 deterministic-arithmetic)."""
+"""Optimizer results depend only on their inputs, bit for bit (S13 deterministic-arithmetic)."""
 
 from __future__ import annotations
 
@@ -34,25 +34,30 @@ def update(spec: OptimizerSpec, weights: np.ndarray, gradient: np.ndarray, count
 
 
 @pytest.mark.parametrize("spec", EXAMPLES, ids=str)
-def test_an_element_does_not_depend_on_its_neighbours_or_its_place(spec: OptimizerSpec) -> None:
+def test_element_update_is_independent_of_its_position(spec: OptimizerSpec) -> None:
+    """Updating a slice is bit-identical to slicing the full update, even across a chunk boundary."""
     random = np.random.default_rng(5)
     size = CHUNK_ELEMENTS + 37
     weights, gradient = (random.standard_normal(size, dtype=np.float32) for _ in range(2))
-    whole = update(spec, weights, gradient)
+    full = update(spec, weights, gradient)
     for start, stop in ((0, 1), (3, 1000), (CHUNK_ELEMENTS - 5, CHUNK_ELEMENTS + 9), (size - 1, size)):
         part = update(spec, weights[start:stop], gradient[start:stop])
-        assert [piece[start * 4 : stop * 4] for piece in whole] == part
+        assert [piece[start * 4 : stop * 4] for piece in full] == part
 
 
 @pytest.mark.parametrize("spec", EXAMPLES, ids=str)
-def test_inputs_are_left_alone(spec: OptimizerSpec) -> None:
+def test_update_does_not_write_to_its_inputs(spec: OptimizerSpec) -> None:
+    """The weights and gradient are read-only, so a write would raise."""
     weights, gradient = np.ones(100, np.float32), np.ones(100, np.float32)
     weights.flags.writeable = gradient.flags.writeable = False
     update(spec, weights, gradient)
 
 
 @pytest.mark.parametrize("spec", EXAMPLES, ids=str)
-def test_slots_may_be_updated_in_place_or_elsewhere_with_the_same_bits(spec: OptimizerSpec) -> None:
+def test_in_place_and_out_of_place_updates_are_bit_identical(spec: OptimizerSpec) -> None:
+    """One update writes the optimizer state to new arrays, and one overwrites it. Both give the same weights and
+    state.
+    """
     random = np.random.default_rng(6)
     weights, gradient = (random.standard_normal(500, dtype=np.float32) for _ in range(2))
     slots = tuple(np.abs(random.standard_normal(500, dtype=np.float32)) for _ in spec.slots)
@@ -75,7 +80,8 @@ def test_slots_may_be_updated_in_place_or_elsewhere_with_the_same_bits(spec: Opt
 
 
 @pytest.mark.parametrize("spec", EXAMPLES, ids=str)
-def test_nan_is_stored_in_one_form(spec: OptimizerSpec) -> None:
+def test_nan_is_stored_in_canonical_form(spec: OptimizerSpec) -> None:
+    """The gradient has NaNs with different signs and payloads. Every NaN in the result is 0x7FC00000."""
     encodings = np.array([0x7FC00000, 0xFFC00000, 0x7FC01234, 0xFF800001, 0x7F800000], np.uint32).view(np.float32)
     pieces = update(spec, np.ones(5, np.float32), encodings)
     if isinstance(spec, RMSprop) and not spec.momentum:
@@ -87,7 +93,7 @@ def test_nan_is_stored_in_one_form(spec: OptimizerSpec) -> None:
         assert set(bits[nans].tolist()) == {0x7FC00000}
 
 
-def test_subnormals_survive() -> None:
+def test_subnormals_are_not_flushed_to_zero() -> None:
     tiny = np.full(64, 1e-40, np.float32)
     result = np.frombuffer(update(sgd(0.5), tiny, tiny, count=1)[0], np.float32)
     assert (result > 0).all()
@@ -98,7 +104,8 @@ def test_this_machine_gives_the_known_answers() -> None:
     known_answers.check_arithmetic()
 
 
-def test_a_thread_with_other_answers_must_not_apply(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arithmetic_check_raises_on_a_wrong_known_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Adam's expected digest is replaced. The check, run on a new thread, raises an error that names Adam."""
     monkeypatch.setattr(Adam, "known_answer", bytes(16).hex())
     raised: list[BaseException] = []
 
@@ -115,6 +122,7 @@ def test_a_thread_with_other_answers_must_not_apply(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_learning_rate_can_be_overridden() -> None:
+    """With the learning rate overridden to zero, no optimizer changes the weights."""
     for spec in EXAMPLES:
         weights, out = np.ones(10, np.float32), np.empty(10, np.float32)
         slots = tuple(np.zeros(10, np.float32) for _ in spec.slots)
@@ -135,7 +143,8 @@ def test_a_learning_rate_can_be_overridden() -> None:
 
 @pytest.mark.parametrize("rate", [None, 0.03], ids=["its own rate", "a changed rate"])
 @pytest.mark.parametrize("spec", EXAMPLES, ids=str)
-def test_an_update_has_the_bits_of_the_textbook(spec: OptimizerSpec, rate: float | None) -> None:
+def test_update_is_bit_identical_to_the_textbook_formula(spec: OptimizerSpec, rate: float | None) -> None:
+    """Over five steps with varying contribution counts, weights and state match the reference implementation."""
     random = np.random.default_rng(7)
     weights = random.standard_normal(1000, dtype=np.float32)
     slots, scalars = spec.first_state(weights.size)
@@ -164,7 +173,7 @@ def test_an_update_has_the_bits_of_the_textbook(spec: OptimizerSpec, rate: float
 
 
 def test_weight_decay_of_adamw_stays_out_of_the_moments() -> None:
-    """Loshchilov and Hutter, algorithm 2, a number at a time in double precision."""
+    """Four AdamW steps match algorithm 2 of Loshchilov and Hutter, computed for one weight in double precision."""
     optimizer, gradients = adamw(0.01, beta1=0.8, beta2=0.95, epsilon=1e-6, weight_decay=0.2), (0.5, -2.0, 0.25, 3.0)
     weight, first, second = 1.5, 0.0, 0.0
     found, state = np.array([weight], np.float32), optimizer.first_state(1)
@@ -204,7 +213,8 @@ def test_invalid_hyperparameters_are_named(spec: OptimizerSpec, fields: list[str
 
 
 @pytest.mark.parametrize(("kind", "optimizer"), OPTIMIZERS.items(), ids=OPTIMIZERS)
-def test_an_optimizer_says_all_about_itself(kind: str, optimizer: type[OptimizerSpec]) -> None:
+def test_optimizer_declares_complete_metadata(kind: str, optimizer: type[OptimizerSpec]) -> None:
+    """Each optimizer has typical learning rates and valid examples that together use all its hyperparameters."""
     assert optimizer.kind == kind
     assert len(optimizer.scalars) <= SCALARS_MAX
     assert {"mlp", "cnn"} <= optimizer.usual_rates.keys()

@@ -1,4 +1,4 @@
-"""Our optimizers do what PyTorch's do: within rtol 1e-5 of values that PyTorch 2.13.0 made (`torch_values.py`)."""
+"""The optimizers match values recorded from PyTorch 2.13.0 (`torch_values.py`) within a relative tolerance of 1e-5."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.numerics.optimizers.torch_values import CASES, ELEMENTS, STEPS, 
 VALUES = Path(__file__).with_name("torch_values.npz")
 
 
-def ours(name: str) -> OptimizerSpec:
+def optimizer_for(name: str) -> OptimizerSpec:
     numbers = {key: float(value) for key, value in CASES[name].items() if not isinstance(value, bool)}
     rate, decay = numbers["lr"], numbers.get("weight_decay", 0.0)
     if name.startswith(("adagrad", "rmsprop")):
@@ -37,7 +37,7 @@ def ours(name: str) -> OptimizerSpec:
 def run(name: str, count: int) -> np.ndarray:
     """Weights after every step; the gradient comes as the sum over `count` equal contributions."""
     weights, gradients = inputs()
-    optimizer, found = ours(name), []
+    optimizer, found = optimizer_for(name), []
     slots, scalars = optimizer.first_state(ELEMENTS)
     for gradient in gradients:
         out = np.empty(ELEMENTS, np.float32)
@@ -59,9 +59,9 @@ def run(name: str, count: int) -> np.ndarray:
 
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("name", CASES)
-def test_as_pytorch(name: str, count: int) -> None:
+def test_optimizer_matches_recorded_pytorch_weights(name: str, count: int) -> None:
     with np.load(VALUES) as values:
         kept, expected = values["kept"], values[name]
     assert kept[-1] == STEPS - 1
-    # A few weights pass close to zero after updates a thousand times as large: there float32 itself has no five digits.
+    # The absolute tolerance covers weights that pass close to zero, where cancellation leaves fewer than five digits.
     np.testing.assert_allclose(run(name, count)[kept], expected, rtol=1e-5, atol=1e-6)

@@ -1,10 +1,10 @@
-"""Makes `torch_values.npz`: what PyTorch's own optimizers do with fixed inputs.
+"""Generates `torch_values.npz`, the results of PyTorch's optimizers on fixed inputs.
 
 Run with PyTorch 2.13.0 installed (`pip install torch==2.13.0 numpy`), from anywhere:
 
     python tests/unit/numerics/optimizers/torch_values.py
 
-The tests only read the file; PyTorch is no dependency of them.
+The tests only read the file, so they do not need PyTorch.
 """
 
 from __future__ import annotations
