@@ -1,4 +1,4 @@
-"""A CRC made of the CRCs of two parts."""
+"""Combining the CRCs of two buffers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 from paramserver.common.checksum import crc32c, joined_crc32c
 
 
-def test_the_crcs_of_two_parts_make_that_of_both() -> None:
+def test_joined_crc_equals_crc_of_concatenated_buffers() -> None:
     chance = random.Random(5)
     for length in (0, 1, 2, 7, 8, 4095, 4096, 65_537, *(chance.randrange(1 << 18) for _ in range(40))):
         first, second = chance.randbytes(chance.randrange(200)), chance.randbytes(length)

@@ -1,4 +1,4 @@
-"""Errors survive the way over the wire, and foreign text in them does no harm."""
+"""Error serialization and escaping, and basic checks of checksums, codecs and allocator settings."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ def test_every_reason_has_a_code() -> None:
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_round_trip(reason: Reason) -> None:
+def test_error_keeps_all_fields_through_serialization(reason: Reason) -> None:
+    """An error with every optional field set is rebuilt unchanged from its status code, message and details."""
     original = Refusal(
         reason,
         "why",
@@ -50,13 +51,13 @@ def test_round_trip(reason: Reason) -> None:
 
 
 @pytest.mark.parametrize("detail", [None, b"", b"\xff\xff", b"\x0a\x03new"])
-def test_without_detail_the_code_decides(detail: bytes | None) -> None:
+def test_status_code_decides_when_details_are_missing_or_invalid(detail: bytes | None) -> None:
     assert Refusal.from_detail("UNAVAILABLE", "gone", detail).retryable
     unknown = Refusal.from_detail("DATA_LOSS", "what", detail)
     assert (unknown.reason, unknown.code, unknown.retryable) == (Reason.INTERNAL, "DATA_LOSS", False)
 
 
-def test_foreign_text_is_escaped_and_cut() -> None:
+def test_untrusted_text_is_escaped_and_truncated() -> None:
     assert shown("a\x1b[31mred\n") == "a\\x1b[31mred\\n"
     assert shown("\u202egnp.exe") == "\\u202egnp.exe"
     assert len(shown("x" * 10_000)) == TEXT_CHARACTERS_MAX
@@ -64,7 +65,7 @@ def test_foreign_text_is_escaped_and_cut() -> None:
     assert shown("\udcff") == "\\udcff"
 
 
-def test_problems_are_refused_together() -> None:
+def test_multiple_problems_are_raised_as_one_error() -> None:
     refuse_problems([])
     with pytest.raises(Refusal) as caught:
         refuse_problems([Problem("a", "1", "2"), Problem("b", "3", "4")])
@@ -77,12 +78,13 @@ def test_crc_is_castagnoli_and_can_be_continued() -> None:
     assert checksum.crc32c(b"6789", checksum.crc32c(b"12345")) == 0xE3069283
 
 
-def test_digest_does_not_see_where_parts_end() -> None:
+def test_digest_is_independent_of_chunk_boundaries() -> None:
     assert checksum.digest([b"ab", memoryview(b"c")]) == checksum.digest([b"abc"])
     assert len(checksum.digest([])) == checksum.DIGEST_BYTES
 
 
 def test_codec_round_trip_without_a_copy() -> None:
+    """Decoded fp32 values share memory with the original array. Encoding float64 raises ValueError."""
     import numpy as np
 
     weights = np.arange(7, dtype=np.float32)
@@ -94,5 +96,5 @@ def test_codec_round_trip_without_a_copy() -> None:
         codecs.encode(codecs.Codec.FP32, weights.astype(np.float64))
 
 
-def test_memory_settings_can_be_left_alone() -> None:
+def test_malloc_default_leaves_allocator_settings_unchanged() -> None:
     assert "unchanged" in allocator.keep_memory({"PARAMSERVER_MALLOC": "default"})

@@ -1,4 +1,4 @@
-"""Every file name that the file system accepts can be saved to, although temporary names are longer."""
+"""Saving under the longest valid file names, although temporary files and lock files add a suffix."""
 
 import os
 from pathlib import Path
@@ -18,7 +18,10 @@ def test_a_short_name_is_kept(tmp_path: Path) -> None:
     assert sibling(tmp_path / "run.json", prefix=".", suffix=".lock") == tmp_path / ".run.json.lock"
 
 
-def test_long_names_keep_different_siblings(tmp_path: Path) -> None:
+def test_shortened_sibling_names_stay_distinct_and_valid(tmp_path: Path) -> None:
+    """Two long UTF-8 names differ only in their last character. Their lock files have distinct names and can be
+    created.
+    """
     paths = {sibling(tmp_path / ("训" * 84 + end), suffix=".lock") for end in ("a", "b")}
     assert len(paths) == 2
     for path in paths:
@@ -27,7 +30,8 @@ def test_long_names_keep_different_siblings(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["训" * 83 + "ab.npz", "a" * 243 + ".safetensors"], ids=["npz", "safetensors"])
-def test_a_checkpoint_with_the_longest_name(tmp_path: Path, name: str) -> None:
+def test_checkpoint_can_have_a_255_byte_name(tmp_path: Path, name: str) -> None:
+    """The checkpoint is written and read back, and no temporary file remains."""
     if name.endswith(".safetensors"):
         pytest.importorskip("safetensors")
     spec = ModelSpec(name="m", tensors=(TensorSpec("w", (3,)),), optimizer=paramserver.sgd(0.1), ranks=1)
@@ -37,7 +41,7 @@ def test_a_checkpoint_with_the_longest_name(tmp_path: Path, name: str) -> None:
     assert files.read(tmp_path / name).step == 4
 
 
-def test_a_session_file_with_the_longest_name(tmp_path: Path) -> None:
+def test_session_file_can_have_a_255_byte_name(tmp_path: Path) -> None:
     for starts in (1, 2):
         file = SessionFile.open(tmp_path / ("s" * 255), "ab" * 16)
         file.close()

@@ -1,4 +1,4 @@
-"""The heap is asked for in huge pages, and asking takes no memory; nor does what was read for the start alone."""
+"""Transparent huge pages for the heap."""
 
 from __future__ import annotations
 
@@ -39,15 +39,18 @@ print(said, asked[0], asked[2] - before[2], used[1], used[2] - asked[2])
 """
 
 
-def test_asking_and_starting_take_no_memory_and_what_is_used_lies_in_huge_pages() -> None:
+def test_heap_uses_huge_pages_without_extra_resident_memory() -> None:
+    """Enabling huge pages and freeing a startup buffer adds less than 20 MB of resident memory. Later allocations
+    mostly use huge pages, if the kernel allows them.
+    """
     root = str(Path(hugepages.__file__).parents[2])
     environment = {**os.environ, "PYTHONPATH": root, "PARAMSERVER_MALLOC": "keep"}
     environment.pop("GLIBC_TUNABLES", None)
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, env=environment, check=True)
-    said, asked, for_asking, huge, for_using = done.stdout.split()
-    assert said == asked
-    assert int(for_asking) < 20
-    assert USED_MB - 1 <= int(for_using) < USED_MB + 20
+    reported, advised, startup_mb, huge, used_mb = done.stdout.split()
+    assert reported == advised
+    assert int(startup_mb) < 20
+    assert USED_MB - 1 <= int(used_mb) < USED_MB + 20
     allowed = Path("/sys/kernel/mm/transparent_hugepage/enabled")
-    given = allowed.exists() and "[never]" not in allowed.read_text()
-    assert (int(huge) > USED_MB // 2) == (given and asked == "True")
+    kernel_allows = allowed.exists() and "[never]" not in allowed.read_text()
+    assert (int(huge) > USED_MB // 2) == (kernel_allows and advised == "True")

@@ -1,4 +1,4 @@
-"""Errors that list things stay short, however many there are."""
+"""Error messages stay short regardless of how many items they list."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ NAMES = [f"encoder.block{number}.attention.kernel" for number in range(400)]
 SHAPES = dict.fromkeys(NAMES, (4,))
 
 
-def test_few_are_all_named() -> None:
+def test_short_list_is_shown_in_full() -> None:
     assert listed(["one", "two", 3]) == "one; two; 3"
     assert listed([]) == ""
     assert listed(range(LISTED_MAX), ", ") == "0, 1, 2, 3, 4, 5, 6, 7, 8, 9"
 
 
-def test_of_many_the_first_and_how_many_more() -> None:
+def test_long_list_shows_ten_items_and_counts_the_rest() -> None:
     assert listed(range(400), ", ") == "0, 1, 2, 3, 4, 5, 6, 7, 8, 9, and 390 more"
 
 
-def test_a_long_one_keeps_its_beginning_and_its_end() -> None:
+def test_long_item_keeps_its_beginning_and_end() -> None:
     text = listed([f"tensor {'n' * 100_000}: expected floats"])
     assert len(text) == 400
     assert text.startswith("tensor nnn")
     assert text.endswith(": expected floats")
 
 
-def test_a_refusal_still_says_how_many_there_are() -> None:
+def test_error_with_many_problems_counts_the_omitted_ones() -> None:
     with pytest.raises(Refusal, match=r"and \d+ more$"):
         refuse_problems(Problem(f"tensor {name!r}", "floats", "int64") for name in NAMES)
 
@@ -57,7 +57,10 @@ def test_a_refusal_still_says_how_many_there_are() -> None:
         lambda model: model.begin().finish(),
     ],
 )
-def test_what_is_wrong_with_every_tensor_takes_a_few_lines(call: Callable[[Any], Any]) -> None:
+def test_error_about_400_tensors_stays_short(call: Callable[[Any], Any]) -> None:
+    """A call is invalid for all 400 tensors. The error names the first tensor, counts the omitted ones and has fewer
+    than 4,000 characters.
+    """
     with client_of(FakeCluster()) as client:
         initial = {name: np.zeros(4, np.float32) for name in NAMES}
         model = client.model("many", SHAPES, optimizer=sgd(0.1), rank=0, initial=initial)
@@ -67,7 +70,7 @@ def test_what_is_wrong_with_every_tensor_takes_a_few_lines(call: Callable[[Any],
         assert "block0" in str(raised.value)
 
 
-def test_an_error_does_not_quote_all_that_it_was_given() -> None:
+def test_error_truncates_a_huge_argument() -> None:
     with pytest.raises(InvalidArgument, match=r"tensor 'w': shape .*expected a tuple of whole numbers") as raised:
         Spec({"w": [[0.5] * 1000] * 1000}, sgd(0.1))  # type: ignore[dict-item]
     assert len(str(raised.value)) < 9000

@@ -12,6 +12,9 @@ from paramserver.common import polling
 
 
 def test_a_busy_loop_polls_once_per_batch_and_still_reads_its_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In 100 iterations, a busy loop polls at most 12 times, but it still serves a readable socket about every tenth
+    iteration.
+    """
     turns, polls, heard = 0, itertools.count(), list[int]()
     select = selectors.DefaultSelector.select
     monkeypatch.setattr(selectors.DefaultSelector, "select", lambda *given: (next(polls), select(*given))[1])

@@ -1,4 +1,4 @@
-"""Text files as editors and Windows save them."""
+"""Reading text files with different Unicode encodings, byte order marks and line endings."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ TEXT = '{"name": "Zürich 模型",\n "n": 1}\n'
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_marks_encodings_and_line_ends_change_nothing(encoding: str, end: str) -> None:
+def test_all_encodings_and_line_endings_decode_to_the_same_text(encoding: str, end: str) -> None:
     assert decoded(TEXT.replace("\n", end).encode(encoding)) == TEXT
 
 
-def test_marks_of_the_high_byte_first() -> None:
+def test_big_endian_byte_order_marks_and_empty_files_are_decoded() -> None:
     assert decoded(b"\xfe\xff" + TEXT.encode("utf-16-be")) == TEXT
     assert decoded(b"\x00\x00\xfe\xff" + TEXT.encode("utf-32-be")) == TEXT
     assert decoded(b"") == decoded(b"\xef\xbb\xbf") == ""
 
 
-def test_another_encoding_is_named_with_its_place(tmp_path: Path) -> None:
+def test_invalid_utf8_is_reported_with_line_and_column(tmp_path: Path) -> None:
     path = tmp_path / "plan.toml"
     path.write_bytes('version = 1\nname = "Zürich"\n'.encode("latin-1"))
     with pytest.raises(TextFileError, match=r"line 2, column 10 \(byte 21\): 0xfc is not valid UTF-8; save it again"):
         read_text(path)
 
 
-def test_what_is_no_file_or_too_long(tmp_path: Path) -> None:
+def test_directory_missing_file_and_oversized_file_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(TextFileError, match="is a directory, not a file"):
         read_text(tmp_path)
     with pytest.raises(TextFileError, match="No such file"):
