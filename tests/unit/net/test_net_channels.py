@@ -1,4 +1,4 @@
-"""What all channels have in common, against a server on loopback."""
+"""Options shared by all gRPC channels, tested against a loopback server."""
 
 import os
 import subprocess
@@ -51,12 +51,13 @@ def address() -> Iterator[str]:
     ids=["names", "others excepted", "addresses"],
 )
 def test_no_channel_uses_a_web_proxy(address: str, proxies: dict[str, str]) -> None:
+    """The environment names an unreachable proxy. Synchronous and asyncio channels still reach the server."""
     command = [sys.executable, "-c", CALL, address]
     run = subprocess.run(command, env={**os.environ, **proxies}, capture_output=True, text=True, check=False)
     assert (run.returncode, run.stdout.split(), run.stderr) == (0, ["sync", "async"], "")
 
 
-def test_a_host_is_not_taken_for_a_scheme(address: str) -> None:
+def test_host_name_is_not_parsed_as_a_uri_scheme(address: str) -> None:
     assert target("dns:7101") == "dns:///dns:7101"
     assert target("[::1]:7101") == "dns:///%5B::1%5D:7101"
     assert target("Localhost.:7101") == "dns:///Localhost:7101"

@@ -1,4 +1,4 @@
-"""A server that comes back under its name at another address. Names are answered by a server of the test's own."""
+"""Reconnecting to a server whose host name resolves to a new address, using a mock DNS server."""
 
 import socket
 import threading
@@ -12,11 +12,11 @@ import pytest
 from paramserver.net import channels
 
 FOUND_WITHIN_S = 15
-"""It takes half a second; with gRPC's own options half a minute."""
+"""Reconnecting takes about 0.5 s, compared with 30 s with gRPC's default options."""
 
 
-class Names:
-    """Says that every name has the one address."""
+class MockDnsServer:
+    """A DNS server that resolves every name to `address`."""
 
     def __init__(self) -> None:
         self.address = "127.0.0.1"
@@ -44,14 +44,17 @@ class Names:
 
 
 @pytest.fixture
-def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[Names]:
-    found = Names()
+def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[MockDnsServer]:
+    found = MockDnsServer()
     monkeypatch.setattr(channels, "target", lambda address: f"dns://127.0.0.1:{found.port}/{address}")
     yield found
     found.close()
 
 
-def test_another_address_of_a_name_is_found(names: Names) -> None:
+def test_channel_follows_a_host_name_to_its_new_address(names: MockDnsServer) -> None:
+    """A server restarts on another IP address, and its DNS record changes later. The open channel reaches it within
+    15 s.
+    """
     with ThreadPoolExecutor(4) as pool:
 
         def serve(address: str) -> tuple[grpc.Server, int]:

@@ -1,4 +1,4 @@
-"""The receive windows that share a link: on a model of a link, and on sockets between two hosts."""
+"""TCP receive windows of connections that share a link, tested on a simulated link and on real sockets."""
 
 import os
 import socket
@@ -37,6 +37,9 @@ def test_one_connection_fills_a_link_of_any_rate_within_four_samples(mbit):
 
 @pytest.mark.parametrize("mbit", [100, 1000])
 def test_connections_share_by_allowance_and_keep_the_queue_short(mbit):
+    """Two data connections converge to equal rates although one started earlier. Replication gets four times that
+    rate, and the queue stays short.
+    """
     early, link = Window(LANE_BYTES), mbit * MBIT
     rates([early], link, rounds=3)
     (first, second, replication), queued = rates(
@@ -47,7 +50,10 @@ def test_connections_share_by_allowance_and_keep_the_queue_short(mbit):
     assert queued < 2 * LANE_BYTES + REPLICATION_BYTES + 0.003 * link
 
 
-def test_other_traffic_does_not_starve_a_connection_and_the_window_shrinks_afterwards():
+def test_connection_is_not_starved_by_other_traffic():
+    """With 1 MiB of other traffic in flight, a connection keeps over a third of its rate. Its window returns to the
+    previous size afterwards.
+    """
     windows, link = [Window(LANE_BYTES) for _ in range(4)], 250 * MBIT
     usual, size = rates(windows, link, rounds=50)[0][0], windows[0].size
     rates(windows, link, rounds=10, foreign_bytes=1 << 20)
@@ -62,7 +68,7 @@ def test_a_link_that_has_become_slower_gets_a_short_queue_again():
     assert rates(windows, 100 * MBIT, rounds=60)[1] < 5 * LANE_BYTES
 
 
-def test_connections_within_a_host_are_left_alone():
+def test_connections_within_a_host_have_no_flow_control():
     with socket.create_server(("127.0.0.2", 0)) as listener, socket.create_connection(listener.getsockname()) as one:
         assert flow.controlled(one, LANE_BYTES) is one
 
@@ -122,7 +128,7 @@ def test_kernels_that_may_stall_get_no_limit_by_default(monkeypatch, release, li
     assert bool(mock.limits) == limited
 
 
-def test_the_environment_turns_it_on_for_a_kernel_that_does_not_report_the_window():
+def test_flow_control_can_be_forced_when_kernel_reports_no_window():
     flow.controlled(mock := MockSocket(info_bytes=232), LANE_BYTES)
     assert mock.limits == [LANE_BYTES]
 
@@ -136,7 +142,8 @@ def test_a_closed_window_is_limited_only_after_it_has_opened():
     assert mock.limits == [LANE_BYTES]
 
 
-def test_a_long_path_gets_no_call_except_to_lift_an_earlier_limit():
+def test_window_limit_is_lifted_once_when_latency_becomes_high():
+    """The round-trip time goes from 50 ms to 0.2 ms and back. The limit is set once and lifted once."""
     connection = flow.controlled(mock := MockSocket(round_trip_us=50_000), LANE_BYTES)
     for mock.round_trip_us in (50_000, 200, 50_000, 50_000):
         connection.recv_into(BLOCK)
@@ -161,7 +168,7 @@ def connected():
                 yield near, far
 
 
-def carry(near, far):
+def send_block(near, far):
     """Send a block over lanes. Returns the limit of the receiver's window."""
     block = bytes(range(256)) * 4096
     with closing(Lane(near)) as sender, closing(Lane(far.dup())) as receiver:
@@ -173,26 +180,26 @@ def carry(near, far):
 
 
 @privileged
-def test_a_lane_between_hosts_limits_its_window_and_leaves_bbr(monkeypatch):
+def test_lane_between_nearby_hosts_limits_its_window_and_avoids_bbr(monkeypatch):
     monkeypatch.setattr(flow, "NEAR_S", 60)  # On a busy machine, even these hosts may seem far apart.
     monkeypatch.setattr(Window, "size", 40_960)
     with connected() as (near, far):
-        assert carry(near.dup(), far) == 40_960
+        assert send_block(near.dup(), far) == 40_960
         assert not near.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).startswith(b"bbr")
 
 
 @privileged
-def test_a_long_path_keeps_its_congestion_control_and_has_no_limit(monkeypatch):
+def test_high_latency_path_keeps_congestion_control_and_has_no_limit(monkeypatch):
     monkeypatch.setattr(flow, "NEAR_S", 0)
     monkeypatch.setattr(Window, "size", 40_960)
     with connected() as (near, far):
         before = near.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
-        assert carry(near.dup(), far) > 40_960
+        assert send_block(near.dup(), far) > 40_960
         assert near.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16) == before
 
 
 @privileged
-def test_the_environment_turns_it_off(monkeypatch):
+def test_environment_variable_disables_flow_control(monkeypatch):
     with connected() as (near, _):
         assert flow.controlled(near, LANE_BYTES) is not near
         assert SocketSecurity(None).bulk(near) is not near

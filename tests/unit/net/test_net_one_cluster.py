@@ -1,4 +1,4 @@
-"""Which cluster a list of servers means."""
+"""Deciding which cluster a list of server addresses refers to."""
 
 from __future__ import annotations
 
@@ -21,31 +21,34 @@ def described(cluster: bytes, *addresses: str, life: bytes = b"1") -> pb.Cluster
     return pb.ClusterDescription(cluster=cluster, nodes=nodes)
 
 
-def meant(answers: dict[str, pb.ClusterDescription]) -> bytes:
-    """The same whoever answers first."""
+def selected_cluster(answers: dict[str, pb.ClusterDescription]) -> bytes:
+    """Return the ID of the selected cluster, and check that the order of responses does not matter."""
     found = {one_cluster(dict(order)).cluster for order in permutations(answers.items())}
     assert len(found) == 1
     return found.pop()
 
 
-def refused(answers: dict[str, pb.ClusterDescription]) -> str:
-    said = set()
+def rejection_message(answers: dict[str, pb.ClusterDescription]) -> str:
+    """Return the error message, and check that the order of responses does not matter."""
+    reported = set()
     for order in permutations(answers.items()):
         with pytest.raises(Refusal) as raised:
             one_cluster(dict(order))
         assert raised.value.reason is Reason.INVALID
-        said.add(raised.value.message)
-    assert len(said) == 1
-    return said.pop()
+        reported.add(raised.value.message)
+    assert len(reported) == 1
+    return reported.pop()
 
 
-def test_servers_of_one_cluster() -> None:
-    whole = described(A, "x:1", "y:1", "z:1")
-    assert meant({"x:1": whole, "y:1": whole, "alias:1": whole}) == A
+def test_servers_of_the_same_cluster_are_accepted() -> None:
+    description = described(A, "x:1", "y:1", "z:1")
+    assert selected_cluster({"x:1": description, "y:1": description, "alias:1": description}) == A
 
 
-def test_the_newest_description_counts() -> None:
-    """A server that waits to be admitted has folders of nobody, and no addresses."""
+def test_newest_cluster_description_is_selected() -> None:
+    """A server that is waiting to join knows no addresses or data directories. A member's newer description wins in
+    either order.
+    """
     waiting = pb.ClusterDescription(cluster=A, nodes=[pb.NodeDescription(node=1), pb.NodeDescription(node=2)])
     newer = described(A, "x:1", "y:1")
     newer.directory = 7
@@ -53,18 +56,21 @@ def test_the_newest_description_counts() -> None:
         assert one_cluster(dict(answers)).directory == 7
 
 
-def test_an_address_that_a_node_should_have_was_given_away() -> None:
-    whole = described(A, "x:1", "y:1", "z:1")
-    assert meant({"x:1": whole, "y:1": whole, "z:1": described(B, "z:1")}) == A
+def test_member_address_reused_by_another_cluster_is_ignored() -> None:
+    description = described(A, "x:1", "y:1", "z:1")
+    assert selected_cluster({"x:1": description, "y:1": description, "z:1": described(B, "z:1")}) == A
 
 
-def test_two_clusters_are_told_apart() -> None:
-    said = refused({"x:1": described(A, "x:1", "y:1"), "y:1": described(A, "x:1", "y:1"), "z:1": described(B, "z:1")})
-    assert said.endswith(f"x:1 to {A.hex()[:12]}, y:1 to {A.hex()[:12]}, z:1 to {B.hex()[:12]}")
+def test_servers_of_two_clusters_are_rejected_with_their_ids() -> None:
+    reported = rejection_message(
+        {"x:1": described(A, "x:1", "y:1"), "y:1": described(A, "x:1", "y:1"), "z:1": described(B, "z:1")}
+    )
+    assert reported.endswith(f"x:1 to {A.hex()[:12]}, y:1 to {A.hex()[:12]}, z:1 to {B.hex()[:12]}")
 
 
-def test_two_lives_of_a_cluster_are_told_apart_by_their_folders() -> None:
+def test_recreated_cluster_is_distinguished_by_data_directories() -> None:
+    """Two servers report the same cluster ID but different data directories. The error lists both sets."""
     before, now = described(A, "x:1", "y:1", life=b"\x11"), described(A, "x:1", "y:1", life=b"\x22")
-    said = refused({"x:1": before, "y:1": now})
-    assert "with data directories 111111+111111" in said
-    assert "with data directories 222222+222222" in said
+    reported = rejection_message({"x:1": before, "y:1": now})
+    assert "with data directories 111111+111111" in reported
+    assert "with data directories 222222+222222" in reported
