@@ -1,4 +1,4 @@
-"""Tensors to blocks and back."""
+"""Mapping named tensors to a flat array of blocks and back."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ shapes = st.lists(
 
 @settings(SEEDED)
 @given(shapes)
-def test_flatten_and_back(found: list[tuple[int, ...]]) -> None:
+def test_unflatten_reverses_flatten(found: list[tuple[int, ...]]) -> None:
+    """Tensors of random shapes keep their order, shapes and values, and are returned as views of the flat array."""
     place = layout(*found)
     random = np.random.default_rng(0)
     tensors = {f"t{number}": random.random(shape, dtype=np.float32) for number, shape in enumerate(found)}
@@ -45,6 +46,9 @@ def test_flatten_and_back(found: list[tuple[int, ...]]) -> None:
 @settings(SEEDED)
 @given(shapes)
 def test_every_element_is_in_exactly_one_block_and_one_tensor(found: list[tuple[int, ...]]) -> None:
+    """For random shapes, the blocks cover the flat array without gaps, and each tensor's first and last offsets map
+    back to it.
+    """
     place = layout(*found)
     ends = [place.block_slice(block) for block in range(place.blocks)]
     assert ends[0].start == 0
@@ -65,7 +69,7 @@ def test_blocks_have_their_size_and_the_last_is_shorter() -> None:
             place.block_slice(block)
 
 
-def test_other_floats_are_cast() -> None:
+def test_float64_is_cast_to_float32() -> None:
     flat = layout((2,)).flatten({"t0": np.array([1.5, 2.5], np.float64)})
     assert flat.dtype == np.float32
     assert flat.tolist() == [1.5, 2.5]
@@ -79,7 +83,8 @@ def test_a_buffer_can_be_reused() -> None:
         place.flatten({"t0": np.ones(2, np.float32)}, np.empty(3, np.float32))
 
 
-def test_every_wrong_tensor_is_named() -> None:
+def test_error_names_every_invalid_tensor() -> None:
+    """One error reports a wrong shape, a wrong dtype, a missing tensor and an unknown tensor."""
     place = layout((2,), (3,), (4,))
     tensors = {"t0": np.ones((2, 1), np.float32), "t1": np.ones(3, np.int64), "other": np.ones(1, np.float32)}
     with pytest.raises(Refusal) as caught:
@@ -92,8 +97,8 @@ def test_every_wrong_tensor_is_named() -> None:
 # --- many small tensors -----------------------------------------------------------------------------------------------
 
 
-def many(count: int) -> tuple[Layout, dict[str, np.ndarray]]:
-    """Of all kinds of shapes, and values whose bits tell where they belong."""
+def random_tensors(count: int) -> tuple[Layout, dict[str, np.ndarray]]:
+    """Return a layout of `count` small tensors with random shapes, and random values for them."""
     random = np.random.default_rng(5)
     shapes = [tuple(int(size) for size in random.integers(1, 5, random.integers(0, 4))) for _ in range(count)]
     place = layout(*shapes)
@@ -103,8 +108,8 @@ def many(count: int) -> tuple[Layout, dict[str, np.ndarray]]:
     return place, named
 
 
-def one_by_one(place: Layout, tensors: dict[str, np.ndarray]) -> np.ndarray:
-    """What flatten means, an element at a time."""
+def reference_flatten(place: Layout, tensors: dict[str, np.ndarray]) -> np.ndarray:
+    """Flatten the tensors one element at a time, as a reference."""
     flat = np.full(place.elements, np.nan, np.float32)
     start = 0
     for tensor in place.spec.tensors:
@@ -115,10 +120,13 @@ def one_by_one(place: Layout, tensors: dict[str, np.ndarray]) -> np.ndarray:
 
 
 @pytest.mark.parametrize("count", [1, 2, 10_000])
-def test_many_tensors_are_gathered_and_scattered_bit_by_bit(count: int) -> None:
-    place, named = many(count)
+def test_many_tensors_are_flattened_and_restored_exactly(count: int) -> None:
+    """Flattening up to 10,000 tensors matches the reference in any dictionary order. Unflattening returns
+    bit-identical views.
+    """
+    place, named = random_tensors(count)
     flat = place.flatten(named)
-    assert flat.tobytes() == one_by_one(place, named).tobytes()
+    assert flat.tobytes() == reference_flatten(place, named).tobytes()
     shuffled = dict(sorted(named.items(), key=lambda item: hash(item[0])))
     out = np.full(place.elements, np.nan, np.float32)
     assert place.flatten(shuffled, out).tobytes() == flat.tobytes(), "by name, whatever their order"
@@ -131,12 +139,13 @@ def test_many_tensors_are_gathered_and_scattered_bit_by_bit(count: int) -> None:
     assert flat[0] == 7, "views, not copies"
 
 
-def test_arrays_that_lie_otherwise_in_memory_are_laid_out_alike() -> None:
+def test_flatten_is_independent_of_memory_layout() -> None:
+    """Fortran-ordered, strided, big-endian and other representations of the same values flatten to the same bytes."""
     place = layout((3, 4), (5,), (2, 3, 2), ())
     random = np.random.default_rng(6)
     plain = {f"t{number}": random.random(tensor.shape) for number, tensor in enumerate(place.spec.tensors)}
     plain = {name: np.asarray(part, np.float32) for name, part in plain.items()}
-    expected = one_by_one(place, plain).tobytes()
+    expected = reference_flatten(place, plain).tobytes()
     kinds = {
         "fortran": lambda part: np.array(part, order="F"),
         "every other": lambda part: np.repeat(part[..., None], 2, axis=-1)[..., 0],
@@ -145,14 +154,15 @@ def test_arrays_that_lie_otherwise_in_memory_are_laid_out_alike() -> None:
         "a subclass": lambda part: part.view(np.ma.MaskedArray),
         "read-only": lambda part: np.frombuffer(part.tobytes(), np.float32).reshape(part.shape),
     }
-    for what, made in kinds.items():
-        assert place.flatten({name: made(part) for name, part in plain.items()}).tobytes() == expected, what
+    for what, convert in kinds.items():
+        assert place.flatten({name: convert(part) for name, part in plain.items()}).tobytes() == expected, what
     lists = {name: np.asarray(part, np.float64).tolist() for name, part in plain.items()}
     assert place.flatten(lists).tobytes() == expected
 
 
-def test_one_wrong_tensor_among_many_is_named_and_nothing_was_written() -> None:
-    place, named = many(3000)
+def test_invalid_tensor_is_rejected_before_output_is_written() -> None:
+    """One of 3,000 tensors is malformed, unknown or missing. The error names it, and the output buffer is unchanged."""
+    place, named = random_tensors(3000)
     out = np.full(place.elements, 3, np.float32)
     wrong: dict[str, object] = {"t7": np.ones((9, 9), np.float32), "t9": np.ones(named["t9"].shape, np.int32)}
     for name, part in wrong.items():

@@ -1,4 +1,4 @@
-"""Specs: what they say, and that they survive the way over the wire."""
+"""Validation, defaults and serialization of model specs."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ EXAMPLES = [example for optimizer in OPTIMIZERS.values() for example in optimize
 
 
 @pytest.mark.parametrize("optimizer", EXAMPLES, ids=str)
-def test_round_trip(optimizer: OptimizerSpec) -> None:
+def test_spec_round_trips_through_protobuf(optimizer: OptimizerSpec) -> None:
     original = ModelSpec("m", spec().tensors, optimizer, 64, Reduction.SUM, NonFinite.ALLOW, block_bytes=8192)
     assert original.validate() == []
     assert valid_spec_from_proto(spec_to_proto(original)) == original
 
 
-def test_a_spec_without_a_codec_of_its_log_is_what_it_always_was() -> None:
-    """Models from before there was a choice keep their bytes, and mean fp32."""
+def test_unset_log_codec_means_fp32() -> None:
+    """The default codec is not serialized, so specs from before the field existed keep their bytes."""
     message = spec_to_proto(spec())
     assert message.log_codec == 0
     assert spec_from_proto(message).log_codec is Codec.FP32
@@ -55,26 +55,26 @@ def test_a_spec_without_a_codec_of_its_log_is_what_it_always_was() -> None:
 
 
 @pytest.mark.parametrize("codec", [Codec.BF16, Codec.FP16])
-def test_the_codec_of_the_log_is_part_of_the_model(codec: Codec) -> None:
+def test_lossy_log_codec_is_compared_and_serialized(codec: Codec) -> None:
     lossy = replace(spec(), log_codec=codec)
     assert lossy.validate() == []
     assert lossy != spec()
     assert valid_spec_from_proto(spec_to_proto(lossy)) == lossy
 
 
-def test_numbers_are_rounded_to_float32_at_once() -> None:
+def test_hyperparameters_are_rounded_to_float32_on_creation() -> None:
     assert sgd(0.1).learning_rate != 0.1
     assert sgd(0.1).learning_rate == pytest.approx(0.1, rel=1e-7)
     assert sgd(1e300).learning_rate == float("inf")
 
 
-def test_numbers_are_shown_as_they_were_written() -> None:
+def test_hyperparameters_print_without_rounding_noise() -> None:
     shown = "Adam(learning_rate=0.004, beta1=0.9, beta2=0.999, epsilon=1e-08, weight_decay=0)"
     assert str(adam(0.004)) == shown
     assert str(momentum(1 / 3)) == "Momentum(learning_rate=0.33333334, momentum=0.9, nesterov=False, weight_decay=0)"
 
 
-def test_what_is_left_out_has_a_default() -> None:
+def test_omitted_fields_get_defaults() -> None:
     message = spec_to_proto(spec())
     for field in ("reduction", "non_finite", "block_bytes"):
         message.ClearField(field)
@@ -83,6 +83,7 @@ def test_what_is_left_out_has_a_default() -> None:
 
 
 def test_all_problems_are_reported_at_once() -> None:
+    """A spec with six invalid fields yields one problem per field."""
     wrong = ModelSpec("", (TensorSpec("a", (0,)), TensorSpec("a", (1,))), sgd(-1.0), 0, block_bytes=5)
     fields = [problem.field for problem in wrong.validate()]
     assert fields == [
@@ -104,7 +105,7 @@ def test_parameters_are_counted() -> None:
     assert spec().parameters == 13
 
 
-def test_large_models_have_large_blocks() -> None:
+def test_default_block_size_depends_on_model_size_and_grouping() -> None:
     mib = 1 << 18
     assert [usual_block_bytes(n) for n in (1, 8 * mib - 1, 32 * mib, 64 * mib - 1)] == [BLOCK_BYTES_DEFAULT] * 4
     assert [usual_block_bytes(n * mib) >> 10 for n in (8, 15, 16)] == [256, 256, 512]
@@ -113,19 +114,21 @@ def test_large_models_have_large_blocks() -> None:
     assert [usual_block_bytes(n) for n in (64 * mib, PARAMETERS_MAX)] == [BLOCK_BYTES_MAX] * 2
 
 
-def test_the_first_optimizers_keep_their_messages() -> None:
-    """They are in logs and snapshots, and what was there before AdamW reads no others."""
+def test_original_optimizers_keep_their_protobuf_messages() -> None:
+    """SGD, momentum and Adam keep their dedicated messages. Logs and snapshots contain them, and releases before
+    AdamW read no other form.
+    """
     kinds = [spec_to_proto(replace(spec(), optimizer=one)).optimizer.WhichOneof("kind") for one in EXAMPLES]
     assert kinds == ["sgd", "sgd", "momentum", "momentum", "adam", "adam", *["named"] * (len(EXAMPLES) - 6)]
 
 
 @pytest.mark.parametrize("optimizer", EXAMPLES, ids=str)
-def test_an_optimizer_s_text_is_read_back_to_the_bit(optimizer: OptimizerSpec) -> None:
+def test_optimizer_string_parses_to_an_equal_optimizer(optimizer: OptimizerSpec) -> None:
     found = optimizer_fields(str(optimizer))
     kind = found.pop("kind")
     assert kind == type(optimizer).__name__.lower()
     assert type(optimizer)(**found) == optimizer  # type: ignore[arg-type]
 
 
-def test_an_optimizer_of_a_newer_server_is_shown_as_it_is() -> None:
+def test_unknown_optimizer_string_is_kept_verbatim() -> None:
     assert optimizer_fields("Lion(0.1)") == {"kind": "Lion(0.1)"}
