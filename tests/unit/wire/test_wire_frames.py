@@ -1,4 +1,4 @@
-"""Frames by hand are the same message that the generated code writes and reads."""
+"""The hand-written frame encoding is compatible with the generated protobuf code."""
 
 from __future__ import annotations
 
@@ -92,7 +92,8 @@ def test_the_payload_is_a_view_of_the_message() -> None:
     assert np.shares_memory(payload, np.frombuffer(data, np.uint8))
 
 
-def test_other_encodings_of_the_same_message_are_read_too() -> None:
+def test_non_canonical_protobuf_encodings_are_decoded() -> None:
+    """Reordered fields, a split header, an unknown field and padded varints all decode to the same frame."""
     header = pb.PushHeader(step=3, kind=1).SerializeToString()
     payload_first = b"\x7a\x02hi" + b"\x0a" + bytes([len(header)]) + header
     in_two_parts = b"\x0a\x02" + header[:2] + b"\x0a" + bytes([len(header) - 2]) + header[2:] + b"\x7a\x02hi"
@@ -105,7 +106,7 @@ def test_other_encodings_of_the_same_message_are_read_too() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 16383, 16384, 1 << 20])
-def test_lengths_at_the_edges_of_varints(size: int) -> None:
+def test_payload_sizes_at_varint_boundaries_round_trip(size: int) -> None:
     frame = PushFrame(payload=bytes(size))
     assert decode_push(encode_push(frame)) == frame
     assert pb.PushFrame.FromString(encode_push(frame)).payload == frame.payload
@@ -119,6 +120,7 @@ def test_memoryviews_of_arrays_can_be_sent() -> None:
 
 
 def test_a_frame_for_several_streams_is_encoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Encoding a frame twice returns the cached bytes. A modified copy is encoded separately."""
     joined: list[int] = []
 
     def join(header: bytes, payload: bytes | memoryview) -> bytes:

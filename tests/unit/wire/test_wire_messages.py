@@ -51,7 +51,7 @@ class Counters:
         ),
     ],
 )
-def test_both_directions(record, message):
+def test_record_converts_to_and_from_its_message(record, message):
     assert build(pb.ModelRecord, record).SerializeToString() == message.SerializeToString()
     assert read(Record, message) == record
 
@@ -61,7 +61,7 @@ def test_keyword_arguments_take_precedence():
     assert read(Pin, pb.PinRecord(step=3), stage=Stage.FIRST) == Pin(3, Stage.FIRST)
 
 
-def test_what_cannot_be_converted_raises():
+def test_missing_field_invalid_enum_and_unsupported_type_raise():
     with pytest.raises(AttributeError):
         build(pb.RateFrom, Pin(3, Stage.FIRST))
     with pytest.raises(AttributeError):
