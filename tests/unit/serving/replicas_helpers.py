@@ -1,4 +1,4 @@
-"""Helpers shared with test_serving_replicas.py."""
+"""Sample weights and a prediction service that runs without a cluster."""
 
 from __future__ import annotations
 

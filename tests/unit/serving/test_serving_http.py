@@ -1,4 +1,4 @@
-"""The small HTTP server where something is posted: bounds, refusals, connections that are kept, and the end."""
+"""The built-in HTTP server's POST handling: limits, errors, keep-alive and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ async def serving(take: http.Taker = count) -> AsyncIterator[tuple[http.HttpServ
         server.close()
 
 
-async def answer(reader: asyncio.StreamReader) -> tuple[int, str, str]:
-    """Status, head and body."""
+async def read_response(reader: asyncio.StreamReader) -> tuple[int, str, str]:
+    """Read one response, and return its status, headers and body."""
     head = (await reader.readuntil(b"\r\n\r\n")).decode()
     length = int(head.lower().split("content-length: ")[1].split("\r\n")[0])
     return int(head.split()[1]), head, (await reader.readexactly(length)).decode().strip()
@@ -65,20 +65,20 @@ def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         (POST + b"X: " + b"x" * http.REQUEST_BYTES_MAX + b"\r\n\r\n", 400, "at most 16384 bytes"),
     ],
 )
-def test_each_request_gets_an_answer_that_names_the_cause(request_: bytes, status: int, cause: str) -> None:
+def test_each_request_gets_the_expected_status_and_message(request_: bytes, status: int, cause: str) -> None:
     async def work() -> None:
         async with serving() as (_, port):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(request_)
-            found, _, text = await answer(reader)
+            found, _, text = await read_response(reader)
             assert (found, cause in text) == (status, True), text
             writer.close()
 
     run(work)
 
 
-def test_who_sends_too_much_reads_why() -> None:
-    """A connection that is closed with unread bytes is reset, and the answer is lost."""
+def test_client_receives_413_after_sending_an_oversized_body() -> None:
+    """The server drains a 20 MB body. Closing with unread data would reset the connection and lose the response."""
 
     async def work() -> None:
         async with serving() as (_, port):
@@ -87,47 +87,49 @@ def test_who_sends_too_much_reads_why() -> None:
             for _ in range(20):
                 writer.write(b"a" * 1_000_000)
                 await writer.drain()
-            assert (await answer(reader))[0] == 413
+            assert (await read_response(reader))[0] == 413
             writer.close()
 
     run(work)
 
 
-def test_a_connection_is_kept_and_a_body_is_asked_for() -> None:
+def test_keep_alive_and_expect_100_continue_are_supported() -> None:
+    """One connection carries four requests, and closes after the one with `Connection: close`."""
+
     async def work() -> None:
         async with serving() as (_, port):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             for length in (1, 2):
                 writer.write(POST + b"Content-Length: %d\r\n\r\n" % length + b"a" * length)
-                assert (await answer(reader))[2] == str(length)
+                assert (await read_response(reader))[2] == str(length)
             writer.write(POST + b"Content-Length: 3\r\nExpect: 100-continue\r\n\r\n")
             assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 100 ")
             writer.write(b"abc")
-            assert (await answer(reader))[2] == "3"
+            assert (await read_response(reader))[2] == "3"
             writer.write(POST + b"Content-Length: 1\r\nConnection: close\r\n\r\na")
-            assert "Connection: close" in (await answer(reader))[1]
+            assert "Connection: close" in (await read_response(reader))[1]
             assert await reader.read() == b""
             writer.close()
 
     run(work)
 
 
-def test_at_the_end_requests_that_run_are_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So is one that comes last on a connection that is open; new connections are not taken."""
+def test_shutdown_completes_requests_on_open_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A running request and a final request on an idle connection both get responses. New connections fail."""
     monkeypatch.setattr(http, "LAST_S", 30)
 
     async def work() -> None:
-        taken, go_on = asyncio.Queue[bytes](), asyncio.Event()
+        taken, release = asyncio.Queue[bytes](), asyncio.Event()
 
         async def slow(body: bytes) -> http.Answer:
             taken.put_nowait(body)
-            await go_on.wait()
+            await release.wait()
             return await count(body)
 
         async with serving(slow) as (server, port):
             busy, idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
             idle[1].write(b"GET /healthz HTTP/1.1\r\n\r\n")
-            assert (await answer(idle[0]))[2] == "alive"
+            assert (await read_response(idle[0]))[2] == "alive"
             busy[1].write(POST + b"Content-Length: 2\r\n\r\nab")
             assert await taken.get() == b"ab"
             ending = asyncio.create_task(server.finish())
@@ -136,9 +138,9 @@ def test_at_the_end_requests_that_run_are_answered(monkeypatch: pytest.MonkeyPat
                 await asyncio.open_connection("127.0.0.1", port)
             idle[1].write(POST + b"Content-Length: 3\r\n\r\nabc")
             assert await taken.get() == b"abc"
-            go_on.set()
+            release.set()
             for (reader, writer), text in ((busy, "2"), (idle, "3")):
-                _, head, body = await answer(reader)
+                _, head, body = await read_response(reader)
                 assert body == text
                 assert "Connection: close" in head
                 writer.close()
@@ -147,9 +149,11 @@ def test_at_the_end_requests_that_run_are_answered(monkeypatch: pytest.MonkeyPat
     run(work)
 
 
-def test_without_file_descriptors_it_says_so_once_and_goes_on(
+def test_server_logs_once_and_recovers_when_out_of_file_descriptors(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Accepting a connection fails with EMFILE. The server logs one message, retries and serves the request."""
+
     def none_left(_: socket.socket) -> None:
         asyncio.get_running_loop().call_soon(monkeypatch.undo)
         raise OSError(errno.EMFILE, "Too many open files")
@@ -160,7 +164,7 @@ def test_without_file_descriptors_it_says_so_once_and_goes_on(
             monkeypatch.setattr(socket.socket, "accept", none_left)
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
-            assert (await answer(reader))[0] == 200
+            assert (await read_response(reader))[0] == 200
             writer.close()
 
     run(work)
@@ -184,7 +188,7 @@ def test_errors_are_json_for_clients_that_accept_it(headers: bytes, as_json: boo
         async with serving() as (_, port):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(POST + headers + b"Content-Length: 1001\r\n\r\n")
-            status, head, text = await answer(reader)
+            status, head, text = await read_response(reader)
             assert (status, "Content-Type: application/json" in head) == (413, as_json)
             assert "1001 bytes" in (json.loads(text)["error"] if as_json else text)
             writer.close()

@@ -1,4 +1,4 @@
-"""Which version answers, which requests are computed, and what /readyz reports."""
+"""Which version serves a request, which requests are computed, and what /readyz reports."""
 
 from __future__ import annotations
 
@@ -41,10 +41,13 @@ def version_for(service: Service, body: bytes) -> int:
 def test_a_version_that_fails_does_not_replace_one_that_works(
     served: tuple[Service, LoadedVersions], bad: Weights, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Version 2 fails on valid requests, so version 1 keeps serving and the problem is logged once. A working
+    version 3 then takes over.
+    """
     service, replicas = served
     replicas.take(bad)
     assert service._answer(b"[1]", None).status == 400
-    assert not caplog.messages, "a bad request says nothing about the version"
+    assert not caplog.messages, "a bad request must not be blamed on the version"
     assert [version_for(service, b"[1, 2]") for _ in range(3)] == [1, 1, 1]
     (logged,) = caplog.messages
     assert "version 2 of 'w' cannot be used" in logged
@@ -53,14 +56,14 @@ def test_a_version_that_fails_does_not_replace_one_that_works(
     assert (version_for(service, b"[1, 2]"), replicas.current) == (3, True)
 
 
-def test_a_version_with_other_shapes_takes_over_once_it_answers(served: tuple[Service, LoadedVersions]) -> None:
+def test_version_with_new_shapes_takes_over_after_its_first_success(served: tuple[Service, LoadedVersions]) -> None:
     service, replicas = served
     replicas.take(weights(2, size=3))
     assert [version_for(service, body) for body in (b"[1, 2]", b"[1, 2, 3]")] == [1, 2]
     assert (service._answer(b"[1, 2]", None).status, replicas.current) == (400, True)
 
 
-def test_a_missing_tensor_is_not_the_fault_of_the_client(caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_tensor_is_a_server_error(caplog: pytest.LogCaptureFixture) -> None:
     service, _ = service_of(product, weights(1, name="module.w"))
     service._server.close()
     assert service._answer(b"[1, 2]", None).status == 500
@@ -70,7 +73,7 @@ def test_a_missing_tensor_is_not_the_fault_of_the_client(caplog: pytest.LogCaptu
 @pytest.mark.parametrize(
     ("staleness_s", "problem", "status"), [(1, "revoked", 200), (30, "revoked", 503), (30, "", 200), (61, "", 503)]
 )
-def test_readiness_fails_when_rejected_or_above_the_limit(
+def test_readiness_fails_after_prolonged_rejection_or_staleness(
     served: tuple[Service, LoadedVersions], staleness_s: float, problem: str, status: int
 ) -> None:
     service, _ = served
@@ -79,13 +82,15 @@ def test_readiness_fails_when_rejected_or_above_the_limit(
 
 
 def test_a_queued_request_is_dropped_if_its_client_has_left() -> None:
-    """A client that closes only its sending side is answered if its request did not have to wait."""
+    """Two of three clients half-close. The running request still gets 200, but the queued one gets 499 and is never
+    computed.
+    """
     computed: list[int] = []
-    go_on = threading.Event()
+    release = threading.Event()
 
     def slow(inputs: int) -> int:
         computed.append(inputs)
-        go_on.wait(60)
+        release.wait(60)
         return inputs
 
     async def work() -> list[bytes]:
@@ -107,7 +112,7 @@ def test_a_queued_request_is_dropped_if_its_client_has_left() -> None:
                 writer.write_eof()
             while len(left) <= number or left[number]() != leaves:  # noqa: ASYNC110 - the server has no such event
                 await asyncio.sleep(0.001)
-        go_on.set()
+        release.set()
         statuses = [(await reader.read()).split()[1] for reader, _ in connections]
         for _, writer in connections:
             writer.close()
