@@ -1,4 +1,4 @@
-"""The files in deploy/ are what the tools that read them accept, and name series that there are."""
+"""The files in deploy/ match their schemas and refer only to metrics that exist."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 KUBERNETES = "1.31"
 
 
-def test_compose_file() -> None:
+def test_compose_file_is_valid_and_its_mounted_paths_exist() -> None:
     schema = json.loads((resources.files("check_jsonschema.builtin_schemas.vendor") / "compose-spec.json").read_text())
     compose = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
     jsonschema.validate(compose, schema)
@@ -39,16 +39,17 @@ def test_one_service_builds_the_image_and_none_pulls_it() -> None:
     assert {one.get("pull_policy") for name, one in ours.items() if name != "certs"} == {"never"}
 
 
-def test_the_manifests_are_those_of_the_chart() -> None:
+def test_rendered_manifests_match_the_helm_chart() -> None:
     assert chart.is_current(), "python -m tools.chart write"
 
 
 @pytest.mark.parametrize("one", [*yaml.safe_load_all(chart.RENDERED.read_text())], ids=lambda one: one["kind"])
-def test_manifests(one: dict[str, Any]) -> None:
+def test_manifest_matches_the_kubernetes_schema(one: dict[str, Any]) -> None:
     kubernetes_validate.validate(one, KUBERNETES, strict=True)
 
 
 def test_the_job_is_valid_and_its_launcher_lists_its_pods(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`job.yaml` matches the Kubernetes schema, and its launch command parses to one host address per pod."""
     service, budget, job = yaml.safe_load_all((DEPLOY / "job.yaml").read_text())
     for one in (service, budget, job):
         kubernetes_validate.validate(one, KUBERNETES, strict=True)
@@ -60,16 +61,19 @@ def test_the_job_is_valid_and_its_launcher_lists_its_pods(monkeypatch: pytest.Mo
     assert found == [tuple(f"{job['metadata']['name']}-{index}.{pod['subdomain']}:7101" for index in range(count)), []]
 
 
-def test_board_and_alerts_name_series_that_there_are() -> None:
-    there = set(re.findall(r"^(?:paramserver|process)_\w+", everything(), re.MULTILINE))
+def test_dashboard_alerts_and_manual_match_the_exported_metrics() -> None:
+    """The dashboard and alerts query only exported metrics, and the manual lists every paramserver metric."""
+    exported = set(re.findall(r"^(?:paramserver|process)_\w+", everything(), re.MULTILINE))
     rules = yaml.safe_load((DEPLOY / "prometheus" / "alerts.yml").read_text())
     board = json.loads((DEPLOY / "grafana" / "paramserver.json").read_text())
-    asked = [rule["expr"] for group in rules["groups"] for rule in group["rules"]]
-    asked += [target["expr"] for panel in board["panels"] for target in panel["targets"]]
-    named = {name for one in asked for name in re.findall(r"\b(?:paramserver|process)_\w+", one)}
+    queries = [rule["expr"] for group in rules["groups"] for rule in group["rules"]]
+    queries += [target["expr"] for panel in board["panels"] for target in panel["targets"]]
+    named = {name for one in queries for name in re.findall(r"\b(?:paramserver|process)_\w+", one)}
     assert len(named) > 10
-    assert named - there == set()
+    assert named - exported == set()
     page = (DEPLOY.parent / "docs" / "operate" / "monitoring.md").read_text()
-    shown = {f"paramserver_{name}" for name in re.findall(r"`([a-z_]+)(?:\{[a-z,]+\})?`", page.split("## Metrics")[1])}
-    bare = {re.sub(r"_(bucket|count|sum)$", "", name) for name in there if name.startswith("paramserver_")}
-    assert bare - shown == set(), "a series that the manual lacks"
+    documented = {
+        f"paramserver_{name}" for name in re.findall(r"`([a-z_]+)(?:\{[a-z,]+\})?`", page.split("## Metrics")[1])
+    }
+    bare = {re.sub(r"_(bucket|count|sum)$", "", name) for name in exported if name.startswith("paramserver_")}
+    assert bare - documented == set(), "a series that the manual lacks"
