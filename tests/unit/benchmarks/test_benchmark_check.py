@@ -1,4 +1,4 @@
-"""The check of ratios against the baseline fails when one falls by more than a fifth, and only then."""
+"""The regression check, which fails when a benchmark ratio is more than 20% worse than its baseline."""
 
 import json
 from pathlib import Path
@@ -29,18 +29,21 @@ def result(path: Path, ratios: dict[str, float], **more: object) -> Path:
         ("memory_adam_256mb_peak_vs_allowed", 0.8, 1.2, check.FELL),
     ],
 )
-def test_a_ratio_that_gets_worse_by_more_than_a_fifth_fails(
+def test_check_fails_when_ratio_worsens_by_over_20_percent(
     tmp_path: Path, name: str, before: float, now: float, code: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Throughput ratios worsen by falling; time, CPU and memory ratios worsen by rising. The output marks only the
+    ratio that regressed.
+    """
     baseline = result(tmp_path / "baseline.json", {name: before, "untouched": 1.0})
     measured = result(tmp_path / "result.json", {name: now, "untouched": 1.0, "new": 9.0})
     assert check.main([str(measured), "--baseline", str(baseline)]) == code
-    said = capsys.readouterr().out
-    assert (f"FELL  {name}" in said) == (code == check.FELL)
-    assert "ok    untouched" in said
+    output = capsys.readouterr().out
+    assert (f"FELL  {name}" in output) == (code == check.FELL)
+    assert "ok    untouched" in output
 
 
-def test_what_was_not_measured_is_named_and_fails_only_if_all_is_wanted(
+def test_unmeasured_ratio_is_reported_and_fails_only_with_all_flag(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     baseline = result(tmp_path / "baseline.json", {"one": 1.0, "two": 1.0})
@@ -50,27 +53,27 @@ def test_what_was_not_measured_is_named_and_fails_only_if_all_is_wanted(
     assert check.main([str(measured), "--baseline", str(baseline), "--all"]) == check.FELL
 
 
-def test_a_result_with_nothing_in_common_is_no_success(tmp_path: Path) -> None:
+def test_check_fails_when_no_ratio_is_in_the_baseline(tmp_path: Path) -> None:
     baseline = result(tmp_path / "baseline.json", {"one": 1.0})
     measured = result(tmp_path / "result.json", {"other": 1.0})
     assert check.main([str(measured), "--baseline", str(baseline)]) == check.NOTHING
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"rows": []}', '{"ratios": {"one": "fast"}}'])
-def test_what_is_no_result_is_named(tmp_path: Path, text: str) -> None:
+def test_malformed_result_file_is_named_in_the_error(tmp_path: Path, text: str) -> None:
     path = tmp_path / "result.json"
     path.write_text(text)
     with pytest.raises(SystemExit, match=r"result\.json: expected a benchmark's JSON"):
         check.read([path])
 
 
-def test_a_quick_run_is_refused(tmp_path: Path) -> None:
+def test_result_of_a_quick_run_is_rejected(tmp_path: Path) -> None:
     path = result(tmp_path / "result.json", {"one": 1.0}, quick=True)
     with pytest.raises(SystemExit, match="--quick"):
         check.read([path])
 
 
-def test_the_written_baseline_is_what_was_measured_and_what_was_known(tmp_path: Path) -> None:
+def test_write_flag_merges_measured_ratios_into_the_baseline(tmp_path: Path) -> None:
     baseline = result(tmp_path / "baseline.json", {"one": 1.0, "two": 2.0})
     measured = result(tmp_path / "result.json", {"two": 3.0}, machine={"cores": 2})
     assert check.main([str(measured), "--baseline", str(baseline), "--write"]) == 0

@@ -1,4 +1,4 @@
-"""Parts of `benchmarks.diloco` that were run alone: stored together and shown."""
+"""Merging and reporting the results of separately run parts of `benchmarks.diloco`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ABOUT: dict[str, Any] = {
 }
 
 
-def learned() -> dict[str, Any]:
+def loss_result() -> dict[str, Any]:
     ways = {"alone": 1.8, "every_step": 1.6, "rounds": 1.6, "rounds_int8": 1.6}
     row = {way: {"loss": loss, "pushed_bytes": 4, "received_bytes": 4, "curve": []} for way, loss in ways.items()}
     row["every_step"]["pushed_bytes"] = 800
@@ -34,14 +34,15 @@ def elastic() -> dict[str, Any]:
     return {**ABOUT, "steps": 3000, "rows": [row], "replay": {"same_digest": True}}
 
 
-def test_a_result_has_tables_and_ratios_for_the_check(tmp_path: Path) -> None:
-    result = report.result({"elastic": elastic(), "loss": learned()}, quick=False)
+def test_result_provides_report_tables_and_regression_ratios(tmp_path: Path) -> None:
+    result = report.result({"elastic": elastic(), "loss": loss_result()}, quick=False)
     assert "| Four, one killed halfway | 1.632 | 1,200 |" in report.block("elastic", result)
     (tmp_path / "diloco.json").write_text(json.dumps(result))
     assert check.read([tmp_path / "diloco.json"]) == {"diloco_bytes": 200}
 
 
-def test_a_quick_run_is_not_mixed_with_a_whole_one(tmp_path: Path) -> None:
+def test_quick_run_cannot_be_merged_into_a_full_result(tmp_path: Path) -> None:
+    """A full run can extend a file of full results. A quick run exits and asks for another file."""
     out = tmp_path / "diloco.json"
     assert stored(str(out), quick=True) == {}
     out.write_text(json.dumps(report.result({"elastic": elastic()}, quick=False)))
@@ -50,8 +51,10 @@ def test_a_quick_run_is_not_mixed_with_a_whole_one(tmp_path: Path) -> None:
         stored(str(out), quick=True)
 
 
-def test_the_steps_of_a_worker_and_of_others_are_told_apart() -> None:
-    """The one that was hit comes first, and again at the end when it was started again."""
+def test_cost_separates_lost_steps_of_failed_and_other_workers() -> None:
+    """`steps_lost` lists the failed worker first, and again last if it was restarted. The report totals its lost
+    steps separately from those of the other workers.
+    """
     row = {"fault": "kill_worker", "waited_s": 3.5, "finished": True, "failed": 0, "steps_lost": [25, 0, 50, 50]}
     assert report.cost(row, workers=3) == ["3.5", 75, 50, "yes"]
     row |= {"waited_s": None, "watched_s": 150, "finished": False, "steps_lost": [25, 50, 50]}

@@ -33,6 +33,7 @@ def simulated(step_s, restart_s, interval=0, save_s=0.0):
 
 
 def test_costs_from_one_run_predict_other_checkpoint_intervals():
+    """The costs from a run with a checkpoint every 12 steps predict the best interval, and its throughput within 4%."""
     costs = simulated(0.5, 6, interval=12, save_s=0.4)["costs"]
     assert costs == pytest.approx({"step_s": 0.5, "save_s": 0.4, "restart_s": 6.25}, rel=0.05)
     rate, interval = failures.ddp(costs, 30)
@@ -41,7 +42,10 @@ def test_costs_from_one_run_predict_other_checkpoint_intervals():
     assert rate == pytest.approx(rates[interval], rel=0.04)
 
 
-def test_recovery_and_break_even():
+def test_analysis_finds_recovery_time_and_break_even_point():
+    """The analysis matches a simulated run. At the break-even time between failures, it predicts equal throughput
+    for paramserver and DDP.
+    """
     run = simulated(0.6, 0.4)
     assert run["recovery"]["worst"] == pytest.approx(1.0)
     assert failures.ours(run["costs"], 30) == pytest.approx(run["with kills"]["mean"], rel=0.01)

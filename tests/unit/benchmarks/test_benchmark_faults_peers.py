@@ -1,4 +1,4 @@
-"""The peers' drill: what its records say, and what its tables make of it; without any peer."""
+"""Analysis and report tables of the fault benchmark for other systems (peers). No peer is started."""
 
 import argparse
 import json
@@ -33,7 +33,10 @@ def test_lost_and_doubled_updates_do_not_cancel_out() -> None:
     assert judge.counted([lost, doubled]) == {"acknowledged": 6, "lost": 1, "duplicated": 1}
 
 
-def test_an_update_without_an_answer_may_count_or_not_and_one_sent_again_counts_once() -> None:
+def test_unacknowledged_update_is_optional_and_retry_must_count_once() -> None:
+    """An unacknowledged update is correct whether or not it was applied. A retried update that was applied twice
+    counts as a duplicate.
+    """
     unanswered = [*steps(1.0), ("begin", 2.0, 1)]
     for final in ([1] * 4, [2] * 4):
         assert judge.counted([worker(0, *unanswered, final=final)]) == {"acknowledged": 1, "lost": 0, "duplicated": 0}
@@ -41,25 +44,31 @@ def test_an_update_without_an_answer_may_count_or_not_and_one_sent_again_counts_
     assert judge.counted([worker(0, *again, final=[3] * 4)])["duplicated"] == 1
 
 
-def test_what_cannot_be_read_at_the_end_is_not_called_fine() -> None:
+def test_losses_are_unknown_when_final_counts_are_missing() -> None:
     found = judge.counted([worker(0, *steps(1.0, 2.0), final=[2] * 4), worker(1, *steps(1.0, 2.0))])
     assert found == {"acknowledged": 4, "lost": None, "duplicated": None}
 
 
-def test_a_stall_is_the_longest_gap_after_the_fault_less_the_median_step_of_workers_that_were_not_struck() -> None:
+def test_stall_is_longest_gap_after_fault_minus_median_step() -> None:
+    """A healthy worker with 0.1 s steps has a 2 s gap, so the stall is 1.9 s. The worker that the fault hit is
+    ignored.
+    """
     some = worker(0, *steps(1.0, 1.1, 1.2, 3.2, 3.3))
     struck = worker(1, *steps(1.0, 1.1, 1.2, 9.2, 9.3), struck=True)
     assert judge.stall_ms([some, struck], 1.25) == pytest.approx(1900, abs=1)
     assert judge.stall_ms([some], 3.5) is None
 
 
-def test_the_first_error_after_the_fault_counts() -> None:
+def test_only_first_error_of_healthy_worker_after_fault_counts() -> None:
     some = worker(0, ("error", 0.5, 0), ("error", 2.5, 1), ("error", 2.6, 1))
     struck = worker(1, ("error", 2.1, 1), struck=True)
     assert judge.errors([some, struck], 2.0) == [(0.5, "Lost: step 1")]
 
 
-def test_a_worker_that_is_started_again_goes_on_behind_its_record(tmp_path: Path) -> None:
+def test_restarted_worker_resumes_at_first_unacknowledged_step(tmp_path: Path) -> None:
+    """The record ends with a truncated line during step 3, so the worker resumes at step 3. It takes no step once
+    the stop file exists.
+    """
     record, stop = tmp_path / "record", tmp_path / "stop"
     first = ledger.Ledger(record, stop)
     for step in first.steps():
@@ -72,7 +81,8 @@ def test_a_worker_that_is_started_again_goes_on_behind_its_record(tmp_path: Path
     assert list(ledger.Ledger(record, stop).steps()) == []
 
 
-def test_a_push_that_fails_is_written_down_and_sent_again(tmp_path: Path) -> None:
+def test_failed_push_is_recorded_and_retried(tmp_path: Path) -> None:
+    """The first push raises ConnectionError. The ledger records the first line of the error and repeats the step."""
     record, stop = tmp_path / "record", tmp_path / "stop"
     tries = []
 
@@ -90,7 +100,9 @@ def test_a_push_that_fails_is_written_down_and_sent_again(tmp_path: Path) -> Non
     assert next(line["what"] for line in ledger.read(record) if line["event"] == "error") == "ConnectionError: gone"
 
 
-def test_a_peer_that_is_missing_is_named_in_place_of_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_peers_are_reported_as_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With no peer installed, the result has installation hints and no episodes. An unknown peer name is an error."""
+
     def missing() -> dict[str, str]:
         raise Unavailable("install it")
 
@@ -113,7 +125,8 @@ def episode(**changes: Any) -> dict[str, Any]:
     return {**plain, **changes}
 
 
-def test_cells_say_what_was_seen_and_never_call_what_is_not_known_nothing() -> None:
+def test_report_cells_summarize_errors_losses_and_stalls() -> None:
+    """Cells strip markup from errors and count mixed outcomes. An unknown loss is shown as "all", never as zero."""
     error = episode(
         seen="error", what="Broken <b>|x|</b>: detail", after_ms=3.4, goes_on=False, stall_ms=None, lost=None
     )
@@ -126,7 +139,8 @@ def test_cells_say_what_was_seen_and_never_call_what_is_not_known_nothing() -> N
     assert report.lost([episode(restarted=True, steps_redone=7)]) == "7 steps repeated"
 
 
-def test_rows_of_ours_come_from_a_chaos_run_and_leave_out_what_is_invalid() -> None:
+def test_paramserver_rows_come_from_valid_chaos_faults() -> None:
+    """Five faults of a chaos run give three rows: the invalid fault and the network delay are omitted."""
     from paramserver.lab.chaos.result import to_json
     from tests.unit.lab.chaos_results import fault, result
 

@@ -5,7 +5,7 @@ from benchmarks.network import sizing
 from paramserver.lab.hosts import HostsUnavailable
 
 
-def test_without_privileges_it_says_so_and_measures_nothing(monkeypatch, capsys):
+def test_benchmark_exits_with_an_explanation_without_privileges(monkeypatch, capsys):
     monkeypatch.setattr(command, "unavailable", lambda: HostsUnavailable("not permitted", "run as root"))
     assert command.main([]) == 2
     assert capsys.readouterr() == ("", "This benchmark cannot run here: not permitted (run as root).\n")

@@ -1,4 +1,4 @@
-"""What `benchmarks.publish` says of readers: it notices each fault that it counts."""
+"""Consistency checks and result files of `benchmarks.publish`."""
 
 from __future__ import annotations
 
@@ -27,14 +27,22 @@ TRAINED = [
         ([(7, 1, "a")], {"mixed": 0, "back": 0, "lost": 1}),
     ],
 )
-def test_what_readers_got_is_judged(read: list[tuple[float, int, str]], found: dict[str, float]) -> None:
+def test_judge_counts_mixed_regressed_and_lost_versions(
+    read: list[tuple[float, int, str]], found: dict[str, float]
+) -> None:
+    """A reader gets a wrong digest, an older version than before, or an outdated version. Each case raises only its
+    own counter.
+    """
     facts: list[dict[str, Any]] = []
     for at, version, named in read:
         facts += [{"at": at, "asked": True}, {"at": at + 0.1, "version": version, "digest": named}]
     assert publish.judge(TRAINED, [facts]) == found
 
 
-def test_parts_are_measured_alone_and_put_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_separately_run_parts_are_merged_into_one_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two runs write different parts to one file. It keeps both, and a target that neither part measures stays
+    undecided.
+    """
     out = tmp_path / "publish.json"
     monkeypatch.setitem(publish.PARTS, "crowd", lambda _: ({"joined_s": 1}, {"unserved": 0.0, "crowded": 1.2}))
     for part in ("deltas", "crowd"):

@@ -1,4 +1,4 @@
-"""Process trees of benchmarks: known by their mark, stopped and let go together."""
+"""Benchmark process trees, which are identified by an environment marker and paused and resumed together."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ import pytest
 from benchmarks.push_pull.trees import MALLOC, Tree
 from paramserver.processes.patience import Patience
 
-# The kernel counts CPU time in ticks: less than some of them may count as none.
+# The kernel counts CPU time in ticks, so the process must run for several ticks to be measured.
 BUSY = "sum(range(5_000_000)); "
 PARENT = BUSY + "import subprocess, sys; subprocess.run([sys.executable, '-c', 'import sys; sys.stdin.read()'])"
 
@@ -19,7 +19,7 @@ def state(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def awaited(tree: Tree, states: str, count: int) -> list[int]:
+def wait_for_states(tree: Tree, states: str, count: int) -> list[int]:
     patience = Patience(30)
     while not patience.over:
         pids = tree.pids()
@@ -29,7 +29,10 @@ def awaited(tree: Tree, states: str, count: int) -> list[int]:
     raise AssertionError(f"{[(pid, state(pid)) for pid in tree.pids()]}, expected {count} in {states}")
 
 
-def test_a_tree_is_stopped_and_goes_on_whole_and_others_are_left_alone() -> None:
+def test_freeze_and_thaw_affect_only_the_processes_of_one_tree() -> None:
+    """Two trees each have a parent and a child. Freezing one stops both of its processes and neither of the other
+    tree's.
+    """
     tree, other = Tree(), Tree()
     environment = {"PATH": "/usr/bin"}
     running = [
@@ -37,13 +40,13 @@ def test_a_tree_is_stopped_and_goes_on_whole_and_others_are_left_alone() -> None
         for one in (tree, other)
     ]
     try:
-        assert running[0].pid in awaited(tree, "S", 2)
-        awaited(other, "S", 2)
+        assert running[0].pid in wait_for_states(tree, "S", 2)
+        wait_for_states(other, "S", 2)
         tree.freeze()
-        awaited(tree, "T", 2)
-        awaited(other, "S", 2)
+        wait_for_states(tree, "T", 2)
+        wait_for_states(other, "S", 2)
         tree.thaw()
-        awaited(tree, "S", 2)
+        wait_for_states(tree, "S", 2)
         assert tree.cpu_s() > 0
     finally:
         for process in running:
@@ -52,6 +55,6 @@ def test_a_tree_is_stopped_and_goes_on_whole_and_others_are_left_alone() -> None
 
 
 @pytest.mark.parametrize("malloc", [True, False])
-def test_all_systems_get_the_same_malloc_environment_unless_they_are_to_be_as_users_have_them(malloc: bool) -> None:
+def test_malloc_settings_are_applied_unless_disabled(malloc: bool) -> None:
     environment = Tree(malloc=malloc).environment
     assert (MALLOC.items() <= environment.items()) is malloc

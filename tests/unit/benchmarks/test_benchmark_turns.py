@@ -1,4 +1,4 @@
-"""What benchmarks make of recorded steps: rates, ratios, batches that fit into memory."""
+"""How the push-pull benchmark schedules the compared systems and computes rates and ratios from recorded steps."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from benchmarks.push_pull.turns import Effort, Turn, Turns, interleaved, take_tu
 
 
 class Recorded(System):
-    """Takes no step itself: every grant is met by steps of a given length."""
+    """A mock system that records steps of a given duration without running them."""
 
     name = "recorded"
 
@@ -35,7 +35,7 @@ class Recorded(System):
             raise SystemFailed("it fails")
         first = self.gate.granted
         self.gate.grant(steps)
-        self.now_s += 1000.0  # it slept for long: the time between turns must not count
+        self.now_s += 1000.0  # The time between turns must not count.
         for number in range(steps):
             length_s = 50.0 if number == 0 else self.step_s
             for record in self.records:
@@ -49,7 +49,7 @@ def turns(name: str, rates: list[float], replicas: int = 1, workers: int = 2) ->
     system = Recorded(Case(model_mb=64, workers=workers), 1.0)
     system.name, system.replicas = name, replicas
     system.close()
-    made = [
+    measured_turns = [
         Turn(
             steps=3,
             mb_per_s=rate,
@@ -61,11 +61,12 @@ def turns(name: str, rates: list[float], replicas: int = 1, workers: int = 2) ->
         )
         for rate in rates
     ]
-    return Turns(system, made)
+    return Turns(system, measured_turns)
 
 
 @pytest.mark.parametrize("workers", [1, 2, 4])
-def test_a_rate_counts_fp32_bytes_both_ways_over_all_ranks_and_leaves_the_first_step_out(workers: int) -> None:
+def test_rate_counts_fp32_bytes_both_ways_for_all_ranks(workers: int) -> None:
+    """The rate uses the fp32 model size even with bf16. The slow first step of the turn is excluded."""
     with Recorded(Case(model_mb=64, workers=workers, codec="bf16"), 0.5) as system:
         turn = take_turn(system, seconds=2.0, step_s=0.5)
     assert turn.steps == 4
@@ -73,7 +74,8 @@ def test_a_rate_counts_fp32_bytes_both_ways_over_all_ranks_and_leaves_the_first_
     assert turn.lengths_ms == pytest.approx([500.0] * 4 * workers)
 
 
-def test_a_system_that_fails_takes_no_further_turn_and_says_why() -> None:
+def test_failed_system_takes_no_turns_and_reports_its_error() -> None:
+    """One of two interleaved systems fails. Its error is recorded, and the other completes both rounds."""
     with Recorded(Case(model_mb=1, workers=1), 0.01) as good, Recorded(Case(model_mb=1, workers=1), 0.01) as bad:
         assert isinstance(bad, Recorded)
         bad.failing = True
@@ -82,7 +84,7 @@ def test_a_system_that_fails_takes_no_further_turn_and_says_why() -> None:
     assert (len(other.turns), other.failure) == (0, "it fails")
 
 
-def test_a_ratio_is_the_median_over_rounds_of_what_happened_in_the_same_round() -> None:
+def test_ratio_is_the_median_of_per_round_ratios() -> None:
     ours, theirs = turns("paramserver", [100, 50, 10], 3), turns("torch-rpc", [200, 200, 5])
     alone = turns("paramserver", [200, 100, 40], 1)
     assert rows.ratios(ours, [theirs, alone]) == {
@@ -91,7 +93,7 @@ def test_a_ratio_is_the_median_over_rounds_of_what_happened_in_the_same_round() 
     }
 
 
-def test_a_row_has_what_is_promised() -> None:
+def test_row_has_the_median_rate_and_required_keys() -> None:
     row = rows.row(turns("paramserver", [100, 300, 200]))
     assert row["mb_per_s"] == 200
     assert set(row) >= {"system", "model_mb", "workers", "replicas", "codec", "durability", "step_ms", "cpu_s_per_gb"}
@@ -103,7 +105,9 @@ def test_peers_that_do_not_fit_side_by_side_run_in_batches() -> None:
     assert fitting({}, 10, 40) == [[]]
 
 
-def test_a_peer_that_is_missing_is_named_instead_of_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_peer_is_reported_as_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without an interpreter for torch-rpc, the result has an installation hint for it and only paramserver's row."""
+
     def nowhere(module: str) -> str:
         raise Unavailable(environment.INSTALL)
 
@@ -122,7 +126,10 @@ def test_a_peer_that_is_missing_is_named_instead_of_its_rows(monkeypatch: pytest
     assert [row["system"] for row in found.rows] == ["paramserver"]
 
 
-def test_a_gate_lets_no_rank_go_further_than_was_granted(tmp_path: Path) -> None:
+def test_rank_takes_and_records_the_steps_that_the_gate_grants(tmp_path: Path) -> None:
+    """The gate grants two steps and then a third. The rank takes them in order, and records each only when it has
+    finished.
+    """
     gate = pacing.Gate(tmp_path / "gate")
     gate.grant(2)
     steps = pacing.Pace(tmp_path / "gate", tmp_path / "record").steps()
@@ -137,10 +144,10 @@ def test_a_gate_lets_no_rank_go_further_than_was_granted(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     "flags", [["--model-mb", "0"], ["--workers", "65"], ["--codec", "int8"], ["--peers", "mpi"], ["--suite", "profile"]]
 )
-def test_flags_that_mean_nothing_are_refused(flags: list[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
+def test_invalid_flags_exit_with_status_2(flags: list[str]) -> None:
+    with pytest.raises(SystemExit) as raised:
         push_pull.parsed(flags)
-    assert ended.value.code == 2
+    assert raised.value.code == 2
 
 
 def test_a_table_has_one_line_per_system() -> None:
