@@ -1,4 +1,4 @@
-"""What tests with generated examples run under: the same examples each time, however slow the machine is."""
+"""Hypothesis settings that generate the same examples in every run and tolerate slow machines."""
 
 from hypothesis import HealthCheck, settings
 

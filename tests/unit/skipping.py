@@ -1,7 +1,7 @@
-"""An event loop whose time stands while there is work, and skips to the next timer when there is none.
+"""An event loop with simulated time, which jumps to the next timer whenever the loop is idle.
 
-So all that can happen before a deadline does, however long the machine takes over it, and waiting costs nothing. Not
-for sockets: it cannot know that an answer is on its way.
+Time does not advance while there is work, so a slow machine misses no deadline, and waiting costs nothing. Do not use
+this loop with sockets, because it cannot know that a response is in transit.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 LOOK_S = 0.002
-"""How often a loop that may not skip looks whether it may by now."""
+"""How often the loop checks whether other threads have finished their work."""
 
 
 class Clock:
@@ -22,7 +22,10 @@ class Clock:
 
 
 def skip_waits(loop: Any, clock: Clock, may: Callable[[], bool] = lambda: True) -> None:
-    """`may`: whether no other thread has work either. Those of `asyncio.to_thread` are seen to here."""
+    """Make `loop` advance `clock` instead of sleeping.
+
+    `may` returns whether all other threads are idle. Threads of `asyncio.to_thread` are tracked automatically.
+    """
     select, execute = loop._selector.select, loop.run_in_executor
     running: set[asyncio.Future[Any]] = set()
 
@@ -44,7 +47,7 @@ def skip_waits(loop: Any, clock: Clock, may: Callable[[], bool] = lambda: True) 
 
 
 def run(main: Coroutine[Any, Any, None]) -> None:
-    """As `asyncio.run`."""
+    """Like `asyncio.run`, but with simulated time."""
     with asyncio.Runner() as runner:
         skip_waits(runner.get_loop(), Clock())
         runner.run(main)
