@@ -560,8 +560,8 @@ def test_a_frame_may_not_be_offered_before_the_last_was_admitted() -> None:
 
 
 def test_leadership_transfer_commits_complete_sums_and_holds_new_pushes() -> None:
-    """When the transfer begins, block 0 has both contributions and block 1 has one. Only block 0 is applied (C6
-    planned-transfer).
+    """When the transfer begins (C6 planned-transfer), block 0 has both contributions and block 1 has one. Only block
+    0 is applied.
     """
     node, spec = started()
     node.thread.at_once = False
