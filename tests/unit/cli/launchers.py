@@ -12,11 +12,11 @@ from paramserver.lab.cluster import wait_for
 
 ROOT = Path(__file__).parents[3]
 NO_SERVERS = ("--servers", "127.0.0.1:7001")
-"""For workers that never connect."""
+"""A placeholder address for workers that never connect."""
 
 
 class Launcher:
-    """`directory` is its working directory. Its output goes to one file there. `patch` is code to run first."""
+    """A launcher process that runs in `directory` and logs to a file there. `patch` is Python code to run first."""
 
     def __init__(self, directory: Path, *words: object, patch: str = "", **environment: str):
         self.log = directory / f"launcher-{len(list(directory.glob('launcher-*.log')))}.log"
@@ -55,6 +55,7 @@ class Launcher:
 
 
 def runs(pid) -> bool:
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except OSError:

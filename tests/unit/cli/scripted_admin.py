@@ -1,4 +1,4 @@
-"""A cluster that answers the command line from a script, in the place of `paramserver.admin.requests.Admin`."""
+"""A mock of `paramserver.admin.requests.Admin` with scripted responses, and builders for cluster views."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ WHOLE = ClusterView(5, (node(1, leads=1), node(2), node(3)), (group(1, 1, 1, 2, 
 
 @dataclass
 class ScriptedAdmin:
-    """`views` are shown one after the other, the last one for ever; one that is an error is raised."""
+    """Returns `views` in order and then repeats the last one. An entry that is an exception is raised."""
 
     views: Sequence[ClusterView | AdminError] = (WHOLE,)
     answer: PlannedChange | AdminError = PLANNED

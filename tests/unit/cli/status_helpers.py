@@ -1,4 +1,4 @@
-"""Helpers shared with test_cli_status.py."""
+"""Sample status snapshots of a healthy node with one group and one model."""
 
 from paramserver.admin.status import (
     BlockSnapshot,

@@ -1,4 +1,4 @@
-"""`paramserver wal accept-loss`: what it says before and after, and each refusal with its code."""
+"""Tests the output, effect and exit codes of `paramserver wal accept-loss`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ def start(path: str) -> tuple[Wal, Recovery]:
     return found
 
 
-def rot(path: str, kind: Kind) -> None:
+def corrupt_last_record(path: str, kind: Kind) -> None:
+    """Flip a bit in group 1's last record of this kind in each segment."""
     for number in segment_numbers(OsFileSystem(), f"{path}/wal"):
         segment = Path(segment_path(f"{path}/wal", number))
         data = bytearray(segment.read_bytes())
@@ -43,7 +44,7 @@ def rot(path: str, kind: Kind) -> None:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> str:
-    """Of a node that stopped clean, with groups 1 and 2; the name is one that a shell would take apart."""
+    """The data directory of a cleanly stopped node with groups 1 and 2. Its name needs shell quoting."""
     path = str(tmp_path / "my data")
     DirectoryLock(path).release()
     wal, _ = start(path)
@@ -61,19 +62,23 @@ def call(capsys: pytest.CaptureFixture[str], path: str, *words: str, group: int 
 
 
 def forgetful(path: str) -> bool:
+    """Reopen the log and return whether group 1's replica is marked as having possibly lost entries."""
     wal, recovery = start(path)
     wal.close()
     return recovery.groups[1].forgetful
 
 
-def test_it_says_what_is_held_and_the_command_which_then_works(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
-    rot(folder, Kind.ENTRY)
+def test_preview_prints_the_command_that_accepts_the_loss(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """Entry 9 of group 1 is corrupt. The preview changes nothing, and the command that it prints keeps entries 1 to
+    8 and clears the forgetful flag.
+    """
+    corrupt_last_record(folder, Kind.ENTRY)
     code, out = call(capsys, folder)
     assert code == codes.OK, out
     assert "FORGETFUL" in out
     assert "index 8, of term 3" in out
     assert "above index 8 may be lost permanently" in out
-    assert forgetful(folder), "saying it accepts nothing"
+    assert forgetful(folder), "the preview must not accept the loss"
     line = out.splitlines()[-1].strip()
     assert line == f"paramserver wal accept-loss --data-dir '{folder}' --group 1 --keep-up-to 8"
     assert run(shlex.split(line)[1:]) == codes.OK
@@ -86,10 +91,9 @@ def test_it_says_what_is_held_and_the_command_which_then_works(folder: str, caps
     assert [each.index for each in recovery.groups[2].entries] == list(range(1, 10))
 
 
-def test_another_index_is_refused_and_names_the_one_that_is_held(
-    folder: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    rot(folder, Kind.ENTRY)
+def test_wrong_keep_up_to_index_is_rejected(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The log is intact up to index 8. Indexes 7 and 9 are rejected, and the error suggests 8."""
+    corrupt_last_record(folder, Kind.ENTRY)
     for index in ("7", "9"):
         code, out = call(capsys, folder, "--keep-up-to", index)
         assert code == codes.REFUSED
@@ -98,22 +102,24 @@ def test_another_index_is_refused_and_names_the_one_that_is_held(
     assert forgetful(folder)
 
 
-def test_a_sound_replica_an_unknown_one_and_a_lost_vote_are_refused(
+def test_intact_replica_unknown_group_and_lost_vote_are_rejected(
     folder: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Each case is rejected with or without --keep-up-to. For a corrupt vote, the error suggests replacing the node."""
     for words in ((), ("--keep-up-to", "9")):
         code, out = call(capsys, folder, *words)
         assert (code, "not forgetful" in out) == (codes.REFUSED, True)
         code, out = call(capsys, folder, *words, group=7)
         assert (code, "no replica of group 7; it has groups 1, 2" in out) == (codes.USAGE, True)
-    rot(folder, Kind.HARD_STATE)
+    corrupt_last_record(folder, Kind.HARD_STATE)
     for words in ((), ("--keep-up-to", "9")):
         code, out = call(capsys, folder, *words)
         assert (code, "paramserver node replace" in out) == (codes.REFUSED, True)
 
 
-def test_a_running_server_keeps_its_folder(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
-    rot(folder, Kind.ENTRY)
+def test_directory_of_a_running_server_is_rejected(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """While the data directory is locked, the command fails and the replica stays forgetful."""
+    corrupt_last_record(folder, Kind.ENTRY)
     lock = DirectoryLock(folder)
     for words in ((), ("--keep-up-to", "8")):
         code, out = call(capsys, folder, *words)
@@ -122,7 +128,12 @@ def test_a_running_server_keeps_its_folder(folder: str, capsys: pytest.CaptureFi
     assert forgetful(folder)
 
 
-def test_what_is_no_data_folder_or_no_index(folder: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_directory_or_arguments_are_rejected(
+    folder: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A wrong directory, a negative index and a missing --group are usage errors. A missing identity file is a
+    failed check.
+    """
     assert call(capsys, str(tmp_path / "nothing"))[0] == codes.USAGE
     assert call(capsys, str(tmp_path))[0] == codes.USAGE
     assert not (tmp_path / "lock").exists()

@@ -1,4 +1,4 @@
-"""`paramserver chaos`: what is wrong on its command line is said at once, and nothing is started."""
+"""Tests the argument validation, summary and exit codes of `paramserver chaos`."""
 
 from __future__ import annotations
 
@@ -14,45 +14,48 @@ from paramserver.lab.chaos.result import ChaosResult
 from tests.unit.lab.chaos_results import fault, result
 
 
-def refused(capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
+def usage_errors(capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
     assert entry.run(["chaos", *words]) == codes.USAGE
-    said = capsys.readouterr()
-    assert said.out == ""
-    return said.err.splitlines()
+    printed = capsys.readouterr()
+    assert printed.out == ""
+    return printed.err.splitlines()
 
 
-def test_all_problems_of_the_flags_at_once(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_all_flag_errors_are_reported_together(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    """A command with five invalid flags reports all five, followed by a hint."""
     (tmp_path / "there").write_text("")
-    lines = refused(
+    lines = usage_errors(
         capsys, "run", "--suite", "quik", "--seed", "-1", "--out", str(tmp_path), "--kinds", "kil_leader,delay",
         "--repetition", "3",
     )  # fmt: skip
-    said = "\n".join(lines)
-    assert "--suite 'quik': expected one of slice, quick, full, soak; did you mean quick?" in said
-    assert "--seed '-1': expected an integer" in said
-    assert f"--out {tmp_path}: exists and is not an empty directory" in said
-    assert "'kil_leader' is not a kind of fault; did you mean kill_leader?" in said
-    assert "unknown flag --repetition; did you mean --repetitions?" in said
+    printed = "\n".join(lines)
+    assert "--suite 'quik': expected one of slice, quick, full, soak; did you mean quick?" in printed
+    assert "--seed '-1': expected an integer" in printed
+    assert f"--out {tmp_path}: exists and is not an empty directory" in printed
+    assert "'kil_leader' is not a kind of fault; did you mean kill_leader?" in printed
+    assert "unknown flag --repetition; did you mean --repetitions?" in printed
     assert lines[-1].startswith("hint: run paramserver chaos run --help")
 
 
 def test_a_plan_is_checked_before_anything_is_started(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    """Conflicting flags, misspelled plan entries and a missing plan file are usage errors."""
     plan = tmp_path / "plan.toml"
     plan.write_text('version = 1\nmargins = 3\n[[faults]]\nkind = "lose"\n')
-    lines = refused(capsys, "run", "--plan", str(plan), "--suite", "quick")
+    lines = usage_errors(capsys, "run", "--plan", str(plan), "--suite", "quick")
     assert "--suite and --plan: choose one" in lines[0]
     assert "unknown key 'margins'; did you mean margin?" in lines[1]
     assert "faults[0].kind: 'lose' is not a kind of fault; did you mean loss?" in lines[2]
-    assert "No such file" in refused(capsys, "soak", "--plan", str(tmp_path / "none.json"))[0]
+    assert "No such file" in usage_errors(capsys, "soak", "--plan", str(tmp_path / "none.json"))[0]
 
 
-def test_what_cannot_be_run_at_all_is_refused_with_the_reason(capsys: pytest.CaptureFixture[str]) -> None:
-    assert "rolling_upgrade cannot run: it needs an earlier release" in refused(
+def test_unavailable_fault_kind_is_rejected_with_the_reason(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "rolling_upgrade cannot run: it needs an earlier release" in usage_errors(
         capsys, "run", "--kinds", "rolling_upgrade"
     )[0]  # fmt: skip
 
 
-def test_a_terminal_gets_words_and_figures_that_fit_it() -> None:
+def test_summary_shows_each_fault_kind_within_80_columns() -> None:
+    """The summary marks each kind as passed, failed or inconclusive, and escapes control characters."""
     wiped = fault(kind="kill_catalogue_leader", stall_ms=15613.4, lost=2)
     shown = chaos_summary.lines(result(faults=(fault(), fault(stall_ms=90.0), wiped)))
     assert shown[0] == "Nothing was lost: 1 fault in 10 s."
@@ -67,33 +70,37 @@ def test_a_terminal_gets_words_and_figures_that_fit_it() -> None:
 
 
 @pytest.mark.parametrize("sound", [True, False])
-def test_the_exit_code_says_whether_a_check_failed(
+def test_exit_code_shows_whether_a_check_failed(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, *, sound: bool
 ) -> None:
-    asked = []
+    """Every run writes its JSON result. A failed run also prints the replay command and the log directory, and exits
+    with CHECK_FAILED.
+    """
+    runs = []
 
     def scripted(options: chaos_run.ChaosOptions, tell: object) -> ChaosResult:
-        asked.append(options)
+        runs.append(options)
         return result(replay=options.replay) if sound else result(replay=options.replay, problems=("so",), kept="/x")
 
     monkeypatch.setattr(chaos_run, "run_chaos", scripted)
     words = ["run", "--kinds", "kill_leader", "--repetitions", "2", "--seed", "7", "--json", "--out", str(tmp_path)]
     assert entry.run(["chaos", *words]) == (codes.OK if sound else codes.CHECK_FAILED)
-    said = capsys.readouterr()
-    assert len(said.out.splitlines()) == 1
-    assert said.out.startswith('{"faults": 1,')
-    assert asked[0].replay == "paramserver chaos run --kinds kill_leader --repetitions 2 --seed 7"
-    assert (asked[0].replay in said.err.splitlines()[-1]) is not sound
-    assert ("logs and server data: /x" in said.err) is not sound
+    printed = capsys.readouterr()
+    assert len(printed.out.splitlines()) == 1
+    assert printed.out.startswith('{"faults": 1,')
+    assert runs[0].replay == "paramserver chaos run --kinds kill_leader --repetitions 2 --seed 7"
+    assert (runs[0].replay in printed.err.splitlines()[-1]) is not sound
+    assert ("logs and server data: /x" in printed.err) is not sound
     assert (tmp_path / "chaos.json").exists()
     assert chaos.RUN.name == "chaos run"
 
 
-def test_a_folder_that_cannot_be_made_is_said_and_nothing_is_started(
+def test_output_directory_that_cannot_be_created_is_rejected(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
+    """An --out path below a regular file is a usage error that gives the cause and a hint."""
     (tmp_path / "file").write_text("")
-    lines = refused(capsys, "run", "--kinds", "kill_leader", "--out", str(tmp_path / "file" / "out"))
+    lines = usage_errors(capsys, "run", "--kinds", "kill_leader", "--out", str(tmp_path / "file" / "out"))
     assert "--out" in lines[0]
     assert "Not a directory" in lines[0]
     assert "a writable directory" in lines[1]
@@ -102,20 +109,23 @@ def test_a_folder_that_cannot_be_made_is_said_and_nothing_is_started(
 def test_without_privileges_proxies_are_used_unless_namespaces_are_required(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked = []
+    """When network namespaces are unavailable, the run falls back to proxies. With `--network namespaces`, it fails
+    before it starts.
+    """
+    runs = []
 
     def scripted(options: chaos_run.ChaosOptions, tell: object) -> ChaosResult:
-        asked.append(options)
+        runs.append(options)
         return result()
 
     monkeypatch.setattr(chaos_run, "run_chaos", scripted)
     monkeypatch.setattr(hosts, "unavailable", lambda: hosts.HostsUnavailable("not permitted", "run as root"))
     assert entry.run(["chaos", "run", "--kinds", "partition_leader"]) == codes.OK
-    said = capsys.readouterr().out
-    assert "proxies emulate all network faults: not permitted; for real faults, run as root" in said
-    assert asked[0].hosts is None
-    assert "--network proxies" in asked[0].replay
+    printed = capsys.readouterr().out
+    assert "proxies emulate all network faults: not permitted; for real faults, run as root" in printed
+    assert runs[0].hosts is None
+    assert "--network proxies" in runs[0].replay
     for kind, cause in (("partition_leader", "not permitted"), ("delay", "no fault of this plan can run on")):
         assert entry.run(["chaos", "run", "--kinds", kind, "--network", "namespaces"]) != codes.OK
         assert cause in capsys.readouterr().err
-    assert len(asked) == 1
+    assert len(runs) == 1

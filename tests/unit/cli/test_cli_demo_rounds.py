@@ -1,4 +1,4 @@
-"""What `paramserver demo --rounds` says at its end, and which flags it takes."""
+"""Tests the final report and the flags of `paramserver demo --rounds`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from paramserver.cli.demo import ROUNDS, tell
 from paramserver.lab.demos.rounds import Happening, RoundsOutcome
 
 
-def test_other_bits_end_with_a_problem_and_an_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
+def test_demo_fails_when_weights_are_not_bit_identical(capsys: pytest.CaptureFixture[str]) -> None:
+    """One server has different weights. The text and the JSON report the mismatch, and the exit code is
+    CHECK_FAILED.
+    """
     outcome = RoundsOutcome(
         rounds=60,
         accuracy=0.97,
@@ -26,18 +29,18 @@ def test_other_bits_end_with_a_problem_and_an_exit_code(capsys: pytest.CaptureFi
     )
     stream = io.StringIO()
     assert tell(ROUNDS, outcome, stream, plain=True, as_json=True) == codes.CHECK_FAILED
-    told = stream.getvalue()
+    printed = stream.getvalue()
     for words in (
         "The demo failed",
         "worker 1 killed: training stalled for 512 ms",
         "bit-identical: no",
         "problem: server 1",
     ):
-        assert words in told
-    assert max(map(len, told.splitlines())) <= 80
+        assert words in printed
+    assert max(map(len, printed.splitlines())) <= 80
     assert json.loads(capsys.readouterr().out)["bit_identical"] is False
 
 
-def test_flags_of_the_other_demo_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_steps_flag_is_rejected_with_rounds(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["demo", "--rounds", "--steps", "100"]) == codes.USAGE
     assert "--steps cannot be used with --rounds" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""Flags: every problem at once, with what was expected."""
+"""Tests flag parsing, validation messages and help text."""
 
 import argparse
 import re
@@ -31,7 +31,8 @@ def read(*words: str) -> tuple[flags.Values, list[str]]:
     return flags.read(FLAGS, parsed, unknown)
 
 
-def test_values_and_defaults() -> None:
+def test_given_flags_are_parsed_and_others_use_defaults() -> None:
+    """An omitted flag has its default value and is not listed among the flags that the user set."""
     values, problems = read("--node", "2", "--members", "1=a:1,2=[::1]:2", "--json")
     assert problems == []
     assert (values["node"], values["members"], values["rate"], values["json"]) == (
@@ -43,7 +44,8 @@ def test_values_and_defaults() -> None:
     assert values.set_ones(["node", "rate"]) == {"node": 2}
 
 
-def test_all_problems_at_once() -> None:
+def test_all_flag_errors_are_reported_together() -> None:
+    """A command line with six mistakes produces six messages, with suggestions for the misspellings."""
     _, problems = read("--node", "zero", "--rate", "--kind", "fsat", "--mebmers", "1=a:1", "stray")
     assert problems == [
         "unknown flag --mebmers; did you mean --members?",
@@ -60,21 +62,21 @@ def test_flags_are_not_abbreviated() -> None:
     assert problems[0] == "unknown flag --nod; did you mean --node?"
 
 
-def test_detours() -> None:
+def test_detours_parse_into_an_address_map() -> None:
     assert flags.detours("a:1=b:2,[::1]:3=c:4") == {"a:1": "b:2", "[::1]:3": "c:4"}
 
 
-def test_a_path_may_begin_with_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`--data-dir=~/ps` reaches the command as it is written."""
+def test_path_expands_a_leading_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The shell does not expand `--data-dir=~/ps`, so the parser does. An existing path with a literal `~` is kept."""
     monkeypatch.setenv("HOME", "/home/me")
     monkeypatch.chdir(tmp_path)
     assert (flags.path("~/ps/1"), flags.path("a~"), flags.path("~")) == ("/home/me/ps/1", "a~", "/home/me")
-    (tmp_path / "~/ps/1").mkdir(parents=True)  # as made by an older version
+    (tmp_path / "~/ps/1").mkdir(parents=True)  # An older version created such directories.
     assert flags.path("~/ps/1") == "~/ps/1"
 
 
 @pytest.mark.parametrize("text", ["", "a:1", "a:1=", "=b:1", "a:1=b", "a:1=b:1,a:1=c:1", "a:1=b:1=c:1"])
-def test_bad_detours(text: str) -> None:
+def test_invalid_detours_are_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         flags.detours(text)
 
@@ -82,34 +84,35 @@ def test_bad_detours(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", "a", "a:", ":1", "a:0", "a:65536", "a:x", "a b:1", "::1:7001", "a/b:1", "a:1\n", "1=a:1"]
 )
-def test_bad_endpoints(text: str) -> None:
+def test_invalid_endpoint_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         flags.endpoint(text)
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1:7001", "host:1", "[::1]:65535"])
-def test_good_endpoints(text: str) -> None:
+def test_valid_endpoint_is_accepted(text: str) -> None:
     assert flags.endpoint(text) == text
 
 
 @pytest.mark.parametrize("text", ["", "a:1", "0=a:1", "1=a:1,1=b:1", "1=a:1,2=a:1", "x=a:1", "1=a:1,", "65536=a:1"])
-def test_bad_members(text: str) -> None:
+def test_invalid_member_list_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         flags.members(text)
 
 
 @pytest.mark.parametrize("text", ["nan", "inf", "-0.1", "1.1", "x"])
-def test_bad_numbers(text: str) -> None:
+def test_invalid_or_out_of_range_number_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         flags.number(0, 1)(text)
 
 
-def test_twice_the_same_endpoint() -> None:
+def test_duplicate_endpoint_is_rejected() -> None:
     with pytest.raises(ValueError, match="twice"):
         flags.endpoints("a:1,b:1,a:1")
 
 
-def test_help_shows_values_as_needed() -> None:
+def test_help_shows_required_values_and_defaults() -> None:
+    """The help shows `--node N` without the brackets of an optional value, and prints the default of --rate."""
     parser = argparse.ArgumentParser(prog="x", formatter_class=flags.HelpFormatter)
     flags.add(parser, FLAGS)
     text = parser.format_help()
@@ -120,7 +123,7 @@ def test_help_shows_values_as_needed() -> None:
 
 @pytest.mark.parametrize("command", [one for one in entry.COMMANDS if has_servers(one)], ids=lambda one: one.name)
 def test_servers_may_come_from_the_environment(command: entry.Command, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of every command that takes them."""
+    """Every command with --servers falls back to PARAMSERVER_SERVERS and validates it. The flag takes precedence."""
 
     def found(*words: str) -> tuple[flags.Values, list[str]]:
         some = tuple(one for one in entry.module_of(command).FLAGS if one.key == "servers")
@@ -137,7 +140,7 @@ def test_servers_may_come_from_the_environment(command: entry.Command, monkeypat
     assert "PARAMSERVER_SERVERS 'here' in the environment: expected host:port" in found()[1][0]
 
 
-def test_names_are_utf_8_whatever_the_locale_is() -> None:
+def test_names_must_be_valid_utf_8() -> None:
     assert flags.name_value("模型") == "模型"
     with pytest.raises(ValueError, match="expected text in UTF-8"):
         flags.name_value("\udcff")
@@ -146,6 +149,7 @@ def test_names_are_utf_8_whatever_the_locale_is() -> None:
 def test_server_help_has_sections_and_the_defaults_of_the_configuration(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The help groups flags into common, security and tuning sections. It reads the same defaults as `NodeConfig`."""
     declared = {name.lower(): value for name, value in vars(defaults).items() if not name.startswith("_")}
     used = {one.name: one.default for one in fields(config.NodeConfig) if one.default and one.default is not MISSING}
     assert declared == used
@@ -170,6 +174,7 @@ def test_every_server_setting_has_one_flag() -> None:
 
 
 def test_a_repeated_list_flag_keeps_all_its_values() -> None:
+    """Repeated --keep values are joined, while a repeated --version keeps only its last value."""
     parser = argparse.ArgumentParser()
     flags.add(parser, export.FLAGS)
     parsed = parser.parse_args(["--keep", "a,b", "--keep", "c", "--version", "1", "--version", "2"])

@@ -1,4 +1,4 @@
-"""`paramserver group ...`: its flags, pictures, JSON, and when a change is done."""
+"""Tests the flags, tables, JSON output and completion conditions of `paramserver group`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> ScriptedAdmin:
     return scripted
 
 
-def answering(monkeypatch: pytest.MonkeyPatch, *answers: Answer) -> None:
+def mock_status(monkeypatch: pytest.MonkeyPatch, *answers: Answer) -> None:
+    """Make status queries return these responses."""
+
     def ask_all(addresses: Sequence[str], **_: object) -> tuple[Answer, ...]:
         return answers
 
@@ -65,9 +67,10 @@ def command(*words: str) -> int:
     return entry.run([*words, *AT])
 
 
-def test_list_tells_members_moves_and_what_is_in_their_way(
-    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_list_shows_members_moves_and_their_progress(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+    """The table has one row per group. Notes below it describe a lagging learner, a cancelled move and a leftover
+    replica.
+    """
     admin.views = (
         replace(
             WHOLE,
@@ -90,7 +93,7 @@ def test_list_tells_members_moves_and_what_is_in_their_way(
     ]
 
 
-def test_list_as_json(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_json_contains_leader_and_members(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     assert command("group", "list", "--json") == codes.OK
     shown = json.loads(capsys.readouterr().out)
     assert shown["groups"][0]["leader_node"] == 1
@@ -98,8 +101,13 @@ def test_list_as_json(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) 
     assert shown["moves"] == shown["leftovers"] == []
 
 
-def test_show(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    answering(monkeypatch, NODE, SECOND, UnreachableNode("h:3", "refused"))
+def test_show_prints_leader_configuration_and_replica_state(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A group is in joint consensus with one node unreachable. The output shows its leader, members, log range and
+    forgetful replica.
+    """
+    mock_status(monkeypatch, NODE, SECOND, UnreachableNode("h:3", "refused"))
     assert command("group", "show", "1") == codes.OK
     out = capsys.readouterr().out
     assert "leader node 1 (replica 1), term 4" in out
@@ -116,8 +124,8 @@ def test_show_fits_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     assert max(map(len, groups.lines(1, [(NODE, STATE), (SECOND, SECOND.groups[0])])[2:])) <= 50
 
 
-def test_show_as_json(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    answering(monkeypatch, NODE, SECOND)
+def test_show_json_lists_each_replica(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    mock_status(monkeypatch, NODE, SECOND)
     assert command("group", "show", "1", "--json") == codes.OK
     shown = json.loads(capsys.readouterr().out)
     assert [one["node"] for one in shown["replicas"]] == [1, 2]
@@ -131,30 +139,31 @@ def test_show_as_json(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFix
         ((NODE,), codes.USAGE, "no node holds a replica of group 9; known groups: 1"),
     ],
 )
-def test_show_of_what_is_not_there(
+def test_show_fails_for_unreachable_servers_or_unknown_group(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     answers: tuple[Answer, ...],
     code: int,
     words: str,
 ) -> None:
-    answering(monkeypatch, *answers)
+    mock_status(monkeypatch, *answers)
     assert command("group", "show", "9") == code
     assert words in capsys.readouterr().err
 
 
-def test_a_replica_that_was_removed_and_one_whose_disk_stands_are_marked() -> None:
+def test_marks_show_transfer_stalled_disk_removal_and_quiescence() -> None:
     marks = groups.marks(replace(STATE, joint=False, transferee=3, removed=True, storage_stalled=True, quiesced=True))
     assert marks == "transferring leadership to replica 3, DISK STALLED, removed, quiescent"
 
 
-def test_a_replica_that_is_rebuilt_has_no_disk_that_stands_still() -> None:
+def test_replica_being_rebuilt_is_not_marked_as_disk_stalled() -> None:
     marks = groups.marks(replace(STATE, joint=False, distrusted="model 7 block 1", storage_stalled=True))
     assert "STATE WRONG (being rebuilt)" in marks
     assert "DISK" not in marks
 
 
-def test_transfer_is_done_when_that_node_leads(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+def test_transfer_waits_until_the_target_node_leads(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+    """The command sends one request and finishes at the third poll, which shows node 2 as the leader."""
     admin.views = (WHOLE, WHOLE, replace(WHOLE, groups=(group(1, 2, 1, 2, 3),)))
     assert command("group", "transfer", "1", "--to", "2") == codes.OK
     ((request, dry),) = admin.changes
@@ -162,26 +171,29 @@ def test_transfer_is_done_when_that_node_leads(admin: ScriptedAdmin, capsys: pyt
     assert capsys.readouterr().out.endswith("done\n")
 
 
-def test_move_is_done_when_nothing_moves_and_the_member_is_there(admin: ScriptedAdmin) -> None:
+def test_move_waits_until_the_new_member_replaces_the_old(admin: ScriptedAdmin) -> None:
+    """The command keeps polling while node 4 is a learner, and finishes when it has replaced node 3."""
     moving = replace(WHOLE, groups=(group(1, 1, 1, 2, 3, learner=4),), moves=(move(7, 1, 3, 4),))
     admin.views = (moving, replace(WHOLE, groups=(group(1, 1, 1, 2, 4),)))
     assert command("group", "move", "1", "--from", "3", "--to", "4") == codes.OK
     assert admin.asked == 2
 
 
-def test_move_that_somebody_gave_up_is_not_waited_for(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+def test_move_fails_when_it_is_cancelled(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     admin.views = (replace(WHOLE, moves=(move(7, 1, 3, 4, cancelled=True),)), WHOLE)
     assert command("group", "move", "1", "--from", "3", "--to", "4") == codes.REFUSED
     assert "was cancelled; node 3 keeps its replica" in capsys.readouterr().err
 
 
-def test_cancel_is_done_when_the_move_is_gone(admin: ScriptedAdmin) -> None:
+def test_cancel_waits_until_the_move_is_gone(admin: ScriptedAdmin) -> None:
     admin.views = (replace(WHOLE, moves=(move(7, 1, 3, 4, cancelled=True),)), WHOLE)
     assert command("group", "cancel", "1") == codes.OK
     assert admin.asked == 2
 
 
-def test_dry_run_of_a_transfer(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+def test_transfer_dry_run_prints_the_quorum_without_waiting(
+    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert command("group", "transfer", "1", "--to", "2", "--dry-run") == codes.OK
     assert "needs 2; up: 1, 2" in capsys.readouterr().out
     assert (admin.changes[0][1], admin.asked) == (True, 0)
@@ -195,7 +207,7 @@ def test_dry_run_of_a_transfer(admin: ScriptedAdmin, capsys: pytest.CaptureFixtu
         (("show", "x"), "an integer from 0 to 65535"),
     ],
 )
-def test_wrong_flags_ask_nobody(
+def test_invalid_flags_send_no_request(
     admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], words: tuple[str, ...], problem: str
 ) -> None:
     assert command("group", *words) == codes.USAGE
@@ -203,7 +215,7 @@ def test_wrong_flags_ask_nobody(
     assert (admin.changes, admin.asked) == ([], 0)
 
 
-def test_who_lacks_a_token_is_not_asked_whether_the_servers_run() -> None:
+def test_hint_distinguishes_missing_token_from_stopped_servers() -> None:
     shown = groups.unanswered([UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent")])
     assert "PARAMSERVER_ACCESS_TOKEN" in shown.hint
     assert "that the servers are running" in groups.unanswered([UnreachableNode("a:1", "connection refused")]).hint

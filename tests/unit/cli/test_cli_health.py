@@ -1,4 +1,4 @@
-"""When `paramserver health` calls a cluster healthy, and when a node may go."""
+"""Tests how `paramserver health` decides that groups are served and that a node can be stopped safely."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.cli.status_helpers import GROUP, NODE
 
 
 def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) -> list[Answer]:
-    """Group 1 on nodes 1 to 3, led by node 1. `match`: up to where those that answer have the log."""
+    """Return statuses of group 1 on nodes 1 to 3, led by node 1. `match` gives each reachable node's match index."""
     members = tuple(MemberSnapshot(node, node, "voter", match.get(node, 0)) for node in (1, 2, 3))
     leads = replace(GROUP, serving=True, commit_index=commit, last_index=commit, members=members, joint=joint)
     follows = replace(leads, role="follower", serving=False)
@@ -24,28 +24,32 @@ def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) ->
     ]
 
 
-def test_a_group_is_served_by_a_leader_that_serves() -> None:
+def test_group_is_healthy_only_if_its_leader_is_serving() -> None:
+    """Group 1 counts as served by node 1 until that leader reports that it is not serving."""
     answers = cluster({1: 100, 2: 100})
-    assert health.serving(answers, None) == {0: 0, 1: 1}, "nobody hosts group 0 here"
-    deaf = [replace(one, groups=(replace(one.groups[0], serving=False),)) for one in answers[:2]]  # type: ignore[union-attr]
-    assert health.serving(deaf, None)[1] == 0
+    assert health.serving(answers, None) == {0: 0, 1: 1}, "no node hosts group 0 here"
+    not_serving = [replace(one, groups=(replace(one.groups[0], serving=False),)) for one in answers[:2]]  # type: ignore[union-attr]
+    assert health.serving(not_serving, None)[1] == 0
 
 
-def test_a_node_may_go_when_a_majority_of_the_others_has_caught_up() -> None:
-    well = cluster({1: 100, 2: 100, 3: 100})
-    assert [health.bound_to(well, node, {1: 100}) for node in (1, 2, 3)] == [[], [], []]
+def test_node_can_stop_only_if_an_up_to_date_majority_remains() -> None:
+    """While node 3 lags or is down, the group needs nodes 1 and 2. During joint consensus, it needs node 2 even if
+    all nodes are up to date.
+    """
+    healthy = cluster({1: 100, 2: 100, 3: 100})
+    assert [health.bound_to(healthy, node, {1: 100}) for node in (1, 2, 3)] == [[], [], []]
     behind = cluster({1: 100, 2: 100, 3: 40})
     assert [health.bound_to(behind, node, {1: 100}) for node in (1, 2, 3)] == [[1], [1], []]
-    assert health.bound_to(behind, 2, {1: 40}) == [], "it had caught up with what was committed a moment ago"
+    assert health.bound_to(behind, 2, {1: 40}) == [], "node 3 has reached the earlier commit index"
     gone = cluster({1: 100, 2: 100})
     assert [health.bound_to(gone, node, {1: 100}) for node in (1, 2, 3)] == [[1], [1], []]
     assert health.bound_to(cluster({1: 100, 2: 100, 3: 100}, joint=True), 2, {1: 100}) == [1]
 
 
-def test_where_no_server_answers_nothing_is_said_of_groups(
+def test_groups_are_not_reported_when_no_server_responds(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """They may well be served, such as for those who show a token."""
+    """Only the authentication error is printed, because the groups may be healthy for clients that have a token."""
     answers = [UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent")]
     monkeypatch.setattr(health, "look", lambda *_: (answers, {0: 0}))
     assert entry.dispatch(["health", "--servers", "a:1"]) == codes.UNREACHABLE

@@ -1,4 +1,4 @@
-"""What a launched worker is told, how often it starts, and that everything ends: with small scripts for workers."""
+"""Tests the worker environment, output, restarts and shutdown of `paramserver launch`, using small scripts."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from paramserver.worker.errors import InvalidArgument
 
 ROOT = Path(__file__).parents[3]
 SERVERS = "127.0.0.1:7001,127.0.0.1:7002"
-# Says that it listens, then says which signal came and ends with 0.
-LISTENS = (
+# This worker prints its process ID and waits. On a signal, it prints the signal's name and exits with 0.
+HANDLES_SIGNALS = (
     "import os, signal, sys\n"
     "def heard(number, frame):\n    print('heard', signal.Signals(number).name); sys.exit(0)\n"
     "for one in (signal.SIGINT, signal.SIGTERM): signal.signal(one, heard)\n"
     "print('listening', os.getpid())\n"
     "while True: signal.pause()\n"
 )
-DEAF = LISTENS.replace("signal.signal(one, heard)", "signal.signal(one, signal.SIG_IGN)")
+IGNORES_SIGNALS = HANDLES_SIGNALS.replace("signal.signal(one, heard)", "signal.signal(one, signal.SIG_IGN)")
 
 
 def command(*words: str) -> list[str]:
@@ -43,13 +43,13 @@ def python(code: str) -> tuple[str, ...]:
     return ("--servers", SERVERS, "--", sys.executable, "-ISu", "-c", code)
 
 
-def launched(*words: str) -> subprocess.CompletedProcess[str]:
+def run_launcher(*words: str) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     return subprocess.run(command(*words), env=environment, capture_output=True, text=True, check=False)
 
 
 @contextmanager
-def launching(*words: str) -> Iterator[subprocess.Popen[str]]:
+def start_launcher(*words: str) -> Iterator[subprocess.Popen[str]]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(command(*words), env=environment, text=True, **pipes) as process:  # type: ignore[call-overload]
@@ -59,15 +59,15 @@ def launching(*words: str) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
-def listening(process: subprocess.Popen[str], workers: int) -> list[int]:
-    """Their process ids, when all have said it."""
+def wait_for_pids(process: subprocess.Popen[str], workers: int) -> list[int]:
+    """Wait until all workers have printed their process IDs, and return the IDs."""
     assert process.stdout is not None
     return [int(process.stdout.readline().split()[-1]) for _ in range(workers)]
 
 
-def rest(process: subprocess.Popen[str]) -> tuple[str, str]:
-    """What is still said, until nobody can say any more."""
-    # Not communicate(), which would miss what was read ahead with the first lines.
+def remaining_output(process: subprocess.Popen[str]) -> tuple[str, str]:
+    """Read the remaining stdout and stderr, and wait for the launcher to exit."""
+    # communicate() would miss the output that earlier readline() calls have buffered.
     assert process.stdout is not None
     assert process.stderr is not None
     said = process.stdout.read(), process.stderr.read()
@@ -75,17 +75,20 @@ def rest(process: subprocess.Popen[str]) -> tuple[str, str]:
     return said
 
 
-def runs(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except OSError:
         return False
 
 
-# --- what a worker is told
+# --- worker environment and output
 
 
-def test_environment() -> None:
+def test_worker_gets_paramserver_and_torchrun_variables() -> None:
+    """The launcher overrides an inherited RANK. It sets OMP_NUM_THREADS only if that is unset and there are several
+    workers.
+    """
     plan = JobPlan(("x",), 4, SERVERS, Path("/s"), 3, 10.0)
     found = plan.environment(2, 1, {"HOME": "/h", "RANK": "77"})
     assert found == {
@@ -108,16 +111,18 @@ def test_environment() -> None:
 
 
 def test_connect_reads_the_environment_when_no_servers_are_named() -> None:
-    told = {"PARAMSERVER_SERVERS": SERVERS, "PARAMSERVER_SESSION": "/s/rank0.session"}
-    assert from_environment(None, None, told) == (SERVERS, "/s/rank0.session")
-    assert from_environment(None, "mine", told) == (SERVERS, "mine")
-    assert from_environment("a:1", None, told) == ("a:1", None)
+    """The servers and session file default to the environment. With explicit servers, both variables are ignored."""
+    variables = {"PARAMSERVER_SERVERS": SERVERS, "PARAMSERVER_SESSION": "/s/rank0.session"}
+    assert from_environment(None, None, variables) == (SERVERS, "/s/rank0.session")
+    assert from_environment(None, "mine", variables) == (SERVERS, "mine")
+    assert from_environment("a:1", None, variables) == ("a:1", None)
     assert from_environment(None, None, {"PARAMSERVER_SERVERS": SERVERS}) == (SERVERS, None)
     with pytest.raises(InvalidArgument, match="PARAMSERVER_SERVERS is not set"):
         from_environment(None, None, {})
 
 
 def test_ranks_come_from_the_launcher_torchrun_or_the_caller() -> None:
+    """Arguments take precedence over PARAMSERVER_RANK, which takes precedence over RANK. The default is rank 0 of 1."""
     ours, torchrun = {"PARAMSERVER_RANK": "1", "PARAMSERVER_RANKS": "3"}, {"RANK": "2", "WORLD_SIZE": "4"}
     assert rank_from_environment(None, None, {}) == (0, 1)
     assert rank_from_environment(None, None, torchrun) == (2, 4)
@@ -128,7 +133,10 @@ def test_ranks_come_from_the_launcher_torchrun_or_the_caller() -> None:
         rank_from_environment(None, None, {"RANK": "x"})
 
 
-def test_gpus_are_counted_as_cuda_does_and_each_rank_is_told_of_its_own(tmp_path: Path) -> None:
+def test_gpus_are_counted_like_cuda_and_mapped_to_ranks(tmp_path: Path) -> None:
+    """On a mock machine with four GPUs, the count follows CUDA_VISIBLE_DEVICES. The startup line describes which
+    rank uses which GPU.
+    """
     assert gpus.visible({}, tmp_path / "none") == 0
     for number in range(4):
         (tmp_path / f"0000:{number}").mkdir()
@@ -141,9 +149,8 @@ def test_gpus_are_counted_as_cuda_does_and_each_rank_is_told_of_its_own(tmp_path
     assert gpus.line(8, 3) == "8 workers share 3 GPUs: rank R uses GPU R % 3; use -n 3 for one worker per GPU"
 
 
-def test_the_launcher_says_whose_each_gpu_is(
-    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_launcher_prints_the_gpu_assignment(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
+    """With two workers and one GPU, the launcher's second line reports that they share it."""
     monkeypatch.setattr(gpus, "visible", lambda: 1)
     assert run(["launch", "-n", "2", "--servers", SERVERS, "--", "true"]) == 0
     first, second, *_ = capfd.readouterr().err.splitlines()
@@ -151,15 +158,19 @@ def test_the_launcher_says_whose_each_gpu_is(
     assert "2 workers share 1 GPU" in second
 
 
-def test_lines_have_their_rank_and_output_keeps_its_stream() -> None:
+def test_output_is_prefixed_with_the_rank_and_keeps_its_stream() -> None:
+    """Two workers write to stdout and stderr. Every line is forwarded, including a last line without a newline."""
     code = "import os, sys; print('a\\nb'); print('c', file=sys.stderr); sys.stdout.write('no end')"
-    done = launched("-n", "2", *python(code))
+    done = run_launcher("-n", "2", *python(code))
     assert sorted(done.stdout.splitlines()) == ["[0] a", "[0] b", "[0] no end", "[1] a", "[1] b", "[1] no end"]
     assert {"[0] c", "[1] c"} <= set(done.stderr.splitlines())
     assert done.returncode == 0
 
 
-def test_lines() -> None:
+def test_forwarder_joins_partial_lines_and_splits_long_ones() -> None:
+    """Output arrives in arbitrary chunks. The forwarder writes complete lines and keeps only the last state of a
+    progress bar.
+    """
     out = io.BytesIO()
     lines = LineForwarder(b"> ", out)
     for piece in (b"a\r", b"\nb", b"c\n\n\r10%", b"\r20%\r\n", b"x" * (LINE_BYTES_MAX + 1)):
@@ -170,6 +181,8 @@ def test_lines() -> None:
 
 
 def test_a_progress_bar_stays_on_one_line_of_a_terminal() -> None:
+    """One worker redraws a progress bar while another prints text. Each update overwrites the previous one."""
+
     class Terminal(io.BytesIO):
         def isatty(self):
             return True
@@ -183,9 +196,9 @@ def test_a_progress_bar_stays_on_one_line_of_a_terminal() -> None:
     assert drawn == [b"", b"0 10%", b"1 text\n", b"0 20%", b"0 30%", b"0 30%\n"]
 
 
-def test_log_files(tmp_path: Path) -> None:
+def test_log_dir_redirects_output_to_one_file_per_rank(tmp_path: Path) -> None:
     code = "import os, sys; print('out', os.environ['RANK']); print('error', file=sys.stderr)"
-    done = launched("-n", "2", "--log-dir", str(tmp_path / "logs"), *python(code))
+    done = run_launcher("-n", "2", "--log-dir", str(tmp_path / "logs"), *python(code))
     assert (done.returncode, done.stdout) == (0, "")
     assert sorted((tmp_path / "logs/rank1.log").read_text().split()) == ["1", "error", "out"]
 
@@ -193,27 +206,30 @@ def test_log_files(tmp_path: Path) -> None:
 # --- restarts
 
 
-def test_the_dead_start_again_and_know_how_often(tmp_path: Path) -> None:
+def test_killed_worker_restarts_with_its_session_and_restart_count(tmp_path: Path) -> None:
+    """Rank 1 kills itself twice. It restarts with the same session file and a rising count, while rank 0 runs once."""
     code = (
         "import json, os, signal\n"
         "count = os.environ['TORCHELASTIC_RESTART_COUNT']\n"
         "print(json.dumps([os.environ['RANK'], count, os.environ['PARAMSERVER_SESSION']]))\n"
         "if os.environ['RANK'] == '1' and count < '2': os.kill(os.getpid(), signal.SIGKILL)\n"
     )
-    done = launched("-n", "2", "--max-restarts", "2", "--session-dir", str(tmp_path), *python(code))
+    done = run_launcher("-n", "2", "--max-restarts", "2", "--session-dir", str(tmp_path), *python(code))
     assert done.returncode == 0, done.stderr
-    told = sorted(json.loads(line.split(" ", 1)[1]) for line in done.stdout.splitlines())
+    variables = sorted(json.loads(line.split(" ", 1)[1]) for line in done.stdout.splitlines())
     place = f"{tmp_path}/rank1.session"
-    assert told == [["0", "0", f"{tmp_path}/rank0.session"], *(["1", count, place] for count in "012")]
+    assert variables == [["0", "0", f"{tmp_path}/rank0.session"], *(["1", count, place] for count in "012")]
     assert "rank 1 was killed by SIGKILL" in done.stderr
     assert "restart 2 of 2" in done.stderr
 
 
 @pytest.mark.parametrize(("ending", "code"), [("sys.exit(7)", 7), ("os.kill(os.getpid(), 9)", 137)])
-def test_who_fails_for_good_ends_all(ending: str, code: int) -> None:
-    """The budget is the job's; the others are told to end, and the code is that of who failed."""
-    fails = f"import os, sys\nif os.environ['RANK'] == '1': print('failing'); {ending}\n{LISTENS}"
-    done = launched("-n", "3", "--max-restarts", "2", *python(fails))
+def test_job_stops_when_the_restart_limit_is_reached(ending: str, code: int) -> None:
+    """Rank 1 fails three times with a limit of two restarts. The launcher stops the other workers and exits with
+    rank 1's code.
+    """
+    fails = f"import os, sys\nif os.environ['RANK'] == '1': print('failing'); {ending}\n{HANDLES_SIGNALS}"
+    done = run_launcher("-n", "3", "--max-restarts", "2", *python(fails))
     assert done.returncode == code, done.stderr
     assert done.stdout.count("[1] failing") == 3
     assert "restart limit of 2 reached, stopping 2 workers" in done.stderr
@@ -224,52 +240,54 @@ def test_who_fails_for_good_ends_all(ending: str, code: int) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_is_passed_on(number: signal.Signals) -> None:
-    with launching("-n", "2", *python(LISTENS)) as process:
-        pids = listening(process, 2)
+def test_signal_is_forwarded_to_all_workers(number: signal.Signals) -> None:
+    """Both workers receive the signal and exit. The launcher exits with 128 plus the signal number."""
+    with start_launcher("-n", "2", *python(HANDLES_SIGNALS)) as process:
+        pids = wait_for_pids(process, 2)
         process.send_signal(number)
-        out, error = rest(process)
+        out, error = remaining_output(process)
     assert process.returncode == 128 + number
     assert sorted(out.splitlines()) == [f"[0] heard {number.name}", f"[1] heard {number.name}"], error
-    assert not any(runs(pid) for pid in pids)
+    assert not any(is_running(pid) for pid in pids)
 
 
-def test_who_does_not_hear_is_killed_after_the_grace() -> None:
-    with launching("-n", "2", "--grace", "0.2", *python(DEAF)) as process:
-        pids = listening(process, 2)
+def test_workers_that_ignore_sigterm_are_killed_after_the_grace_period() -> None:
+    with start_launcher("-n", "2", "--grace", "0.2", *python(IGNORES_SIGNALS)) as process:
+        pids = wait_for_pids(process, 2)
         process.send_signal(signal.SIGTERM)
-        _, error = rest(process)
+        _, error = remaining_output(process)
     assert process.returncode == 128 + signal.SIGTERM
     assert "SIGKILL for rank 0, 1" in error
-    assert not any(runs(pid) for pid in pids)
+    assert not any(is_running(pid) for pid in pids)
 
 
-def test_a_second_ctrl_c_kills() -> None:
-    with launching("--grace", "3600", *python(DEAF)) as process:
-        (pid,) = listening(process, 1)
+def test_second_ctrl_c_kills_workers_immediately() -> None:
+    """A worker ignores SIGINT, and the grace period is one hour. A second SIGINT kills it without waiting."""
+    with start_launcher("--grace", "3600", *python(IGNORES_SIGNALS)) as process:
+        (pid,) = wait_for_pids(process, 1)
         assert process.stderr is not None
         process.send_signal(signal.SIGINT)
         while "forwarded to" not in process.stderr.readline():
             pass
         process.send_signal(signal.SIGINT)
-        rest(process)
+        remaining_output(process)
     assert process.returncode == 128 + signal.SIGINT
-    assert not runs(pid)
+    assert not is_running(pid)
 
 
-def test_what_a_worker_leaves_behind_ends_with_it() -> None:
-    """And the job does not wait for it, though it holds the pipe."""
+def test_child_of_an_exited_worker_is_killed() -> None:
+    """A worker exits while its child holds the output pipe. The launcher kills the child instead of waiting for it."""
     code = "import os, signal\nif pid := os.fork(): print('child', pid); os._exit(0)\nwhile True: signal.pause()"
-    done = launched(*python(code))
+    done = run_launcher(*python(code))
     assert done.returncode == 0
-    assert not runs(int(done.stdout.split()[-1]))
+    assert not is_running(int(done.stdout.split()[-1]))
 
 
 def test_no_worker_outlives_a_killed_launcher() -> None:
-    with launching("-n", "2", *python(DEAF)) as process:
-        watched = [os.pidfd_open(pid) for pid in listening(process, 2)]
+    with start_launcher("-n", "2", *python(IGNORES_SIGNALS)) as process:
+        watched = [os.pidfd_open(pid) for pid in wait_for_pids(process, 2)]
         process.kill()
-        # Readable once the worker has ended.
+        # A pidfd becomes readable when its process exits.
         ended = [bool(select.select([one], [], [], 20)[0]) for one in watched]
     for one in watched:
         os.close(one)
@@ -294,7 +312,7 @@ def test_no_worker_outlives_a_killed_launcher() -> None:
         (["--servers", SERVERS, "--worker", "2", "--", "true"], "unknown flag --worker; did you mean --workers?"),
     ],
 )
-def test_bad_input(
+def test_invalid_arguments_print_one_error_and_a_hint(
     words: list[str], said: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("PARAMSERVER_SERVERS", raising=False)
@@ -305,7 +323,7 @@ def test_bad_input(
     assert lines[1].startswith("hint: ")
 
 
-def test_servers_of_the_environment_are_checked(
+def test_invalid_servers_variable_is_rejected(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PARAMSERVER_SERVERS", "here")
@@ -313,11 +331,12 @@ def test_servers_of_the_environment_are_checked(
     assert "PARAMSERVER_SERVERS 'here' in the environment: expected host:port" in capsys.readouterr().err
 
 
-def test_a_script_without_an_interpreter(tmp_path: Path) -> None:
+def test_script_without_a_shebang_fails_with_a_hint(tmp_path: Path) -> None:
+    """The launcher cannot execute the script. It exits with 2 and suggests naming the interpreter."""
     script = tmp_path / "train.py"
     script.write_text("print('hello')\n")
     script.chmod(0o755)
-    done = launched("--servers", SERVERS, "--", str(script))
+    done = run_launcher("--servers", SERVERS, "--", str(script))
     assert done.returncode == 2
     assert "Exec format error" in done.stderr
     assert "hint: put the interpreter before the script" in done.stderr

@@ -1,4 +1,4 @@
-"""A launcher's place in a job on several machines, from flags, Slurm and Kubernetes, and the shared secret."""
+"""Tests multi-machine launch settings from flags, Slurm and Kubernetes, and certificates from a shared secret."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SRUN = {"SLURM_STEP_NUM_NODES": "4", "SLURM_STEP_NUM_TASKS": "4", "SLURM_NODEID"
 
 @pytest.fixture
 def read(monkeypatch):
-    """Returns the place and the problems without starting anything."""
+    """Returns a function that parses launch arguments into (settings, errors) without starting anything."""
 
     def read(*words, **environment):
         found = []
@@ -51,7 +51,8 @@ def read(monkeypatch):
         (("--nnodes", "64", "--node-rank", "0", "-n", "8", "--process-group", *SERVERS), {}, (64, 0, 8)),
     ],
 )
-def test_the_place_comes_from_flags_or_the_scheduler(read, words, environment, expected):
+def test_job_layout_comes_from_flags_or_the_scheduler(read, words, environment, expected):
+    """The node count, node rank and workers per node come from flags first, and otherwise from scheduler variables."""
     place, problems = read(*words, **environment)
     assert (place[:3], problems) == (expected, [])
     assert place.hosts in ((), ("127.0.0.1:7101", "127.0.0.2:7200", "[::1]:7101"))
@@ -75,18 +76,23 @@ def test_the_place_comes_from_flags_or_the_scheduler(read, words, environment, e
         ((*HOSTS, "--node-rank", "0", "--secret-file", "missing"), "No such file"),
     ],
 )
-def test_bad_input(read, words, problem):
+def test_invalid_multi_machine_flags_report_one_error(read, words, problem):
     (found,) = read(*words)[1]
     assert problem in found
 
 
 def test_a_process_group_is_one_rank_of_the_model():
+    """Process 5 of 8 on machine 2 of 4 gets RANK 5 for PyTorch and PARAMSERVER_RANK 2 for the model."""
     found = JobPlan(("x",), 8, "", Path("/s"), 3, 1, nodes=4, node_rank=2, master_port=29500).environment(5, 0, {})
     names = ("RANK", "WORLD_SIZE", "PARAMSERVER_RANK", "PARAMSERVER_RANKS", "MASTER_ADDR", "MASTER_PORT")
     assert [found[name] for name in names] == ["5", "8", "2", "4", "127.0.0.1", "29500"]
 
 
 def test_only_machines_with_the_same_secret_trust_each_other(tmp_path):
+    """A certificate verifies against another machine's CA only if both used the same secret. Only the owner can
+    access the keys.
+    """
+
     def certificate(machine, name):
         return x509.load_pem_x509_certificate((tmp_path / machine / f"{name}.crt").read_bytes())
 
@@ -102,7 +108,8 @@ def test_only_machines_with_the_same_secret_trust_each_other(tmp_path):
 
 
 @pytest.mark.parametrize(("word", "devices", "workers"), [("auto", 8, 8), ("gpu", 8, 8), ("cpu", 8, 3), ("auto", 0, 3)])
-def test_torchruns_words_start_one_worker_per_device(read, monkeypatch, word, devices, workers):
+def test_nproc_per_node_keywords_start_one_worker_per_device(read, monkeypatch, word, devices, workers):
+    """As in torchrun, `gpu` counts GPUs, `cpu` counts cores, and `auto` counts cores only if there is no GPU."""
     monkeypatch.setattr(gpus, "count", lambda _: devices)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1, 2})
     place, problems = read(*SERVERS, PET_NPROC_PER_NODE=word)

@@ -41,7 +41,8 @@ def flags(request):
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2], ids=lambda number: number.name)
-def test_a_warning_is_forwarded_and_the_job_continues(tmp_path, flags, number):
+def test_preemption_warning_is_forwarded_without_stopping_the_job(tmp_path, flags, number):
+    """Both workers receive SIGUSR1 or SIGUSR2 and finish normally, so the launcher exits with 0."""
     (tmp_path / "continue").touch()
     with Launcher(tmp_path, *flags, "-n", 2, "--", sys.executable, "-c", SAVES) as launcher:
         launcher.expect("training", 2)
@@ -54,6 +55,9 @@ def test_a_warning_is_forwarded_and_the_job_continues(tmp_path, flags, number):
     ("number", "start"), [(signal.SIGTERM, ""), (signal.SIGTERM, "setsid"), (signal.SIGUSR1, "")], ids=str
 )
 def test_a_child_finishes_saving_after_its_wrapper_script_has_died(tmp_path, flags, number, start):
+    """A signal kills the wrapper shell while its child is saving. The child finishes, and then the job exits
+    (SIGTERM) or restarts (SIGUSR1).
+    """
     (tmp_path / "train.py").write_text(SAVES)
     wrapper = f"echo wrapper $$; {start} {sys.executable} train.py; true"
     with Launcher(tmp_path, *flags, "--grace", 3600, "--", "sh", "-c", wrapper) as launcher:
@@ -72,6 +76,9 @@ def test_a_child_finishes_saving_after_its_wrapper_script_has_died(tmp_path, fla
 
 @pytest.mark.parametrize("environment", ["inherited", "clean"])
 def test_a_daemon_is_killed_at_a_restart_and_after_the_grace_period(tmp_path, environment):
+    """A worker starts a daemon that ignores SIGTERM. The launcher kills the daemon even if it has cleared its
+    environment.
+    """
     with Launcher(tmp_path, *NO_SERVERS, "--grace", 0.2, "--", sys.executable, "-c", DAEMON, environment) as launcher:
         first = launcher.expect(r"daemon (\d+)")
         os.kill(int(launcher.expect(r"\] worker (\d+)")), signal.SIGKILL)
@@ -83,6 +90,7 @@ def test_a_daemon_is_killed_at_a_restart_and_after_the_grace_period(tmp_path, en
 
 
 def test_a_restart_leaves_the_daemons_of_other_ranks_alone(tmp_path):
+    """Two ranks each start a daemon. Restarting rank 1 kills only rank 1's daemon."""
     with Launcher(tmp_path, *NO_SERVERS, "-n", 2, "--", sys.executable, "-c", DAEMON) as launcher:
         daemons = [launcher.expect(rf"\[{rank}\] daemon (\d+)") for rank in (0, 1)]
         os.kill(int(launcher.expect(r"\[1\] worker (\d+)")), signal.SIGKILL)
@@ -90,7 +98,8 @@ def test_a_restart_leaves_the_daemons_of_other_ranks_alone(tmp_path):
         assert [runs(pid) for pid in daemons] == [True, False]
 
 
-def test_a_killed_launcher_leaves_no_descendant_and_this_is_reported(tmp_path):
+def test_killed_launcher_is_reported_and_leaves_no_descendant(tmp_path):
+    """After the launcher gets SIGKILL, its worker, daemon and standby all exit, and the log names the launcher."""
     with Launcher(tmp_path, *NO_SERVERS, "--", sys.executable, "-c", DAEMON) as launcher:
         pids = [launcher.expect(pattern) for pattern in (r"daemon (\d+)", r"\] worker (\d+)", r"standby .* (\d+)")]
     message = f"the launcher on {os.uname().nodename} (process {launcher.process.pid}) was killed"

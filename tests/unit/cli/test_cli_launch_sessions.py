@@ -24,6 +24,9 @@ def launch(sessions: Path, workers: int, code: str) -> int:
 def test_only_a_job_that_does_not_use_its_sessions_is_reported(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
+    """Four jobs reuse one session directory. The warning appears only for the two whose workers never open their
+    session files.
+    """
     for code, warns in (("pass", True), (CONNECTS, False), (CONNECTS, False), ("pass", True)):
         assert launch(tmp_path, 2, code) == 0
         assert (WARNING in capfd.readouterr().err) == warns

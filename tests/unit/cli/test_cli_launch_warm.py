@@ -1,4 +1,7 @@
-"""Warm restarts: a restarted worker sees what it would see after a cold restart, and no user code runs early."""
+"""Tests that a warm restart behaves like a cold restart and runs no user code early.
+
+A warm restart uses a standby: a process that has already imported the worker's libraries.
+"""
 
 from __future__ import annotations
 
@@ -42,12 +45,16 @@ def launch(directory, script, *flags, libraries=None, modules=None, command=("tr
 
 
 def report(launcher, number):
+    """Wait for rank 0's nth run to report, and return its process ID and the script's `found` value."""
     pid, found = launcher.expect(r"^\[0\] report (\d+) (.*)", number)
     return int(pid), json.loads(found)
 
 
 def restarted(launcher, count, standbys=()):
-    """The reports of the first run and `count` restarts. `standbys`: how many must have been ready before each kill."""
+    """Kill the worker `count` times and return every run's report.
+
+    `standbys` gives the total number of standbys that must have become ready before each kill.
+    """
     for number in range(1, count + 1):
         pid, _ = report(launcher, number)
         if standbys:
@@ -58,7 +65,7 @@ def restarted(launcher, count, standbys=()):
     return found
 
 
-def both(directory, script, count, standbys, **files):
+def compare_warm_and_cold(directory, script, count, standbys, **files):
     """Assert that warm and cold restarts give the same reports. Returns them, and the warm launcher's output."""
     with launch(directory, script, "--cold-restarts", **files) as launcher:
         cold = restarted(launcher, count)
@@ -69,6 +76,9 @@ def both(directory, script, count, standbys, **files):
 
 @pytest.mark.parametrize("command", [("train.py", "--epochs", "3"), ("-m", "train", "x")], ids=["script", "module"])
 def test_a_forked_worker_sees_the_same_process_as_a_cold_one(tmp_path, command):
+    """Arguments, environment, descriptors and signal state match after warm and cold restarts. User code runs once
+    per start, and the library is not imported again in each fork.
+    """
     library = (
         "import os, sys\nRANK, ARGV = os.environ['RANK'], list(sys.argv)\n"
         "print('banner')\nopen('imports', 'a').write('x')\n"
@@ -84,7 +94,9 @@ found += [[str(signal.getsignal(one)) for one in range(1, 32)], list(signal.pthr
 found += [sys.stdout.seekable(), sys.stdin.read()]
 """
     modules = {"helper": "open('helper-runs', 'a').write('x')\nimport decimal"}
-    cold, output = both(tmp_path, script, 2, (1, 1), libraries={"library": library}, modules=modules, command=command)
+    cold, output = compare_warm_and_cold(
+        tmp_path, script, 2, (1, 1), libraries={"library": library}, modules=modules, command=command
+    )
     assert [one[8]["TORCHELASTIC_RESTART_COUNT"] for one in cold] == ["0", "1", "2"]
     assert "PARAMSERVER_HOOK" not in cold[0][8]
     assert output.count("[0] banner") == 3
@@ -102,8 +114,11 @@ found += [sys.stdout.seekable(), sys.stdin.read()]
     ],
     ids=["seeds", "restart count", "thread", "open file"],
 )
-def test_a_standby_that_a_fork_would_change_is_used_once(tmp_path, library, value):
-    both(tmp_path, f"import one\nfound = {value}", 2, (1, 2), libraries={"one": library})
+def test_standby_that_is_unsafe_to_fork_is_used_only_once(tmp_path, library, value):
+    """An import creates state that forks cannot share, such as a thread. Each restart uses a new standby and matches
+    a cold restart.
+    """
+    compare_warm_and_cold(tmp_path, f"import one\nfound = {value}", 2, (1, 2), libraries={"one": library})
 
 
 def test_unseeded_generators_differ_in_every_fork(tmp_path):
@@ -154,17 +169,24 @@ def test_unseeded_generators_differ_in_every_fork(tmp_path):
         "other copy",
     ],
 )
-def test_an_import_that_depends_on_the_script_stays_in_its_place(tmp_path, script, library, cause):
+def test_import_that_depends_on_the_script_is_not_preloaded(tmp_path, script, library, cause):
+    """Importing the library before the script would change its behavior. The launcher reports why once, and the warm
+    restart matches a cold one.
+    """
     script += "\nimport one, random\nfound = [one.X, one.X == 0 and random.random()]"
     modules = {"helper": "open('helper-runs', 'a').write('x')\nX = 3", "copy/two": "X = 4"}
     (tmp_path / "copy").mkdir()
-    _, output = both(tmp_path, script, 1, (1,), libraries={"one": library, "two": "X = 2"}, modules=modules)
+    _, output = compare_warm_and_cold(
+        tmp_path, script, 1, (1,), libraries={"one": library, "two": "X = 2"}, modules=modules
+    )
     assert len(re.findall(f"warm restarts cannot preload one or later libraries, because .*{cause}", output)) == 1
     assert "helper" not in library or (tmp_path / "helper-runs").read_text() == "xxxx"
 
 
 def test_a_standby_imports_nothing_that_creates_a_cuda_context(tmp_path):
-    """The mock has the flag that PyTorch sets when it initializes CUDA."""
+    """A mock library sets PyTorch's flag for initialized CUDA. The standby skips the library, and the launcher
+    reports why.
+    """
     library = "import sys, types\nsys.modules['torch.cuda'] = types.SimpleNamespace(_initialized=True)\n"
     library += "open('contexts', 'a').write('x')"
     with launch(tmp_path, "import one\nfound = 0", libraries={"one": library}) as launcher:
@@ -175,6 +197,9 @@ def test_a_standby_imports_nothing_that_creates_a_cuda_context(tmp_path):
 
 @pytest.mark.parametrize("edited", ["train.py", "helper.py", "site-packages/one.py", "site-packages/inner.py"])
 def test_edited_code_restarts_cold_with_a_warning(tmp_path, edited):
+    """A source file changes after the standby is ready. The standby is discarded, and the restarted worker runs the
+    new code.
+    """
     files = {
         "libraries": {"one": "import inner\nX = 1 + inner.X - 1", "inner": "X = 1"},
         "modules": {"helper": "X = 1"},
@@ -190,6 +215,7 @@ def test_edited_code_restarts_cold_with_a_warning(tmp_path, edited):
 
 
 def test_a_newly_installed_library_makes_the_restart_cold(tmp_path):
+    """An optional dependency is installed after the standby is ready. The restarted worker imports it."""
     optional = "try:\n    from extra import X\nexcept ImportError:\n    X = 0"
     with launch(tmp_path, "from one import X as found", libraries={"one": optional}) as launcher:
         launcher.expect(STANDBY)
@@ -198,7 +224,7 @@ def test_a_newly_installed_library_makes_the_restart_cold(tmp_path):
 
 
 def test_a_python_without_memfd_restarts_warm(tmp_path):
-    """conda-forge builds Python for a C library that lacks this function."""
+    """Warm restarts work without `os.memfd_create`, which conda-forge's Python lacks."""
     libraries = {"sitecustomize": "import os\nvars(os).pop('memfd_create', None)"}
     with launch(tmp_path, "import os\nfound = os.nice(0)", libraries=libraries) as launcher:
         assert restarted(launcher, 1, (1,)) == [os.nice(0)] * 2
@@ -215,6 +241,9 @@ def test_a_standby_that_fails_reports_the_cause(tmp_path, name, failure):
 
 
 def test_a_standby_that_dies_is_replaced_and_costs_no_restart(tmp_path):
+    """After the standby is killed, a new one serves restart 1. Stopping the launcher stops both the standby and the
+    worker.
+    """
     with launch(tmp_path, "found = 0") as launcher:
         os.kill(int(launcher.expect(STANDBY)), signal.SIGKILL)
         launcher.expect(r"the standby of rank 0 on \S+ \(process \d+\) was killed by SIGKILL: starting another")
@@ -227,6 +256,7 @@ def test_a_standby_that_dies_is_replaced_and_costs_no_restart(tmp_path):
 
 
 def test_a_standby_that_is_still_importing_becomes_the_worker(tmp_path):
+    """The worker dies while the standby is blocked in an import. The standby's own process then runs the script."""
     library = """
 import os, time
 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "1":
@@ -254,7 +284,8 @@ def test_a_shell_script_restarts_cold_and_this_is_reported_once(tmp_path):
     assert launcher.output.count("[0] hook=\n") == 4
 
 
-def test_which_commands_can_restart_warm(tmp_path):
+def test_only_non_isolated_python_commands_can_restart_warm(tmp_path):
+    """Python commands and scripts with a Python shebang qualify. `python -I` and other programs do not."""
     for name, first in (("tool", "#!/usr/bin/env python3"), ("isolated", "#!/usr/bin/python3 -I"), ("sh", "#!/bin/sh")):
         (tmp_path / name).write_text(f"{first}\n")
     warm = [("python3.12", "-u", "a.py", "-I"), ("python", "-m", "a", "-S"), (str(tmp_path / "tool"), "-E")]

@@ -1,4 +1,4 @@
-"""The command of `paramserver lock`, under a mock lock: its warning before the lease ends, and the terminal."""
+"""Tests how `paramserver lock` supervises its command and the command's children, using mock locks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from paramserver.cli.codes import CommandError
 
 
 class FadingLock:
-    """Its lease runs low when the command has started, and ends when the command has seen SIGTERM."""
+    """A mock lock whose lease runs low when the command starts, and expires when the command receives SIGTERM."""
 
     name, token, lease, held = "fading", 7, 10.0, True
 
@@ -31,14 +31,15 @@ class FadingLock:
         return (9.0, 2.0, 0.0)[len(list(self._directory.iterdir()))]
 
 
-def test_a_command_gets_sigterm_and_then_sigkill(tmp_path: Path) -> None:
+def test_expiring_lease_sends_sigterm_and_then_sigkill(tmp_path: Path) -> None:
+    """The command traps SIGTERM and keeps running. It is killed when the lease expires, and the exit code is 69."""
     script = 'trap "touch $0/terminated" TERM; : > $0/started; while :; do sleep 0.1; done'
     with pytest.raises(CommandError, match="token 7 is stale") as stopped:
         lock_command.run(FadingLock(tmp_path), ["sh", "-c", script, str(tmp_path)])
     assert (stopped.value.code, (tmp_path / "terminated").exists()) == (69, True)
 
 
-def test_a_command_that_a_signal_ends_has_the_exit_code_of_a_shell(tmp_path: Path) -> None:
+def test_killed_command_exits_with_128_plus_the_signal_number(tmp_path: Path) -> None:
     assert lock_command.run(FadingLock(tmp_path), ["sh", "-c", "kill -KILL $$"]) == 137
 
 
@@ -92,6 +93,9 @@ def test_the_end_of_the_lease_kills_the_remaining_children(tmp_path: Path, wrapp
 
 
 def test_only_daemons_can_be_left_running(tmp_path: Path) -> None:
+    """With `leave_daemons`, a child in its own session keeps running. The lock still waits for a child that only has
+    its own process group.
+    """
     lock = WatchedLock(tmp_path, lambda: None)
     try:
         assert (lock.run("setsid", leave_daemons=True), lock.child_runs()) == (5, True)
@@ -113,15 +117,19 @@ sys.exit(lock_command.run(lock, ["sh", "-c", sys.argv[1]]))
 @in_any_group
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGKILL, -9)], ids=["term", "kill"])
 def test_no_child_survives_a_signal_to_the_lock_process(wrapper: str, number: int, code: int) -> None:
+    """The lock process gets SIGTERM or SIGKILL. The command's child exits too, even from another process group or
+    session.
+    """
     script = f"{wrapper} sh -c 'echo started; exec sleep 100' & wait"
     with subprocess.Popen([sys.executable, "-c", UNDER_A_MOCK_LOCK, script], stdout=subprocess.PIPE) as locked:
         assert locked.stdout.readline() == b"started\n"
         locked.send_signal(number)
-        locked.communicate(timeout=60)  # The pipe ends when the last process has exited.
+        locked.communicate(timeout=60)  # The pipe closes when the last process has exited.
     assert locked.returncode == code
 
 
-def test_a_killed_keeper_is_reported(tmp_path: Path) -> None:
+def test_killed_supervisor_process_is_reported(tmp_path: Path) -> None:
+    """The command kills the process that supervises it. The error gives that process's exit code."""
     script = "echo $$ > $0/shell; until [ -e $0/go ]; do sleep 0.02; done; kill -KILL $PPID; sleep 100"
 
     class Lock(WatchedLock):
@@ -142,6 +150,9 @@ sys.exit(code if os.tcgetpgrp(0) == os.getpgrp() else 1)
 
 
 def test_a_command_can_read_the_terminal_and_gives_it_back() -> None:
+    """The command reads its exit code from a pseudo-terminal. Afterwards, the lock process is in the foreground
+    again.
+    """
     ours, theirs = pty.openpty()
     try:
         os.write(ours, b"42\n")

@@ -1,4 +1,4 @@
-"""What `paramserver model rounds` prints."""
+"""Tests the output and timeouts of `paramserver model` and `paramserver weights`."""
 
 from __future__ import annotations
 
@@ -29,9 +29,13 @@ ROUNDS = [
 ]
 
 
-def test_rounds_that_lost_a_member_say_which_blocks_they_are_of(
+def test_rounds_table_lists_the_blocks_of_a_split_round(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Rank 3 contributed to only some blocks of round 8. The table has one row per set of members, with its block
+    ranges.
+    """
+
     @contextlib.contextmanager
     def connected(_values: Any) -> Iterator[Any]:
         yield SimpleNamespace(
@@ -54,24 +58,27 @@ def test_rounds_that_lost_a_member_say_which_blocks_they_are_of(
     "words", [("model", "save", "m"), ("model", "load"), ("model", "delete"), ("weights", "publish")]
 )
 @pytest.mark.parametrize(("given", "waits"), [((), ASK_TIMEOUT_S), (("--timeout", "3"), 3)])
-def test_what_may_take_long_does_not_look_for_servers_as_long(
+def test_long_running_commands_use_a_short_connect_timeout(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: tuple[str, ...], given: tuple[str, ...], waits: float
 ) -> None:
+    """Commands that may run for a long time connect with the short query timeout, unless --timeout is given."""
     monkeypatch.chdir(tmp_path)
     np.savez("w.npz", w=np.zeros(3))
-    asked = []
+    timeouts = []
 
     def connect(_servers: str, *, timeout: float) -> Any:
-        asked.append(timeout)
+        timeouts.append(timeout)
         raise Unavailable("no server answered")
 
     monkeypatch.setattr(paramserver, "connect", connect)
     assert entry.run([*words, "w.npz", "--servers", "127.0.0.1:7101", *given]) == codes.UNREACHABLE
-    assert asked == [waits]
+    assert timeouts == [waits]
 
 
-def test_what_is_not_there_is_told_while_it_is_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
-    """A publisher whose first version was refused leaves a name without one."""
+def test_waiting_for_a_missing_model_or_version_is_logged(capsys: pytest.CaptureFixture[str]) -> None:
+    """A missing model and a model without a version each produce a timestamped line. A model has no version if its
+    first publication was rejected.
+    """
 
     def describe(name: str) -> Any:
         if name == "polcy":
@@ -89,14 +96,12 @@ def test_what_is_not_there_is_told_while_it_is_waited_for(capsys: pytest.Capture
     ]
 
 
-def test_publishing_a_file_waits_as_long_as_it_may_for_its_lease(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """As while the servers choose a leader."""
-    asked = []
+def test_publish_passes_its_timeout_to_the_publisher(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The publisher gets the full --timeout to acquire its lease, so it can wait for a leader election."""
+    timeouts = []
 
     def publisher(*_: object, timeout: float | None = None, **__: object) -> Any:
-        asked.append(timeout)
+        timeouts.append(timeout)
         raise Unavailable("no leader")
 
     np.savez(tmp_path / "w.npz", w=np.zeros(3))
@@ -104,4 +109,4 @@ def test_publishing_a_file_waits_as_long_as_it_may_for_its_lease(
     monkeypatch.setattr("paramserver.worker.publish.publisher.Publisher", publisher)
     words = ["weights", "publish", str(tmp_path / "w.npz"), "--servers", "127.0.0.1:7101", "--timeout", "60"]
     assert entry.run(words) == codes.UNREACHABLE
-    assert asked == [60]
+    assert timeouts == [60]

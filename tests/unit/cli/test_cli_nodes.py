@@ -1,4 +1,4 @@
-"""`paramserver node ...`: its flags, what a dry run says, its JSON, when it is done, and how it ends."""
+"""Tests the flags, dry runs, JSON output, completion conditions and exit codes of `paramserver node`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def command(*words: str) -> int:
     return entry.run([*words, *AT])
 
 
-def test_list(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_shows_up_down_and_removed_nodes(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+    """The table has one row per node, with a note for a node that has not been notified yet."""
     gone = node(3, up=False, state="removed", replicas=0)
     admin.views = (replace(WHOLE, nodes=(node(1, leads=1), node(2, up=False, knows_directory=False), gone)),)
     assert command("node", "list") == codes.OK
@@ -39,7 +40,7 @@ def test_list(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     assert third.split()[:4] == ["3", "h:3", "-", "removed"]
 
 
-def test_list_as_json(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_json_contains_nodes_and_moves(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     admin.views = (replace(WHOLE, moves=(move(7, 1, 3, 4),)),)
     assert command("node", "list", "--json") == codes.OK
     shown = json.loads(capsys.readouterr().out)
@@ -49,9 +50,10 @@ def test_list_as_json(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) 
     assert shown["moves"][0]["to_node"] == 4
 
 
-def test_dry_run_says_steps_and_arithmetic_and_asks_for_nothing_else(
+def test_dry_run_prints_steps_and_quorums_without_waiting(
     admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """`node remove --dry-run` sends one dry-run request, prints the plan and never polls the cluster."""
     assert command("node", "remove", "3", "--dry-run") == codes.OK
     assert capsys.readouterr().out.splitlines() == [
         "dry run, nothing was changed. Planned steps:",
@@ -63,9 +65,10 @@ def test_dry_run_says_steps_and_arithmetic_and_asks_for_nothing_else(
     assert (request.remove.node, dry, admin.asked) == (3, True, 0)
 
 
-def test_json_of_a_change_is_the_last_line_and_progress_goes_elsewhere(
+def test_json_result_goes_to_stdout_and_progress_to_stderr(
     admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """`node replace --json` waits for a lagging learner. Its stdout contains only the JSON result."""
     admin.views = (
         replace(WHOLE, moves=(move(7, 1, 3, 4, trouble="it lags"),)),
         replace(WHOLE, groups=(group(1, 1, 1, 2, 4),), nodes=(node(1), node(2), node(3, state="removed"))),
@@ -104,20 +107,22 @@ EMPTIED = replace(WHOLE, groups=(group(1, 1, 1, 2, 4),))
     ],
     ids=["add", "remove", "replace the folder", "replace", "drain", "drain leaders", "undo"],
 )
-def test_done_when_it_is_so(
+def test_command_waits_until_the_change_is_complete(
     admin: ScriptedAdmin,
     capsys: pytest.CaptureFixture[str],
     words: tuple[str, ...],
     not_yet: ClusterView,
     then: ClusterView,
 ) -> None:
+    """The cluster shows the completed change at the third poll. The command then stops polling and prints `done`."""
     admin.views = (not_yet, not_yet, then)
     assert command("node", *words) == codes.OK
     assert admin.asked == 3
     assert capsys.readouterr().out.endswith("done\n")
 
 
-def test_what_takes_longer_goes_on_by_itself(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+def test_timeout_reports_that_the_change_continues(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+    """A drain that exceeds --timeout exits with LATER and a hint. With --no-wait, the same drain exits with OK."""
     admin.views = (MOVING,)
     assert command("node", "drain", "3", "--timeout", "0.1") == codes.LATER
     cause, hint = capsys.readouterr().err.splitlines()
@@ -126,7 +131,9 @@ def test_what_takes_longer_goes_on_by_itself(admin: ScriptedAdmin, capsys: pytes
     assert command("node", "drain", "3", "--no-wait") == codes.OK
 
 
-def test_interrupted_says_whether_it_goes_on(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ctrl_c_reports_whether_the_change_continues(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+    """The message depends on when Ctrl-C arrives: after the change is recorded, during the request, or in a dry run."""
+
     def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
@@ -143,9 +150,10 @@ def test_interrupted_says_whether_it_goes_on(admin: ScriptedAdmin, capsys: pytes
     assert capsys.readouterr().err == "interrupted\n"
 
 
-def test_group_0_that_is_away_for_a_while_is_waited_for(
+def test_command_waits_through_a_metadata_group_outage(
     admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Two polls fail because group 0 is unreachable. The command reports the outage once and then succeeds."""
     admin.views = (Unreachable("group 0 is away"), Unreachable("group 0 is away"), EMPTIED)
     assert command("node", "drain", "3") == codes.OK
     assert capsys.readouterr().out.count("waiting: group 0 is away") == 1
@@ -160,7 +168,7 @@ def test_group_0_that_is_away_for_a_while_is_waited_for(
         (Unreachable("nobody answered", "start them"), codes.UNREACHABLE),
     ],
 )
-def test_exit_codes_of_refusals(
+def test_each_admin_error_maps_to_an_exit_code(
     admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], error: RequestRejected | Unreachable, code: int
 ) -> None:
     admin.answer = error
@@ -182,7 +190,7 @@ def test_exit_codes_of_refusals(
         (("drain", "1", "--dryrun"), "did you mean --dry-run?"),
     ],
 )
-def test_wrong_flags_ask_nobody(
+def test_invalid_flags_send_no_request(
     admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], words: tuple[str, ...], problem: str
 ) -> None:
     assert command("node", *words) == codes.USAGE

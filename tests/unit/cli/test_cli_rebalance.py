@@ -16,6 +16,10 @@ SILENT = RequestRejected("node 5 does not respond", "start it", code="FAILED_PRE
 
 @pytest.fixture
 def run(monkeypatch, capsys):
+    """Returns a function that runs a command against scripted rounds and gives (exit code, stdout, stderr,
+    requests).
+    """
+
     def run(words, *rounds):
         admin, left = ScriptedAdmin(), list(rounds)
 
@@ -36,9 +40,12 @@ def run(monkeypatch, capsys):
 
 
 def test_rounds_are_repeated_through_outages_until_settled(run):
+    """A rebalance meets a concurrent change, an unresponsive node and an outage. It reports its progress and
+    finishes in the fifth round.
+    """
     busy = RebalanceRound(NOTHING, waiting="moves are in progress (rebalance)")
-    code, out, err, asked = run("rebalance --json --drain 4-6,9", busy, MOVES, SILENT, Unreachable("away"), SETTLED)
-    assert (code, list(asked[0].drain), len(asked)) == (codes.OK, [4, 5, 6, 9], 5)
+    code, out, err, requests = run("rebalance --json --drain 4-6,9", busy, MOVES, SILENT, Unreachable("away"), SETTLED)
+    assert (code, list(requests[0].drain), len(requests)) == (codes.OK, [4, 5, 6, 9], 5)
     assert json.loads(out).items() >= {"steps": ["group 1: move"], "moves": [7], "done": True}.items()
     for line in ("change from another command", "moves left: 2", "waiting: node 5 does not", "node 1: holds 1"):
         assert line in err
@@ -59,16 +66,17 @@ def test_an_unfinished_rebalance_reports_what_to_do(run, last, expected, words):
 
 
 def test_several_nodes_are_drained_in_rounds_and_undone_together(run):
-    *_, (asked,) = run("node drain 4 5,6 --dry-run", MOVES)
-    assert (list(asked.drain), asked.drain_only) == ([4, 5, 6], True)
-    *_, asked = run("node drain 4-5 --undo")
-    assert [(one.drain.node, one.drain.undo) for one in asked] == [(4, True), (5, True)]
+    """Draining several nodes sends a drain-only rebalance request. --undo sends one request per node."""
+    *_, (requests,) = run("node drain 4 5,6 --dry-run", MOVES)
+    assert (list(requests.drain), requests.drain_only) == ([4, 5, 6], True)
+    *_, requests = run("node drain 4-5 --undo")
+    assert [(one.drain.node, one.drain.undo) for one in requests] == [(4, True), (5, True)]
 
 
 @pytest.mark.parametrize("words", ["node drain 4 5 --no-wait", "node drain 6-4", "rebalance --drain 1-60000"])
 def test_invalid_nodes_are_rejected(run, words):
-    code, _, _, asked = run(words)
-    assert (code, asked) == (codes.USAGE, [])
+    code, _, _, requests = run(words)
+    assert (code, requests) == (codes.USAGE, [])
 
 
 def planned(capsys, words, code=codes.OK):
@@ -77,6 +85,9 @@ def planned(capsys, words, code=codes.OK):
 
 
 def test_plan_chooses_the_fewest_servers_that_meet_the_limits(capsys):
+    """The plan fits the memory limit, and one server fewer fails the check. The optimizer, tables and target step
+    time also affect the plan.
+    """
     found = planned(capsys, "--parameters 1B --ranks 8")
     assert found["groups"] % found["servers"] == 0
     assert 3 * 20e9 / found["servers"] < found["memory_bytes"] <= 16e9

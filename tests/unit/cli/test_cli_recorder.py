@@ -1,4 +1,4 @@
-"""A record is read as it was written, also across a kill."""
+"""Tests the event file that `paramserver worker --record` writes."""
 
 from pathlib import Path
 
@@ -9,7 +9,8 @@ from paramserver.cli.worker import Recorder
 from paramserver.lab import records
 
 
-def test_round_trip_across_a_kill(tmp_path: Path) -> None:
+def test_record_is_readable_after_a_torn_line(tmp_path: Path) -> None:
+    """A killed writer leaves half a line, and a new writer appends to the file. All complete events are read back."""
     path = tmp_path / "record"
     one = Recorder(path)
     one.write("start", rank=0, pid=1, first_step=0)
@@ -28,10 +29,10 @@ def test_round_trip_across_a_kill(tmp_path: Path) -> None:
     assert record.end.digest == "ab"
 
 
-def test_no_file_no_record() -> None:
+def test_recorder_without_a_path_accepts_writes() -> None:
     Recorder(None).write("step", step=0)
 
 
-def test_a_place_that_cannot_be_written(tmp_path: Path) -> None:
+def test_unwritable_record_path_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(CommandError, match="--record"):
         Recorder(tmp_path / "missing" / "record")

@@ -1,4 +1,4 @@
-"""The command starts lightly: what it loads is measured, not how long that takes."""
+"""Tests that the CLI starts quickly, by checking its imports instead of timing it."""
 
 import json
 import subprocess
@@ -29,12 +29,13 @@ def loaded_by(*words: str) -> set[str]:
         ("demo", "--help"),
     ],
 )
-def test_help_loads_nothing_heavy(words: tuple[str, ...]) -> None:
+def test_help_imports_no_heavy_module(words: tuple[str, ...]) -> None:
     loaded = loaded_by(*words)
     assert sorted(name for name in loaded for heavy in HEAVY if name == heavy or name.startswith(heavy + ".")) == []
 
 
-def test_importing_the_command_loads_little() -> None:
+def test_importing_the_cli_loads_fewer_than_ten_modules() -> None:
+    """The count is relative to an interpreter that imports only `collections.abc` and `typing`."""
     code = "import sys, paramserver.cli; print(len(sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     bare = subprocess.run(

@@ -1,4 +1,4 @@
-"""The picture that `paramserver status` draws."""
+"""Tests the tables and JSON output of `paramserver status`."""
 
 import json
 from dataclasses import replace
@@ -20,7 +20,10 @@ from tests.unit.cli.status_helpers import GROUP, MODEL, NODE
 FOLLOWER = replace(NODE, node=2, groups=(replace(GROUP, replica=2, role="follower"),))
 
 
-def test_picture() -> None:
+def test_status_shows_nodes_models_and_blocks() -> None:
+    """Two nodes are up and one is unreachable. The output shows the cause, the escaped model name, ranks, sizes and
+    digests.
+    """
     lines = command.lines((NODE, FOLLOWER, UnreachableNode("127.0.0.1:3", "connection refused")), blocks=True)
     text = "\n".join(lines)
     assert "UNREACHABLE (connection refused)" in text
@@ -35,7 +38,9 @@ def test_picture() -> None:
     assert "DAMAGED" not in text
 
 
-def test_equal_versions_with_other_digests_are_told() -> None:
+def test_different_digests_at_the_same_version_are_reported() -> None:
+    """Two replicas have different digests for a block. That is a mismatch only if their versions are equal."""
+
     def drawn(version: int, digest: str) -> str:
         group = replace(FOLLOWER.groups[0], blocks=(BlockSnapshot(1, 0, version, digest),))
         return "\n".join(command.lines((NODE, replace(FOLLOWER, groups=(group,)))))
@@ -45,7 +50,7 @@ def test_equal_versions_with_other_digests_are_told() -> None:
     assert "DIFFER in block 0" in drawn(7, "cd" * 16)
 
 
-def test_damaged_replica_is_shown() -> None:
+def test_corrupt_replica_is_shown_with_its_cause() -> None:
     broken = replace(FOLLOWER, groups=(replace(FOLLOWER.groups[0], role="", problem="group 1: damage in segment 3"),))
     text = "\n".join(command.lines((NODE, broken)))
     assert "up, 1 unhealthy replica" in text
@@ -54,21 +59,22 @@ def test_damaged_replica_is_shown() -> None:
 
 
 def test_a_full_disk_is_shown_while_it_is_full() -> None:
-    """Fault: a full disk: heartbeats and reads go on, so nothing else would show it."""
+    """Fault: a full disk. The text and JSON both flag it, because heartbeats and reads continue and would hide it."""
     full = replace(FOLLOWER, disk_full=True)
     assert "up, DISK FULL" in "\n".join(command.lines((NODE, full)))
     assert "DISK FULL" not in "\n".join(command.lines((NODE, FOLLOWER)))
     assert [node["disk_full"] for node in command.as_json((NODE, full))["nodes"]] == [False, True]
 
 
-def test_json() -> None:
+def test_json_contains_leaders_blocks_and_unreachable_nodes() -> None:
     shown = json.loads(json.dumps(command.as_json((NODE, UnreachableNode("b:1", "gone")))))
     assert shown["leaders"] == {"1": 1}
     assert shown["nodes"][0]["groups"][0]["blocks"][0]["version"] == 7
     assert shown["unreachable"] == [{"address": "b:1", "cause": "gone", "node": 0}]
 
 
-def test_a_deposed_leader_is_outvoted() -> None:
+def test_leader_with_the_highest_term_is_reported() -> None:
+    """Two nodes claim leadership in terms 3 and 4, and the second is reported. A follower alone yields no leader."""
     newer = replace(FOLLOWER, groups=(replace(FOLLOWER.groups[0], role="leader", term=4),))
     found = leader_of((NODE, newer), 1)
     assert found is not None
@@ -85,7 +91,8 @@ MEMBERS = (
 )
 
 
-def test_members_moves_and_states_of_nodes_are_told() -> None:
+def test_status_shows_members_moves_and_node_states() -> None:
+    """During a move from node 2 to node 4, the text and JSON show the move's stage and each node's state."""
     leading = replace(NODE, node_uuid="ab" * 16, address="h:1", groups=(replace(GROUP, members=MEMBERS, joint=True),))
     view = ClusterView(
         5,
@@ -108,14 +115,14 @@ def test_members_moves_and_states_of_nodes_are_told() -> None:
     assert placement["moves"][0]["stage"] == "swap"
 
 
-def test_without_a_leader_of_group_0_the_rest_is_told() -> None:
+def test_status_works_without_a_metadata_group_leader() -> None:
     shown = "\n".join(command.lines((NODE,)))
     assert "group 0 has no reachable leader" in shown
     assert command.as_json((NODE,))["placement"] is None
 
 
-def test_problems_and_alarms_are_shown_to_their_end() -> None:
-    """Where the repair stands; damage that names places made sentences of 250 characters."""
+def test_long_problems_and_alarms_are_not_truncated() -> None:
+    """Messages of over 300 characters are printed in full, because they end with the repair instructions."""
     problem, alarm = "damaged at " + "x" * 300 + ", replace it", "a disk " + "y" * 300 + ", make room"
     node = replace(NODE, groups=(replace(GROUP, problem=problem),), alarms=(alarm,))
     text = "\n".join(command.lines((node, FOLLOWER)))
@@ -123,7 +130,8 @@ def test_problems_and_alarms_are_shown_to_their_end() -> None:
     assert ", make room" in text
 
 
-def test_tables_keep_to_the_width_with_long_names_and_many_groups() -> None:
+def test_tables_fit_the_width_with_long_names_and_many_groups() -> None:
+    """With 40 groups and very long names, the tables fit 80 and 132 columns and still list the last shard."""
     names = ("resnet50-" * 12, "模型" * 40)
     models = tuple(
         replace(MODEL, model=at, name=name, shards=tuple(ShardSnapshot(group, 0, 12) for group in range(1, 40)))

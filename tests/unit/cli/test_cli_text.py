@@ -1,4 +1,4 @@
-"""What comes from outside cannot move the cursor."""
+"""Tests terminal output: escaping of untrusted text, table layout and progress lines."""
 
 import io
 import re
@@ -12,7 +12,7 @@ from paramserver.cli.text import escape, table, wrapped
 from paramserver.text import columns
 
 
-def test_escape() -> None:
+def test_escape_replaces_control_characters_and_truncates() -> None:
     assert escape("digits") == "digits"
     assert escape("a\nb\x1b[2Jc\u202ed\x00") == "a\\x0ab\\x1b[2Jc\\u202ed\\x00"
     assert escape("Zürich ✓") == "Zürich ✓"
@@ -20,25 +20,26 @@ def test_escape() -> None:
     assert escape("\U000e0001") == "\\U000e0001"
 
 
-def test_table() -> None:
+def test_table_pads_columns_without_trailing_spaces() -> None:
     assert table(("a", "bb"), [("1", "2"), ("333", "")]) == ["a    bb", "1    2", "333"]
 
 
-def test_columns_are_aligned_by_what_a_terminal_shows() -> None:
-    """Chinese letters and emoji take two columns, accents none, Korean syllables in parts two."""
+def test_columns_are_aligned_by_display_width() -> None:
+    """Chinese characters, emoji and decomposed Korean syllables take two columns. Combining accents take none."""
     names = ("plain", "模型一号", "a\u0301ccent", "שלום", "🚀", "\u1112\u1161\u11ab")
     assert [columns(name) for name in names] == [5, 8, 6, 4, 2, 2]
     lines = table(("model", "n"), [(name, "7") for name in names])
     assert {columns(line) for line in lines} == {11}
 
 
-def test_letters_that_the_terminal_lacks_are_measured_as_they_are_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unencodable_characters_are_aligned_by_their_escaped_width(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "latin-1"))
     assert table(("a", "b"), [("模ü", "1"), ("x", "2")]) == ["a        b", "\\u6a21ü  1", "x        2"]
 
 
 @pytest.mark.parametrize("width", [40, 60, 80, 100])
-def test_a_table_keeps_to_the_width_and_loses_nothing(width: int) -> None:
+def test_table_wraps_to_the_width_without_losing_words(width: int) -> None:
+    """A wide table wraps, and keeps every heading and group entry. With enough room, each row takes one line."""
     head = ("model", "id", "generation", "state", "ranks held", "group:blocks", "note")
     name = "resnet50-imagenet-模型-" + "x" * 70
     groups = " ".join(f"{group}:12" for group in range(40))
@@ -51,7 +52,7 @@ def test_a_table_keeps_to_the_width_and_loses_nothing(width: int) -> None:
     assert len(table(head, rows)) == 3
 
 
-def test_names_stay_whole_where_other_cells_can_be_broken() -> None:
+def test_table_wraps_other_cells_before_splitting_a_name() -> None:
     rows = [("embed-accumulate", "12", "1", "1000", "0/1", "open", "Adam(rate=0.001) " * 6)]
     lines = table(("model", "id", "generation", "parameters", "ranks held", "state", "optimizer"), rows, 80)
     assert any(line.startswith("embed-accumulate ") for line in lines)
@@ -69,7 +70,7 @@ def test_lines_for_a_log_begin_with_the_time() -> None:
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT[\d:.]+Z   a fault\n", stream.getvalue())
 
 
-def test_one_line() -> None:
+def test_progress_line_shows_step_metrics_and_faults() -> None:
     facts = Facts("run\x07", 5, 10, 0.5, 0.25, 12.0, ("1 leads", "2 follows"), ("server 3 is down",))
     assert one_line(facts) == (
         "run\\x07: [####----] step 5/10  loss 0.5000  accuracy 25.00%  12.0 steps/s  server 3 is down"
@@ -80,7 +81,9 @@ def test_a_line_fits_eighty_columns() -> None:
     assert len(one_line(Facts("run 1 of 2", 599, 600, 0.1, 0.9876, 100.0, ("1 leads",)))) <= 80
 
 
-def test_training_goes_on_when_nobody_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closed_stdout_does_not_stop_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every write raises BrokenPipeError. The screen does not raise, and the output is marked as unread."""
+
     class Closed(io.StringIO):
         def write(self, text: str) -> int:
             raise BrokenPipeError
@@ -92,7 +95,8 @@ def test_training_goes_on_when_nobody_reads(monkeypatch: pytest.MonkeyPatch) -> 
         assert output.unread()
 
 
-def test_plain_screen_is_not_chatty() -> None:
+def test_plain_screen_throttles_progress_but_not_events() -> None:
+    """Of two updates within the interval, only the first is printed. An event is printed immediately."""
     stream = io.StringIO()
     with PlainScreen(stream, every_s=1000.0) as screen:
         screen._shown_s = float("-inf")

@@ -1,4 +1,4 @@
-"""What `paramserver worker` writes down and shows of a run."""
+"""Tests the flags, progress output, event record and exit codes of `paramserver worker`."""
 
 import io
 import json
@@ -28,7 +28,7 @@ from paramserver.worker.bundled.training.train import TrainResult
 
 CONFIG = TrainConfig(servers="127.0.0.1:1", rank=1, ranks=2, steps=10)
 EVALUATION = Evaluation(0.25, 0.95, (ClassFigures(0, 0.9, 1.0, 18, 20), ClassFigures(1, None, 0.0, 2, 0)))
-STORY = (
+EVENTS = (
     events.DataLoaded(0.0, "mnist\n", 90, 20, (28, 28), 2, "0123456789abcdef", ("labels: 1 row cut off: 7",)),
     events.Connected(0.0, "cafe", {1: "127.0.0.1:1"}, "/session", "numpy", "a cpu"),
     events.Started(1.0, 1, 2, 3, 10, 5000, 77),
@@ -46,11 +46,14 @@ class Terminal(io.StringIO):
         return True
 
 
-def test_a_run_is_written_down_and_shown(tmp_path: Path) -> None:
+def test_training_events_are_recorded_and_printed(tmp_path: Path) -> None:
+    """A resumed run waits for a leader election and then finishes. The record and the screen show its events, with
+    untrusted text escaped.
+    """
     stream, path = io.StringIO(), tmp_path / "record"
-    teller = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(path))
-    for event in STORY:
-        teller(event)
+    reporter = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(path))
+    for event in EVENTS:
+        reporter(event)
     record = records.read(path, 1)
     assert record.events == (
         records.Start(1.0, 77, 3),
@@ -60,7 +63,7 @@ def test_a_run_is_written_down_and_shown(tmp_path: Path) -> None:
         records.End(5.0, 0.95, "ab"),
     )
     shown = stream.getvalue()
-    assert "step 0/" not in shown, "where a restarted worker goes on is not known before it holds its rank"
+    assert "step 0/" not in shown, "the first step is unknown until the worker holds its rank"
     assert "data mnist\\x0a: 90 images of 28 x 28 to train on, 20 held out, 2 classes; digest 01234567\n" in shown
     assert "* skipped: labels: 1 row cut off: 7\n" in shown
     assert "* step 4 is waiting (1.5 s): group 2 has no leader\\x0a\n" in shown
@@ -68,33 +71,35 @@ def test_a_run_is_written_down_and_shown(tmp_path: Path) -> None:
     assert "rank 1 of 2: [####----] step 5/10  loss 0.4000  accuracy 95.00%  0.5 steps/s\n" in shown
 
 
-def test_a_leader_known_by_its_address_alone_is_called_that(tmp_path: Path) -> None:
-    """Never "node 0", which there is not."""
+def test_leader_without_a_node_id_is_shown_by_address(tmp_path: Path) -> None:
+    """Node ID 0 means unknown, so the output gives the address instead of `node 0`."""
     stream = io.StringIO()
-    teller = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(None))
-    teller(events.LeaderChanged(3.6, 2, 0, "127.0.0.1:3", 4))
+    reporter = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(None))
+    reporter(events.LeaderChanged(3.6, 2, 0, "127.0.0.1:3", 4))
     assert "* the server at 127.0.0.1:3 now leads group 2" in stream.getvalue()
-    assert list(teller.facts().servers) == ["the server at 127.0.0.1:3 leads 1 group"]
+    assert list(reporter.facts().servers) == ["the server at 127.0.0.1:3 leads 1 group"]
 
 
 def test_no_leader_is_shown_while_a_step_waits() -> None:
-    teller = command.EventReporter(PlainScreen(io.StringIO(), every_s=0.0), CONFIG, Recorder(None))
-    teller(events.LeaderChanged(3.0, 2, 3, "127.0.0.1:3", 4))
-    teller(next(event for event in STORY if isinstance(event, events.Waiting)))
-    assert not teller.facts().servers
-    teller(next(event for event in STORY if isinstance(event, events.Resumed)))
-    assert list(teller.facts().servers) == ["node 3 leads 1 group"]
+    """The list of leaders is empty after a Waiting event, and returns after a Resumed event."""
+    reporter = command.EventReporter(PlainScreen(io.StringIO(), every_s=0.0), CONFIG, Recorder(None))
+    reporter(events.LeaderChanged(3.0, 2, 3, "127.0.0.1:3", 4))
+    reporter(next(event for event in EVENTS if isinstance(event, events.Waiting)))
+    assert not reporter.facts().servers
+    reporter(next(event for event in EVENTS if isinstance(event, events.Resumed)))
+    assert list(reporter.facts().servers) == ["node 3 leads 1 group"]
 
 
-def test_a_worker_of_a_model_that_is_done_says_how_to_start_over(tmp_path: Path) -> None:
+def test_worker_of_a_finished_model_explains_how_to_start_over(tmp_path: Path) -> None:
     stream = io.StringIO()
-    teller = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(None))
-    teller(events.Started(1.0, 1, 2, 10, 10, 5000, 77))
+    reporter = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(None))
+    reporter(events.Started(1.0, 1, 2, 10, 10, 5000, 77))
     assert "nothing to train: model 'digits' is at step 10 of 10 already" in stream.getvalue()
     assert "paramserver model delete digits --servers 127.0.0.1:1" in stream.getvalue()
 
 
 def test_a_terminal_gets_a_live_panel(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On an xterm, the panel prints markup literally, escapes control characters and draws an ASCII progress bar."""
     monkeypatch.setenv("TERM", "xterm")
     stream = Terminal()
     shown = screen(stream)
@@ -103,17 +108,17 @@ def test_a_terminal_gets_a_live_panel(monkeypatch: pytest.MonkeyPatch) -> None:
         shown.update(Facts("a [bold]run[/bold]", 5, 10, 0.5, 0.9, 3.0, ("1 leads\x07",), ("server 3 is dead\x07",)))
         shown.event("kill [red]-9[/red]\x1b[2J", strong=True)
     text = stream.getvalue()
-    assert "a [bold]run[/bold]" in text  # nothing from outside is markup
+    assert "a [bold]run[/bold]" in text  # Untrusted text is not interpreted as markup.
     assert "kill [red]-9[/red]\\x1b[2J" in text
     assert "server 3 is dead\\x07" in text
     assert "1 leads\\x07" in text
-    assert f"[{'#' * 15}{'-' * 15}] 5/10" in text, "the bar reads without colour"
+    assert f"[{'#' * 15}{'-' * 15}] 5/10" in text, "the bar must be readable without color"
     box("Title", [("bit-identical", "yes")], stream, plain=False, good=True)
     assert "yes" in stream.getvalue()
 
 
 @pytest.mark.parametrize("setting", ["dumb", ""])
-def test_a_dumb_terminal_gets_lines(monkeypatch: pytest.MonkeyPatch, setting: str) -> None:
+def test_dumb_terminal_pipe_and_plain_option_get_plain_lines(monkeypatch: pytest.MonkeyPatch, setting: str) -> None:
     monkeypatch.setenv("TERM", setting)
     assert isinstance(screen(Terminal()), PlainScreen)
     monkeypatch.setenv("TERM", "xterm")
@@ -121,7 +126,8 @@ def test_a_dumb_terminal_gets_lines(monkeypatch: pytest.MonkeyPatch, setting: st
     assert isinstance(screen(io.StringIO()), PlainScreen)
 
 
-def test_the_last_lines(capsys: pytest.CaptureFixture[str]) -> None:
+def test_final_report_shows_overall_and_per_class_metrics(capsys: pytest.CaptureFixture[str]) -> None:
+    """The JSON and text reports contain the loss, accuracy, digest, and each class's precision and recall."""
     result = TrainResult(
         first_step=3, step=10, evaluation=EVALUATION, digest="ab", seconds=7.0, bit_identical_claimed=True
     )
@@ -151,12 +157,12 @@ def test_the_last_lines(capsys: pytest.CaptureFixture[str]) -> None:
         (errors.StepPassed("gone on"), codes.CHECK_FAILED),
     ],
 )
-def test_exit_codes(error: errors.ParameterServerError, code: int) -> None:
-    told = command.command_error(error)
-    assert (told.code, told.cause) == (code, error.cause)
+def test_each_client_error_maps_to_an_exit_code(error: errors.ParameterServerError, code: int) -> None:
+    converted = command.command_error(error)
+    assert (converted.code, converted.cause) == (code, error.cause)
 
 
-def test_all_problems_of_a_worker_at_once() -> None:
+def test_all_worker_flag_errors_are_reported_together() -> None:
     line = ["--servers", "nowhere", "--rank", "2", "--ranks", "2", "--optimizer", "adm", "--model-name", "../x"]
     with pytest.raises(UsageProblems) as caught:
         run_command(Command("worker", "", "paramserver.cli.worker"), line)
@@ -165,7 +171,7 @@ def test_all_problems_of_a_worker_at_once() -> None:
         assert part in problems, problems
 
 
-def test_a_record_that_cannot_be_written_stops_before_anything_starts(tmp_path: Path) -> None:
+def test_unwritable_record_path_is_a_usage_error(tmp_path: Path) -> None:
     line = ["--servers", "127.0.0.1:1", "--record", str(tmp_path / "no" / "record")]
     with pytest.raises(CommandError) as caught:
         run_command(Command("worker", "", "paramserver.cli.worker"), line)
@@ -173,48 +179,54 @@ def test_a_record_that_cannot_be_written_stops_before_anything_starts(tmp_path: 
 
 
 def test_flags_and_config_agree_on_defaults() -> None:
-    """What --help says is what happens without the flag."""
+    """The defaults that --help shows equal the defaults of `TrainConfig`."""
     shown = {flag.key: flag.default for flag in command.FLAGS}
-    usual = TrainConfig(servers="127.0.0.1:1")
+    defaults = TrainConfig(servers="127.0.0.1:1")
     same = ("rank", "ranks", "steps", "model_name", "batch", "seed", "device", "data", "classes", "bad_rows")
     for key in (*same, "precision", "evaluate_every"):
-        assert shown[key] == getattr(usual, key), key
-    assert (shown["model"], shown["augment"]) == (usual.network, str(usual.augmentation))
+        assert shown[key] == getattr(defaults, key), key
+    assert (shown["model"], shown["augment"]) == (defaults.network, str(defaults.augmentation))
     values = flags.Values({**shown, "servers": ("127.0.0.1:1",)}, frozenset())
     config = command.config_of(values, [])
-    assert config.optimizer == usual.optimizer
+    assert config.optimizer == defaults.optimizer
     assert (config.codec, config.weights_codec, config.log_codec) == (Codec.FP32,) * 3
 
 
 def test_an_elastic_worker_takes_a_free_rank_unless_it_names_one() -> None:
-    usual = {flag.key: flag.default for flag in command.FLAGS} | {"servers": ("127.0.0.1:1",), "elastic": True}
-    config = command.config_of(flags.Values(usual, frozenset({"elastic"})), problems := [])
+    """--elastic alone leaves the rank unset, with 64 ranks available. Explicit --rank and --ranks are kept."""
+    defaults = {flag.key: flag.default for flag in command.FLAGS} | {"servers": ("127.0.0.1:1",), "elastic": True}
+    config = command.config_of(flags.Values(defaults, frozenset({"elastic"})), problems := [])
     assert (config.rank, config.ranks, problems) == (None, 64, [])
-    named = flags.Values(usual | {"rank": 1, "ranks": 2}, frozenset({"elastic", "rank", "ranks"}))
+    named = flags.Values(defaults | {"rank": 1, "ranks": 2}, frozenset({"elastic", "rank", "ranks"}))
     config = command.config_of(named, [])
     assert (config.rank, config.ranks) == (1, 2)
 
 
-def test_the_flags_take_what_the_configuration_takes() -> None:
-    """The command names the choices itself, so that its help starts without NumPy."""
+def test_flag_choices_match_the_training_configuration() -> None:
+    """The CLI duplicates the choices so that --help needs no NumPy. The lists must match, and chosen values must
+    reach the configuration.
+    """
     takes = {flag.key: flag.convert for flag in command.FLAGS}
     for key, choices in (("model", NETWORKS), ("precision", PRECISIONS), ("bad_rows", BAD_ROWS)):
         convert = takes[key]
         assert convert is not None
         with pytest.raises(ValueError, match=f"expected one of {', '.join(choices)}$"):
             convert("?")
-    usual = {flag.key: flag.default for flag in command.FLAGS} | {"servers": ("127.0.0.1:1",)}
+    defaults = {flag.key: flag.default for flag in command.FLAGS} | {"servers": ("127.0.0.1:1",)}
     chosen = {"model": "cnn", "precision": "mixed", "augment": "rotate:10", "evaluate_every": 7, "bad_rows": "skip"}
-    config = command.config_of(flags.Values(usual | chosen, frozenset()), [])
+    config = command.config_of(flags.Values(defaults | chosen, frozenset()), [])
     assert (config.network, config.precision, config.evaluate_every, config.bad_rows) == ("cnn", "mixed", 7, "skip")
     assert str(config.augmentation) == "rotate:10"
     assert config.optimizer == parse_optimizer("adam", "cnn") != parse_optimizer("adam")
 
 
-def test_each_codec_has_its_flag_and_the_demos_sets_them_all() -> None:
-    usual = {flag.key: flag.default for flag in command.FLAGS} | {"servers": ("127.0.0.1:1",)}
+def test_worker_has_three_codec_flags_and_demo_sets_all_three() -> None:
+    """The worker sets the gradient, weight and log codecs separately. The demo passes its one codec to all three
+    flags.
+    """
+    defaults = {flag.key: flag.default for flag in command.FLAGS} | {"servers": ("127.0.0.1:1",)}
     chosen = {"codec": "bf16", "weights_codec": "fp16", "log_codec": "fp32"}
-    config = command.config_of(flags.Values(usual | chosen, frozenset()), [])
+    config = command.config_of(flags.Values(defaults | chosen, frozenset()), [])
     assert (config.codec, config.weights_codec, config.log_codec) == (Codec.BF16, Codec.FP16, Codec.FP32)
     assert config.spec().log_codec is Codec.FP32
     options = DemoOptions(codec="fp16", worker_flags=("--batch=8",))
@@ -232,7 +244,8 @@ def test_each_codec_has_its_flag_and_the_demos_sets_them_all() -> None:
     ],
     ids=lambda words: " ".join(words[:2]),
 )
-def test_one_blas_thread_before_numpy_unless_the_environment_says_otherwise(words: list[str]) -> None:
+def test_commands_default_to_one_blas_thread(words: list[str]) -> None:
+    """The command sets OPENBLAS_NUM_THREADS to 1 before NumPy loads, and keeps the user's OMP_NUM_THREADS."""
     code = (
         "import os, sys\n"
         "os.environ['OMP_NUM_THREADS'] = '3'\n"
@@ -254,13 +267,13 @@ def test_one_blas_thread_before_numpy_unless_the_environment_says_otherwise(word
         (["--mode=ssp", "--elastic"], "--elastic cannot be used with --mode ssp"),
     ],
 )
-def test_flags_that_do_not_fit_the_mode_are_named(words: list[str], problem: str) -> None:
+def test_flags_that_conflict_with_the_mode_are_rejected(words: list[str], problem: str) -> None:
     with pytest.raises(UsageProblems) as caught:
         run_command(Command("worker", "", "paramserver.cli.worker"), ["--servers=127.0.0.1:7101", *words])
     assert [problem in one for one in caught.value.problems] == [True]
 
 
-def test_a_least_number_of_workers_is_for_those_that_come_and_go() -> None:
+def test_min_workers_requires_elastic() -> None:
     with pytest.raises(UsageProblems) as caught:
         run_command(
             Command("worker", "", "paramserver.cli.worker"),
