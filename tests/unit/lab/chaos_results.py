@@ -1,4 +1,4 @@
-"""A small result, as tests of what reads and shows results need one."""
+"""Builds small chaos results for the tests that parse and display them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One bit of a stopped server's folder: in what counts, and so that the format's readers notice."""
+"""Tests that injected bit flips hit live data of a stopped server and that the storage readers detect them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.consensus.storage.logs import append
 
 @pytest.fixture
 def folder(tmp_path: Path) -> str:
-    """Ten entries, seven of them committed; the last write is not known durable."""
+    """A data directory with ten entries, seven of them committed. The last write is not synced."""
     config = NodeConfig(node=1, members={1: "127.0.0.1:7001"}, data_dir=str(tmp_path / "data"), segment_bytes=1 << 20)
     disk = Disk.open(config)
     for index in range(1, 10):
@@ -36,7 +36,7 @@ def folder(tmp_path: Path) -> str:
 
 
 def snapshot_in(folder: str) -> SnapshotMeta:
-    """Of three chunks, and named by the log."""
+    """Write a snapshot of three chunks and record it in the log."""
     disk = Disk.open(
         NodeConfig(node=1, members={1: "127.0.0.1:7001"}, data_dir=folder, segment_bytes=1 << 20), OsFileSystem()
     )
@@ -55,7 +55,10 @@ def contents(folder: str) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
 
 
-def test_a_flip_in_the_log_hits_a_committed_durable_entry_and_is_found(folder: str) -> None:
+def test_log_bit_flip_hits_a_committed_entry_and_is_detected(folder: str) -> None:
+    """Each of 30 seeds flips exactly one bit, which the log reader detects. The flips hit all seven committed
+    entries and no others.
+    """
     before = contents(folder)
     flips = set()
     for seed in range(30):
@@ -69,28 +72,29 @@ def test_a_flip_in_the_log_hits_a_committed_durable_entry_and_is_found(folder: s
         data = bytearray(Path(flip.path).read_bytes())
         data[flip.offset] ^= 1 << flip.bit
         Path(flip.path).write_bytes(data)
-        assert contents(folder) == before, "one bit, and no more"
+        assert contents(folder) == before, "exactly one bit must change"
     assert flips == set(range(1, 8))
     assert bitflip_wal(folder, random.Random(1)) != bitflip_wal(folder, random.Random(2))
 
 
-def test_a_flip_in_a_snapshot_hits_its_content_and_is_found(folder: str) -> None:
+def test_snapshot_bit_flip_fails_verification(folder: str) -> None:
+    """Without a snapshot, the injector raises NothingToFlip. With one, each of ten flips makes verification fail."""
     with pytest.raises(NothingToFlip, match="refers to no existing snapshot"):
         bitflip_snapshot(folder, random.Random(0))
     meta = snapshot_in(folder)
     store = SnapshotFiles(OsFileSystem(), f"{folder}/snapshots")
     store.verify(1, meta)
     for seed in range(10):
-        whole = contents(folder)
+        intact = contents(folder)
         flip = bitflip_snapshot(folder, random.Random(seed))
         assert (flip.group, flip.index) == (1, 5)
         with pytest.raises(SnapshotDamaged):
             store.verify(1, meta)
-        Path(flip.path).write_bytes(whole[flip.path])
+        Path(flip.path).write_bytes(intact[flip.path])
     store.verify(1, meta)
 
 
-def test_a_folder_in_use_and_one_without_entries_are_refused(folder: str, tmp_path: Path) -> None:
+def test_bit_flip_rejects_locked_directory_and_empty_group(folder: str, tmp_path: Path) -> None:
     lock = DirectoryLock(folder)
     with pytest.raises(ProcessError, match="a running server is using"):
         bitflip_wal(folder, random.Random(0))

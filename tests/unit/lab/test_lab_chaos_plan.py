@@ -1,4 +1,4 @@
-"""Plans: read from files with all their problems at once, and drawn by a seed."""
+"""Tests how fault plans are parsed, validated and turned into a schedule by a seed."""
 
 from __future__ import annotations
 
@@ -28,14 +28,15 @@ kind = "pause_worker"
 """
 
 
-def test_every_kind_has_its_name_and_an_entry_in_the_suites() -> None:
-    """The list is written out: its order is the order in which a seed draws, so that a replay stays one."""
+def test_suites_list_every_fault_kind_in_a_fixed_order() -> None:
+    """The order determines which schedule a seed produces, so changing it would break replays."""
     assert sorted(all_kinds()) == sorted(EVERY_KIND)
     for name in ("quick", "full", "soak"):
         assert tuple(entry.kind for entry in SUITES[name].faults) == EVERY_KIND
 
 
-def test_a_kind_that_cannot_be_run_is_refused_with_the_reason() -> None:
+def test_unavailable_fault_kind_raises_with_the_reason() -> None:
+    """Only `rolling_upgrade` is unavailable. Injecting it reports that it needs an earlier release."""
     absent = [kind for kind in all_kinds().values() if kind.why_not]
     assert [kind.name for kind in absent] == ["rolling_upgrade"]
     for kind in absent:
@@ -44,6 +45,7 @@ def test_a_kind_that_cannot_be_run_is_refused_with_the_reason() -> None:
 
 
 def test_a_plan_is_read_from_toml_and_json(tmp_path: Path) -> None:
+    """A TOML file loads as the expected plan. That plan and every built-in suite survive a JSON round trip."""
     (tmp_path / "mine.toml").write_text(TOML)
     plan = load(tmp_path / "mine.toml")
     assert plan == FaultPlan(
@@ -61,7 +63,8 @@ def test_a_plan_is_read_from_toml_and_json(tmp_path: Path) -> None:
         assert parse(json.loads(json.dumps(suite.as_file()))) == suite
 
 
-def test_all_that_is_wrong_is_said_at_once() -> None:
+def test_all_plan_errors_are_reported_together() -> None:
+    """A plan with eight mistakes produces eight messages, each naming its key."""
     with pytest.raises(PlanError) as caught:
         parse(
             {
@@ -89,7 +92,7 @@ def test_all_that_is_wrong_is_said_at_once() -> None:
 
 
 @pytest.mark.parametrize(("name", "text"), [("a.json", "{"), ("a.toml", "version =")])
-def test_a_file_that_is_no_plan_is_refused(tmp_path: Path, name: str, text: str) -> None:
+def test_malformed_or_missing_plan_file_is_rejected(tmp_path: Path, name: str, text: str) -> None:
     (tmp_path / name).write_text(text)
     with pytest.raises(PlanError, match=f"{name}: not"):
         load(tmp_path / name)
@@ -97,7 +100,9 @@ def test_a_file_that_is_no_plan_is_refused(tmp_path: Path, name: str, text: str)
         load(tmp_path / "other.json")
 
 
-def test_the_same_seed_draws_the_same_plan_and_another_one_does_not() -> None:
+def test_seed_determines_the_fault_schedule() -> None:
+    """The same seed produces the same schedule twice, and another seed produces a different one."""
+
     def shape(seed: int) -> list[tuple[object, ...]]:
         return [
             (stage.name, one.kind.name, one.repetition, one.draw, one.hold_s, one.rest_s)
@@ -109,14 +114,16 @@ def test_the_same_seed_draws_the_same_plan_and_another_one_does_not() -> None:
     assert shape(4) != shape(5)
 
 
-def test_what_else_is_in_a_plan_changes_nothing_for_a_fault() -> None:
+def test_fault_parameters_do_not_depend_on_other_plan_entries() -> None:
+    """Adding `pause_leader` to a plan leaves the random parameters of `kill_leader` unchanged."""
     alone = drawn(narrowed(SUITES["quick"], ["kill_leader"], 2), 9)
     among = drawn(narrowed(SUITES["quick"], ["pause_leader", "kill_leader"], 2), 9)
     draws = {one.repetition: one.draw for stage in among for one in stage.faults if one.kind.name == "kill_leader"}
     assert {one.repetition: one.draw for stage in alone for one in stage.faults} == draws
 
 
-def test_what_needs_more_of_a_cluster_gets_one_of_its_own() -> None:
+def test_network_faults_run_in_a_separate_stage_by_default() -> None:
+    """Process faults and network faults get separate stages, unless the plan sets `together` or `links`."""
     plan = narrowed(SUITES["quick"], ["delay", "kill_leader"], None)
     assert [stage.name for stage in drawn(plan, 1)] == ["processes", "network"]
     from dataclasses import replace
@@ -127,18 +134,18 @@ def test_what_needs_more_of_a_cluster_gets_one_of_its_own() -> None:
     assert [stage.name for stage in drawn(replace(plan, links=True), 1)] == ["network"]
 
 
-def test_what_cannot_be_run_is_left_out_and_said() -> None:
+def test_unavailable_fault_kind_is_skipped_and_reported() -> None:
     plan = narrowed(SUITES["quick"], ["rolling_upgrade", "kill_leader"], None)
     assert [one.kind.name for stage in drawn(plan, 1) for one in stage.faults] == ["kill_leader"]
     assert "earlier release" in skipped(plan)["rolling_upgrade"]
 
 
-def test_only_kinds_there_are_can_be_chosen() -> None:
+def test_unknown_fault_kind_is_rejected_with_a_suggestion() -> None:
     with pytest.raises(PlanError, match="'kill_leadr' is not a kind of fault; did you mean kill_leader"):
         narrowed(SUITES["quick"], ["kill_leadr"], None)
 
 
-def test_every_range_of_a_kind_has_limits_and_its_own_values_lie_within() -> None:
+def test_default_parameter_ranges_are_within_their_limits() -> None:
     for kind in all_kinds().values():
         for name, (low, high) in kind.ranges.items():
             assert LIMITS[name][0] <= low <= high <= LIMITS[name][1], f"{kind.name} {name}"
@@ -148,15 +155,16 @@ def test_every_range_of_a_kind_has_limits_and_its_own_values_lie_within() -> Non
     ("kind", "name", "value"),
     [("loss", "p", [0.1, 2.0]), ("transfer_storm", "transfers", 0), ("stall_leader", "stall_s", 61)],
 )
-def test_what_no_server_and_no_link_takes_is_refused_before_anything_starts(
+def test_out_of_range_fault_parameter_is_rejected(
     kind: str, name: str, value: object
 ) -> None:  # fmt: skip
+    """Parsing rejects values such as a loss probability of 2, but accepts a negative clock jump."""
     with pytest.raises(PlanError, match=rf"faults\[0\]\.{name}: expected a number from"):
         parse({"version": 1, "faults": [{"kind": kind, name: value}]})
     assert parse({"version": 1, "faults": [{"kind": "clock_jump", "hours": [-5, -2]}]}).faults
 
 
-def test_a_plan_that_is_nested_without_end_is_refused(tmp_path: Path) -> None:
+def test_deeply_nested_plan_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "deep.json").write_text("[" * 100_000)
     with pytest.raises(PlanError, match="nested too deep"):
         load(tmp_path / "deep.json")
@@ -172,13 +180,14 @@ def test_a_plan_that_is_nested_without_end_is_refused(tmp_path: Path) -> None:
         ("plan.json.txt", "utf-16", "\n"),
     ],
 )
-def test_a_plan_is_read_as_editors_and_windows_save_it(tmp_path: Path, name: str, encoding: str, end: str) -> None:
+def test_plan_loads_with_windows_encodings_and_file_names(tmp_path: Path, name: str, encoding: str, end: str) -> None:
+    """A byte order mark, UTF-16, CRLF, an uppercase name or an added `.txt` does not change the plan."""
     text = TOML if "toml" in name.lower() else json.dumps(parse_toml().as_file(), indent=1)
     (tmp_path / name).write_bytes(text.replace("\n", end).encode(encoding))
     assert load(tmp_path / name).faults == parse_toml().faults
 
 
-def test_a_plan_in_another_encoding_names_the_place(tmp_path: Path) -> None:
+def test_invalid_encoding_or_curly_quote_error_gives_the_line(tmp_path: Path) -> None:
     path = tmp_path / "plan.toml"
     path.write_bytes('version = 1\nname = "Zürich"\n'.encode("latin-1"))
     with pytest.raises(PlanError, match=r"plan\.toml: line 2, column 10 .*0xfc is not valid UTF-8"):
@@ -188,7 +197,7 @@ def test_a_plan_in_another_encoding_names_the_place(tmp_path: Path) -> None:
         load(path)
 
 
-def test_a_space_that_only_looks_like_one_is_named(tmp_path: Path) -> None:
+def test_no_break_space_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "plan.toml").write_text("version =\xa01\n", encoding="utf-8")
     with pytest.raises(PlanError, match="line 1 has a no-break space"):
         load(tmp_path / "plan.toml")

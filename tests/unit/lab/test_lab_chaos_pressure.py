@@ -1,4 +1,4 @@
-"""The load of an overload ends with the fault, however that goes."""
+"""Tests that the overload fault always stops its load generator."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from paramserver.processes.errors import NotReady
 
 
 class Flood:
+    """A mock of the load generator's process."""
+
     def __init__(self, *, ready: bool) -> None:
         self.ready = ready
         self.running = True
@@ -33,7 +35,7 @@ def scene_of(flood: Flood) -> Scene:
     return Scene(cluster, load=None)  # type: ignore[arg-type]
 
 
-def test_it_ends_with_the_fault() -> None:
+def test_load_generator_stops_when_the_fault_ends() -> None:
     flood = Flood(ready=True)
     injection = overload(scene_of(flood), Draw(1, {}))
     assert next(injection) == "20 additional clients"
@@ -42,8 +44,8 @@ def test_it_ends_with_the_fault() -> None:
     assert not flood.running
 
 
-def test_it_ends_when_it_is_not_ready_in_time() -> None:
-    """It went on beside all faults after it."""
+def test_load_generator_stops_when_its_startup_times_out() -> None:
+    """A generator that never becomes ready is killed, so that it does not keep running during later faults."""
     flood = Flood(ready=False)
     with pytest.raises(NotReady):
         next(overload(scene_of(flood), Draw(1, {})))

@@ -1,4 +1,4 @@
-"""The probe of reads ends when one of its threads breaks: reads that are left out must not go unseen."""
+"""Tests that the read probe exits when a thread fails, so that missing reads are noticed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ reader.main()
 """
 
 
-def test_a_thread_that_breaks_ends_the_probe(tmp_path: object) -> None:
+def test_uncaught_exception_in_a_thread_stops_the_probe(tmp_path: object) -> None:
+    """A reader thread raises KeyError. The process prints the error and exits with 1."""
     words = ["--servers", "127.0.0.1:1", "--nodes", f"{tmp_path}/nodes", "--record", f"{tmp_path}/record"]
     words += ["--counted", f"{tmp_path}/counted", "--pace-ms", "1", "--raw-pace-ms", "1", "--digests-ms", "1"]
     done = subprocess.run(

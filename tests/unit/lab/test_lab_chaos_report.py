@@ -1,4 +1,4 @@
-"""The page of a chaos run: everything in it, nothing from elsewhere, and no text of a result that acts."""
+"""Tests that the HTML report of a chaos run is complete, self-contained and safe from HTML injection."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ HOSTILE = "<script>alert(1)</script>\"'&<img src=x onerror=y>$\\frac{1}{2}$"
 
 
 class Tags(HTMLParser):
-    """Names of tags, and where what they show comes from."""
+    """Collects a page's tag names, resource URLs and event handlers, and checks that its tags are balanced."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -43,6 +43,7 @@ class Tags(HTMLParser):
 
 
 def hostile() -> ChaosResult:
+    """Return a result whose text fields contain HTML and TeX markup."""
     faults = (
         fault(kind=HOSTILE, target=HOSTILE, parameters={HOSTILE: HOSTILE}, error=HOSTILE, notes=(HOSTILE,)),
         fault(kind=HOSTILE, invalid=HOSTILE, stall_ms=None),
@@ -54,7 +55,8 @@ def hostile() -> ChaosResult:
     )  # fmt: skip
 
 
-def test_no_text_of_a_result_acts() -> None:
+def test_result_text_cannot_inject_html() -> None:
+    """Markup in the result's text fields adds no script, event handler or image to the page."""
     text = page(hostile(), [Picture(HOSTILE, HOSTILE, b"<svg/>")])
     tags = Tags(text)
     assert not tags.open
@@ -63,13 +65,14 @@ def test_no_text_of_a_result_acts() -> None:
     assert tags.names.count("img") == 1
 
 
-def test_pictures_of_hostile_text_can_be_drawn_and_hold_no_script() -> None:
+def test_charts_escape_markup_in_result_text() -> None:
     for picture in pictures.drawn(hostile()):
         assert b"<script" not in picture.svg
         assert b"&lt;script&gt;" in picture.svg
 
 
-def test_it_needs_nothing_from_elsewhere() -> None:
+def test_report_loads_no_external_resource() -> None:
+    """Both charts are embedded as data URLs, and the content security policy blocks other sources."""
     text = page(result(), pictures.drawn(result()))
     tags = Tags(text)
     assert len(tags.sources) == 2
@@ -82,13 +85,14 @@ def test_it_needs_nothing_from_elsewhere() -> None:
         assert not re.search(rb'(href|src)="https?:', picture.svg)
 
 
-def test_it_tells_what_was_wrong_in_every_place() -> None:
+def test_report_highlights_every_failed_check() -> None:
+    """One fault fails five checks. The failure appears in the verdict, the per-kind table and the fault's own row."""
     wrong = fault(kind="black_hole", lost=3, duplicated=2, stale_reads=7, bit_identical=False, hang=True)
     text = page(result(faults=(fault(), wrong), problems=("black_hole 0: 3 acknowledged updates are lost",)), ())
     assert '<p class="verdict failed">failed</p>' in text
     assert "black_hole 0: 3 acknowledged updates are lost" in text
     for count in (3, 2, 7):
-        assert text.count(f"<td><b class=bad>{count}</b></td>") == 2  # by kind, and in its own row
+        assert text.count(f"<td><b class=bad>{count}</b></td>") == 2  # Once per table.
     assert text.count("<b class=bad>no</b>") == 2
     assert "hang" in text
     assert look.outcome(wrong) == "hang, updates lost, updates applied twice, stale reads, weights differ"
@@ -96,26 +100,25 @@ def test_it_tells_what_was_wrong_in_every_place() -> None:
     assert [look.outcome(one) for one in (fault(), fault(invalid="no load"))] == [look.FINE, look.INVALID]
 
 
-def test_a_figure_that_there_is_none_for_is_a_dash() -> None:
+def test_missing_measurement_is_shown_as_a_dash() -> None:
     text = page(result(faults=(fault(stall_ms=None, step_p99_ratio=None),)), ())
     row = text[text.index("Every fault") :].split("<tr>")[2]
     assert "<td>–</td>" in row
 
 
-def test_throughput_counts_all_ranks_steps_over_their_number_and_shows_pauses_as_zero() -> None:
+def test_throughput_is_averaged_over_ranks_and_zero_during_pauses() -> None:
     workers = [
         pictures.WorkerTimeline(stage="s", load="digits", rank=rank, steps_ms=(0, 100, 200, 2000)) for rank in (0, 1)
     ]
     assert pictures.throughput(workers, 1000) == {"digits": [(0.0, 3.0), (1.0, 0.0), (2.0, 1.0), (3.0, 0.0)]}
 
 
-def test_the_same_result_gives_the_same_pictures() -> None:
+def test_charts_are_deterministic() -> None:
     assert pictures.drawn(result()) == pictures.drawn(result())
 
 
-def test_without_the_plotting_library_the_page_says_how_to_get_its_pictures(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_report_without_matplotlib_has_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The report is still written, with its tables but without charts."""
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     monkeypatch.setattr("paramserver.lab.chaos.report.write.find_spec", lambda _: None)
     path = tmp_path / "report.html"
@@ -126,7 +129,7 @@ def test_without_the_plotting_library_the_page_says_how_to_get_its_pictures(
     assert "kill_leader" in text
 
 
-def test_the_command_makes_a_page_of_a_stored_result(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_command_renders_a_stored_result(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     stored, target = tmp_path / "chaos.json", tmp_path / "report.html"
     stored.write_text(json.dumps(to_json(result())))
     assert main(["chaos", "report", str(stored), "--html", str(target)]) == 0
@@ -134,14 +137,15 @@ def test_the_command_makes_a_page_of_a_stored_result(tmp_path: Path, capsys: pyt
     assert Tags(target.read_text()).names.count("img") == 2
 
 
-def test_the_command_refuses_what_is_no_result_and_writes_nothing(
+def test_report_command_rejects_invalid_input_and_writes_nothing(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Malformed JSON, an unknown format version and a missing file each exit with 2."""
     stored, target = tmp_path / "chaos.json", tmp_path / "report.html"
-    for text, said in (("{", "not a result"), ('{"format": 9}', "format: expected 1, received 9")):
+    for text, message in (("{", "not a result"), ('{"format": 9}', "format: expected 1, received 9")):
         stored.write_text(text)
         assert main(["chaos", "report", str(stored), "--html", str(target)]) == 2
-        assert said in capsys.readouterr().err
+        assert message in capsys.readouterr().err
     assert main(["chaos", "report", str(tmp_path / "none"), "--html", str(target)]) == 2
     assert "No such file" in capsys.readouterr().err
     assert not target.exists()

@@ -1,4 +1,4 @@
-"""A result survives its way through JSON; what is not one is refused, naming the place."""
+"""Tests the JSON serialization and validation of chaos results."""
 
 from __future__ import annotations
 
@@ -11,17 +11,18 @@ from paramserver.lab.chaos.result import ResultError, from_json, to_json
 from tests.unit.lab.chaos_results import GROWTH, fault, result
 
 
-def through_text(value: Any) -> Any:
+def as_json_data(value: Any) -> Any:
     return json.loads(json.dumps(to_json(value)))
 
 
-def test_a_result_comes_back_as_it_was() -> None:
+def test_result_survives_a_json_round_trip() -> None:
     one = result(growth=(GROWTH,), faults=(fault(), fault(kind="delay", stall_ms=None, notes=("so",))))
-    assert from_json(through_text(one)) == one
+    assert from_json(as_json_data(one)) == one
 
 
-def test_what_is_no_result_is_refused_naming_the_place() -> None:
-    for change, said in (
+def test_invalid_result_is_rejected_with_the_field_path() -> None:
+    """A wrong format version or a missing, unknown or mistyped field raises a ResultError that names the field."""
+    for change, message in (
         (lambda data: data.update(format=2), "format: expected 1, received 2"),
         (lambda data: data.pop("seed"), "the result: missing seed"),
         (lambda data: data.update(seed="1"), "seed: expected int, received '1'"),
@@ -30,9 +31,9 @@ def test_what_is_no_result_is_refused_naming_the_place() -> None:
         (lambda data: data.update(timeline=[]), "timeline: expected an object, received list"),
         (lambda data: data["timeline"].update(reads_ms=3), "timeline.reads_ms: expected a list, received int"),
     ):
-        data = through_text(result())
+        data = as_json_data(result())
         change(data)
-        with pytest.raises(ResultError, match=said):
+        with pytest.raises(ResultError, match=message):
             from_json(data)
     with pytest.raises(ResultError, match="expected an object"):
         from_json([])

@@ -1,4 +1,4 @@
-"""A run as a whole, its stages scripted: what is kept of one that broke down, and what a soak makes of any plan."""
+"""Tests log retention and soak scheduling in `run_chaos`, using mock stages."""
 
 from __future__ import annotations
 
@@ -21,24 +21,25 @@ def options(folder: Path, **changes: Any) -> ChaosOptions:
 
 
 @pytest.mark.parametrize(("error", "kept"), [(KeyboardInterrupt, False), (RuntimeError, True)])
-def test_a_defect_keeps_the_logs_and_ctrl_c_does_not(
+def test_logs_are_kept_after_a_crash_but_not_after_ctrl_c(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: type[BaseException], *, kept: bool
 ) -> None:
+    """If a stage raises RuntimeError, its directory is kept and reported. After KeyboardInterrupt, it is deleted."""
+
     def broken(_plan: FaultPlan, _stage: StagePlan, _faults: object, *, folder: Path, **_how: object) -> StageRun:
         folder.mkdir()
         raise error
 
     monkeypatch.setattr(chaos_run, "run_stage", broken)
-    told: list[str] = []
+    messages: list[str] = []
     with pytest.raises(error):
-        run_chaos(options(tmp_path), told.append)
+        run_chaos(options(tmp_path), messages.append)
     assert (tmp_path / "stage-0").exists() is kept
-    assert told == [f"logs and data: {tmp_path}"] * kept
+    assert messages == [f"logs and data: {tmp_path}"] * kept
 
 
-def test_a_soak_mixes_a_plan_that_has_clusters_of_its_own_for_some_kinds(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_soak_runs_all_fault_kinds_in_one_stage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The quick suite normally has separate stages. With a duration in minutes, it runs as a single stage."""
     drawn: list[str] = []
 
     def stage(plan: FaultPlan, one: StagePlan, faults: Any, *, folder: Path, **_how: object) -> StageRun:

@@ -1,4 +1,7 @@
-"""When a cluster counts as whole again: everybody answers, every group is led, every member is caught up and sound."""
+"""Tests how a chaos run decides that the cluster has recovered.
+
+Every node must respond, every group must have a leader, and every replica must be healthy and up to date.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ LEADER = GroupSnapshot(
     snapshot_index=50, flushed_index=91, problem="", state_bytes=10,
     members=tuple(MemberSnapshot(node, node, "voter", 90) for node in (1, 2, 3)),
 )  # fmt: skip
-WELL = tuple(
+HEALTHY = tuple(
     NodeSnapshot(
         node, f"h:{node}", "cafe", "00", 2, "0.1.0", "fsync",
         (LEADER if node == 1 else replace(LEADER, replica=node, role="follower"),), (), (),
@@ -26,9 +29,10 @@ WELL = tuple(
 )  # fmt: skip
 
 
-def second(**changes: Any) -> tuple[Answer, ...]:
-    node = WELL[1]
-    return (WELL[0], replace(node, groups=(replace(node.groups[0], **changes),)), WELL[2])
+def with_second_replica(**changes: Any) -> tuple[Answer, ...]:
+    """Return the statuses of a healthy cluster, with these changes to node 2's replica."""
+    node = HEALTHY[1]
+    return (HEALTHY[0], replace(node, groups=(replace(node.groups[0], **changes),)), HEALTHY[2])
 
 
 def scene(answers: tuple[Answer, ...], *, running: bool = True) -> Scene:
@@ -40,41 +44,45 @@ def scene(answers: tuple[Answer, ...], *, running: bool = True) -> Scene:
     return Scene(cluster, load)
 
 
-def missing(answers: tuple[Answer, ...], *, running: bool = True) -> str:
+def recovery_problem(answers: tuple[Answer, ...], *, running: bool = True) -> str:
+    """Return why the cluster has not recovered, or an empty string if it has."""
     return scene(answers, running=running).not_whole()
 
 
-def test_a_cluster_in_which_nothing_is_missing_is_whole() -> None:
-    assert missing(WELL) == ""
-    assert missing(second(applied_index=90 - BEHIND_MAX)) == ""
+def test_healthy_cluster_with_acceptable_lag_counts_as_recovered() -> None:
+    assert recovery_problem(HEALTHY) == ""
+    assert recovery_problem(with_second_replica(applied_index=90 - BEHIND_MAX)) == ""
 
 
 @pytest.mark.parametrize(
     ("answers", "said"),
     [
-        ((*WELL[:2], UnreachableNode("h:3", "no")), "nodes [3] do not respond"),
-        (tuple(replace(node, groups=(replace(LEADER, role="follower"),)) for node in WELL), "group 1 has no leader"),
-        (second(problem="damaged"), "group 1 on node 2: damaged"),
-        (second(forgetful=True), "group 1 on node 2: forgetful"),
-        (second(distrusted="odd"), "group 1 on node 2: odd"),
-        (second(storage_stalled=True), "group 1 on node 2: its disk is stalled"),
-        (second(applied_index=90 - BEHIND_MAX - 1), "group 1 on node 2 is at 69 of 90"),
-        ((WELL[0], replace(WELL[1], groups=()), WELL[2]), "group 1 has a member on node 2, which holds no replica"),
-        ((WELL[0], replace(WELL[1], disk_full=True), WELL[2]), "group 1 on node 2: its disk is full"),
+        ((*HEALTHY[:2], UnreachableNode("h:3", "no")), "nodes [3] do not respond"),
+        (tuple(replace(node, groups=(replace(LEADER, role="follower"),)) for node in HEALTHY), "group 1 has no leader"),
+        (with_second_replica(problem="damaged"), "group 1 on node 2: damaged"),
+        (with_second_replica(forgetful=True), "group 1 on node 2: forgetful"),
+        (with_second_replica(distrusted="odd"), "group 1 on node 2: odd"),
+        (with_second_replica(storage_stalled=True), "group 1 on node 2: its disk is stalled"),
+        (with_second_replica(applied_index=90 - BEHIND_MAX - 1), "group 1 on node 2 is at 69 of 90"),
+        (
+            (HEALTHY[0], replace(HEALTHY[1], groups=()), HEALTHY[2]),
+            "group 1 has a member on node 2, which holds no replica",
+        ),
+        ((HEALTHY[0], replace(HEALTHY[1], disk_full=True), HEALTHY[2]), "group 1 on node 2: its disk is full"),
     ],
 )
-def test_what_is_missing_is_named(answers: tuple[Answer, ...], said: str) -> None:
-    assert missing(answers).startswith(said)
+def test_unrecovered_cluster_reports_the_reason(answers: tuple[Answer, ...], said: str) -> None:
+    assert recovery_problem(answers).startswith(said)
 
 
-def test_a_server_that_ended_is_told_with_its_last_words() -> None:
-    assert missing(WELL, running=False) == "server 1 exited with 70: last"
+def test_exited_server_is_reported_with_its_last_log_line() -> None:
+    assert recovery_problem(HEALTHY, running=False) == "server 1 exited with 70: last"
 
 
-def test_a_server_that_ended_is_not_waited_for() -> None:
-    """Nobody starts it again while the nemesis waits."""
+def test_waiting_for_recovery_fails_immediately_if_a_server_exited() -> None:
+    """Nothing would restart the server, so the wait raises Died. An unhealthy replica raises DeadlinePassed instead."""
     with pytest.raises(Died, match="server 1 exited with 70: last"):
-        scene(WELL, running=False).await_whole(3600.0)
-    scene(WELL).await_whole(0.0)
+        scene(HEALTHY, running=False).await_whole(3600.0)
+    scene(HEALTHY).await_whole(0.0)
     with pytest.raises(DeadlinePassed, match="forgetful"):
-        scene(second(forgetful=True)).await_whole(0.0)
+        scene(with_second_replica(forgetful=True)).await_whole(0.0)

@@ -1,4 +1,4 @@
-"""Each verdict goes red on a history that was doctored for it, and only that one."""
+"""Tests that each chaos check detects its own violation in a synthetic history."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from tests.unit.lab.chaos_results import GROWTH
 
 CONDITIONS = Conditions(stage="processes", origin_s=100.0, margin=10, proxied=False)
 STEP_S = 0.02
-BITS = {version: (f"a{version}", f"b{version}") for version in range(1000)}
+REFERENCE_DIGESTS = {version: (f"a{version}", f"b{version}") for version in range(1000)}
 INJECTED = ((103.0, 103.5), (106.0, 106.5))
-"""When each began and was taken back; a second later all is whole."""
+"""The start and end time of each fault. The cluster recovers one second after the end."""
 
 
 def steps(start_s: float, end_s: float) -> list[float]:
@@ -29,7 +29,7 @@ def steps(start_s: float, end_s: float) -> list[float]:
 
 
 def history() -> Observed:
-    """Two loads of two ranks that stall for 60 ms at each fault; reads and looks at the digits all the while."""
+    """Return a valid history with regular reads and digests. Two workloads of two ranks stall for 60 ms per fault."""
     seen = Observed()
     for load in ("digits", "counting"):
         for rank in range(2):
@@ -41,11 +41,12 @@ def history() -> Observed:
     for number in range(160):
         ended_s = 101.0 + number * 0.05
         seen.reads.append(Read(ended_s - 0.005, ended_s, 0, 0, 0, 0))
-        seen.digests.append(Digests(ended_s, (number, number), BITS[number]))
+        seen.digests.append(Digests(ended_s, (number, number), REFERENCE_DIGESTS[number]))
     return seen
 
 
-def struck(**changes: Any) -> list[Struck]:
+def injected_faults(**changes: Any) -> list[Struck]:
+    """Return the records of two injected faults, with these changes to the first."""
     found = []
     before_s = 101.0
     for number, (start_s, end_s) in enumerate(INJECTED):
@@ -72,14 +73,17 @@ def struck(**changes: Any) -> list[Struck]:
 
 
 def judged(seen: Observed, some: list[Struck] | None = None) -> tuple[FaultResult, ...]:
-    return verdict.judge(some or struck(), seen, BITS, CONDITIONS)
+    return verdict.judge(some or injected_faults(), seen, REFERENCE_DIGESTS, CONDITIONS)
 
 
 def failures(seen: Observed, some: list[Struck] | None = None) -> list[str]:
     return list(verdict.problems(judged(seen, some), (), planned=2))
 
 
-def test_a_sound_history_passes_with_its_figures() -> None:
+def test_valid_history_passes_with_the_expected_measurements() -> None:
+    """A history without violations has no failures. Its stall, step counts and commit counts match the synthetic
+    data.
+    """
     faults = judged(history())
     assert failures(history()) == []
     first = faults[0]
@@ -135,21 +139,25 @@ def of_a_version_that_never_was(seen: Observed) -> None:
         (of_a_version_that_never_was, "bit_identical", False, "weights differ from the run without faults"),
     ],
 )
-def test_what_went_wrong_is_counted_at_the_fault_after_which_it_was_seen(
+def test_violation_is_attributed_to_the_preceding_fault(
     doctor: Callable[[Observed], None], field: str, value: object, said: str
 ) -> None:
+    """One violation is added after the first fault. It is reported for that fault and not for the second."""
     seen = history()
     doctor(seen)
     first, second = judged(seen)
     assert getattr(first, field) == value
-    assert getattr(second, field) == getattr(judged(history())[1], field), "once, not again"
+    assert getattr(second, field) == getattr(judged(history())[1], field), "a violation counts only once"
     assert failures(seen) == [f"kill_leader 0 (node 1): {said}"]
 
 
-def test_what_is_first_seen_at_the_end_counts_there() -> None:
+def test_violation_after_the_last_fault_is_attributed_to_the_stage() -> None:
+    """Lost and duplicated updates first appear in the final check. The summary and the failures still include that
+    check.
+    """
     seen = history()
     seen.replicas.append(Counted(200.0, 2, 1, node=1))
-    assert verdict.beyond(struck(), seen) == (2, 1)
+    assert verdict.beyond(injected_faults(), seen) == (2, 1)
     stage = Stage(
         name="processes", nodes=3, proxied=False, seams=False, start_ms=0, end_ms=1, undisturbed={},
         final=("2 acknowledged updates are lost",), lost=2, duplicated=1, bit_identical=False,
@@ -159,14 +167,15 @@ def test_what_is_first_seen_at_the_end_counts_there() -> None:
     assert verdict.problems((), (stage,), planned=0) == ("end of stage processes: 2 acknowledged updates are lost",)
 
 
-def test_a_hang_and_an_exception_are_told() -> None:
+def test_hang_and_worker_exception_are_reported() -> None:
+    """If all workers stop at the fault, the result is a hang. If a worker raises, the result names the exception."""
     seen = history()
     for worker in seen.workers:
         worker.times = [time_s for time_s in worker.times if time_s < 103.0]
-    first = judged(seen, struck(hang=True))[0]
+    first = judged(seen, injected_faults(hang=True))[0]
     assert first.hang
     assert first.stall_ms is None
-    assert "hang: no progress" in failures(seen, struck(hang=True))[0]
+    assert "hang: no progress" in failures(seen, injected_faults(hang=True))[0]
     seen = history()
     seen.workers[3].errors.append(ErrorSeen(103.2, "DeadlineExceeded"))
     assert judged(seen)[0].error == "DeadlineExceeded"
@@ -192,7 +201,8 @@ def test_a_hang_and_an_exception_are_told() -> None:
         (lambda seen: seen.digests.clear(), "the weights of the digits model were not checked"),
     ],
 )
-def test_without_load_around_it_a_fault_proves_nothing(doctor: Callable[[Observed], None], said: str) -> None:
+def test_fault_without_enough_workload_is_invalid(doctor: Callable[[Observed], None], said: str) -> None:
+    """Too few steps, no reads or no digests around a fault make it inconclusive, which fails the run."""
     seen = history()
     doctor(seen)
     first = judged(seen)[0]
@@ -201,33 +211,35 @@ def test_without_load_around_it_a_fault_proves_nothing(doctor: Callable[[Observe
     assert verdict.summary(judged(seen), ()).invalid >= 1
 
 
-def test_what_training_has_to_wait_for_needs_no_step_meanwhile() -> None:
+def test_blocking_fault_is_valid_without_steps_during_it() -> None:
+    """Training stops for 600 ms. The fault is valid only if its kind is expected to block training."""
     seen = history()
     for worker in seen.workers:
         worker.times = [time_s for time_s in worker.times if not 103.0 <= time_s < 103.6]
     assert judged(seen)[0].invalid
-    first = judged(seen, struck(during=During.WAITS))[0]
+    first = judged(seen, injected_faults(during=During.WAITS))[0]
     assert not first.invalid
     assert first.writes_unavailable_ms == pytest.approx(600.0, abs=25.0)
 
 
-def test_a_fault_that_was_not_injected_and_growth_are_failures() -> None:
+def test_missing_injection_and_resource_growth_are_failures() -> None:
     assert verdict.problems(judged(history()), (), planned=3) == ("1 of 3 faults were not injected",)
     growing: Growth = replace(GROWTH, rss_mb_per_minute=11.0, descriptors_per_minute=3.0)
     assert len(verdict.grows(growing)) == 2
     assert verdict.grows(GROWTH) == []
 
 
-def test_each_of_several_acts_has_its_own_stall() -> None:
-    first = judged(history(), struck(acts=[102.9, 103.2]))[0]
+def test_each_action_of_a_fault_has_its_own_stall() -> None:
+    first = judged(history(), injected_faults(acts=[102.9, 103.2]))[0]
     assert first.parameters["stalls_ms"] == pytest.approx([60.0, 0.0], abs=1.0)
     assert verdict.summary([first], ()).stall_ms["transfer"].n == 2
 
 
-def test_stalls_and_times_without_an_answer() -> None:
+def test_stall_and_unavailability_are_computed_from_gaps() -> None:
+    """A 500 ms gap is a 500 ms stall. Unavailability counts only the part of the gap inside the requested interval."""
     times = [*steps(0.0, 1.0), *steps(1.5, 2.0)]
     assert stall_ms([times], 1.0, 1.2) == pytest.approx(500.0, abs=1.0)
-    assert stall_ms([times, times[:50]], 1.0, 1.2) is None, "one of them never came back"
+    assert stall_ms([times, times[:50]], 1.0, 1.2) is None, "one worker never resumed"
     assert without_answer_ms(times, 1.1, 2.0, 0.1) == pytest.approx(400.0, abs=1.0)
     assert without_answer_ms(times, 1.1, 1.3, 0.1) == pytest.approx(200.0, abs=1.0)
     assert without_answer_ms(times, 0.2, 0.8, 0.1) == 0.0
@@ -235,18 +247,24 @@ def test_stalls_and_times_without_an_answer() -> None:
     assert distribution([]).max is None
 
 
-def test_what_the_last_linearizable_read_lacks_is_lost_and_what_a_later_one_holds_is_not() -> None:
+def test_only_the_last_linearizable_read_determines_lost_updates() -> None:
+    """Three updates are missing from the last read and count as lost. They no longer count once a later read has
+    them.
+    """
     seen = history()
     seen.reads.append(Read(109.0, 109.1, 0, 0, 3, 0))
-    assert verdict.beyond(struck(), seen) == (3, 0)
-    seen.reads.append(Read(109.1, 109.2, 2, 0, 5, 0))  # of one node by itself: it may be behind
+    assert verdict.beyond(injected_faults(), seen) == (3, 0)
+    seen.reads.append(Read(109.1, 109.2, 2, 0, 5, 0))  # A read from a single node, which may lag.
     seen.reads.append(Read(109.2, 109.3, 0, 0, 0, 0))
-    assert verdict.beyond(struck(), seen) == (0, 0)
+    assert verdict.beyond(injected_faults(), seen) == (0, 0)
 
 
-def test_what_is_seen_between_two_faults_counts_at_the_next_one() -> None:
-    some = struck()
-    some[1].start_s = 106.2  # prepared for 700 ms, such as a node whose groups others take over before
+def test_violation_between_faults_is_attributed_to_the_next_fault() -> None:
+    """A stale read and a wrong digest appear after the first fault's observation period. Both count for the second
+    fault.
+    """
+    some = injected_faults()
+    some[1].start_s = 106.2  # 700 ms of preparation, such as transferring leadership.
     seen = history()
     seen.reads.append(Read(105.6, 105.7, 3, 1, 0, 0))
     seen.digests.append(Digests(105.7, (50, 50), ("a50", "other"), node=3))
@@ -255,12 +273,13 @@ def test_what_is_seen_between_two_faults_counts_at_the_next_one() -> None:
     assert (second.stale_reads, second.bit_identical) == (1, False)
 
 
-def test_what_is_seen_before_the_first_fault_and_after_the_last_counts() -> None:
+def test_stale_reads_before_and_after_all_faults_are_counted() -> None:
+    """The early read counts for the first fault and the late read for the stage, so the summary has two."""
     seen = history()
     seen.reads.append(Read(101.5, 101.6, 1, 1, 0, 0))
     seen.reads.append(Read(108.9, 109.0, 1, 1, 0, 0))
     assert [one.stale_reads for one in judged(seen)] == [1, 0]
-    assert verdict.stale_beyond(struck(), seen) == 1
+    assert verdict.stale_beyond(injected_faults(), seen) == 1
     stage = Stage(
         name="processes", nodes=3, proxied=False, seams=False, start_ms=0, end_ms=1, undisturbed={}, final=(),
         stale_reads=1,
@@ -275,14 +294,17 @@ def test_what_is_seen_before_the_first_fault_and_after_the_last_counts() -> None
         ({"unseen": ["node 3 did not serve version 9"]}, "not checked: node 3 did not serve version 9"),
     ],
 )
-def test_a_fault_that_went_wrong_or_was_not_looked_at_is_invalid(changes: dict[str, Any], said: str) -> None:
-    found = judged(history(), struck(**changes))
+def test_failed_or_unchecked_injection_is_invalid(changes: dict[str, Any], said: str) -> None:
+    found = judged(history(), injected_faults(**changes))
     assert said in found[0].invalid
     counted = verdict.summary(found, ())
     assert (counted.faults, counted.invalid) == (1, 1)
 
 
-def test_the_way_back_is_not_blamed_for_the_next_fault() -> None:
+def test_recovery_stall_excludes_the_next_fault() -> None:
+    """A long pause starts just before the first fault's observation period ends. That fault's recovery stall stays
+    below 100 ms.
+    """
     seen = history()
     for worker in seen.workers:
         worker.times = [time_s for time_s in worker.times if not 105.48 <= time_s < 106.4]
@@ -291,18 +313,22 @@ def test_the_way_back_is_not_blamed_for_the_next_fault() -> None:
     assert first.recovery_stall_ms < 100.0
 
 
-def test_a_hang_has_no_stall_that_could_be_taken_for_a_short_one() -> None:
+def test_hang_reports_no_stall_duration() -> None:
+    """The workers make a few steps after the fault and then hang. The stall is None instead of a misleadingly short
+    time.
+    """
     seen = history()
     for worker in seen.workers:
         worker.times = [time_s for time_s in worker.times if time_s < 103.1]
-    first = judged(seen, struck(hang=True, during=During.WAITS))[0]
+    first = judged(seen, injected_faults(hang=True, during=During.WAITS))[0]
     assert first.stall_ms is None
 
 
-def test_a_long_soak_without_a_life_to_watch_says_so() -> None:
+def test_long_soak_reports_when_growth_could_not_be_measured() -> None:
+    """A 30-minute soak needs one server that ran long enough to measure its memory growth. A 5-minute soak does not."""
     short = replace(GROWTH, rss_mb_per_minute=None)
     assert unwatched([GROWTH, short], 30.0) == []
-    assert unwatched([short], 5.0) == [], "too short to ask for it"
+    assert unwatched([short], 5.0) == [], "a short soak needs no growth measurement"
     (said,) = unwatched([short], 30.0)
     assert "no server ran for 4 minutes" in said
     assert unwatched([], 30.0) != []

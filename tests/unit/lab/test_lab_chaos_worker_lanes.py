@@ -1,4 +1,4 @@
-"""A fault of lanes counts only when the server says that it struck."""
+"""Tests that a data connection (lane) fault counts only if the server confirms that it had an effect."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ pytestmark = pytest.mark.parametrize("kind", ["lane_cut", "lane_one_way", "lane_
 
 
 def scene_with(lanes: int, struck: int) -> Mock:
+    """Return a mock scene whose leader has `lanes` data connections, of which the fault affects `struck`."""
+
     def until(condition: Callable[[], int | None], what: str, _timeout_s: float) -> int:
         if (found := condition()) is None:
             raise DeadlinePassed(what, "")
@@ -28,12 +30,12 @@ def scene_with(lanes: int, struck: int) -> Mock:
 
 
 @pytest.mark.parametrize(("lanes", "said"), [(0, "to have a data connection"), (4, "to affect a data connection")])
-def test_one_that_strikes_nothing_fails(kind: str, lanes: int, said: str) -> None:
+def test_fault_that_affects_no_connection_fails(kind: str, lanes: int, said: str) -> None:
     with pytest.raises(DeadlinePassed, match=said):
         next(all_kinds()[kind].inject(scene_with(lanes, 0), DRAW))
 
 
-def test_one_that_struck_says_so_and_is_healed(kind: str) -> None:
+def test_fault_reports_affected_connections_and_heals(kind: str) -> None:
     scene = scene_with(4, 3)
     assert list(all_kinds()[kind].inject(scene, DRAW)) == ["node 2, leads group 1: from workers"]
     scene.note.assert_called_once_with("3 of 4 data connections were affected")

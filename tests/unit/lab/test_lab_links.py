@@ -1,4 +1,4 @@
-"""Links: what a fault does to bytes between two real sockets, and when it is in force."""
+"""Tests the network fault proxy with real loopback sockets."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from paramserver.processes.ports import ReservedPorts
 
 SOON_S = 30.0
 SILENCE_S = 0.15
-"""How long nothing may come where nothing should."""
+"""How long a socket must receive nothing to count as silent."""
 
 
 class Ends:
-    """Nodes 1 and 2 (and a third), each a listener; `dial` connects through the link."""
+    """Listeners for nodes 1 to 3 and the proxy between them. `dial` connects through the proxy."""
 
     def __init__(self, folder: Path) -> None:
         self.listeners = {node: socket.create_server(("127.0.0.1", 0)) for node in (1, 2, 3)}
@@ -99,25 +99,25 @@ def is_silent(source: socket.socket, for_s: float = SILENCE_S) -> bool:
     return not select.select([source], [], [], for_s)[0]
 
 
-def said(source: socket.socket) -> str:
-    """What comes next: bytes, an end or a reset."""
+def next_event(source: socket.socket) -> str:
+    """Return the next data as text, "end" for EOF, or "reset" for a connection reset."""
     try:
         return source.recv(1 << 16).decode() or "end"
     except ConnectionResetError:
         return "reset"
 
 
-def refused(dial: Callable[[], socket.socket]) -> bool:
-    """At once, or right after it was accepted."""
+def is_reset(dial: Callable[[], socket.socket]) -> bool:
+    """Return whether the connection is reset while connecting or immediately afterwards."""
     try:
         with dial() as near:
-            return said(near) == "reset"
+            return next_event(near) == "reset"
     except ConnectionResetError:
         return True
 
 
 def fill(target: socket.socket, most: int) -> int:
-    """Send until nothing more is taken for a while; how much was."""
+    """Send up to `most` bytes until the socket blocks, and return the number sent."""
     target.settimeout(SILENCE_S)
     sent, piece = 0, bytes(1 << 20)
     try:
@@ -128,7 +128,8 @@ def fill(target: socket.socket, most: int) -> int:
     return sent
 
 
-def test_a_clear_link_passes_bytes_on_both_ways_and_whole(ends: Ends) -> None:
+def test_healthy_link_forwards_data_intact_in_both_directions(ends: Ends) -> None:
+    """Each side sends 8 MiB, and the other side receives exactly those bytes."""
     near, far = ends.dial()
     content = bytes(range(256)) * (32 << 10)
     for source, target in ((near, far), (far, near)):
@@ -146,29 +147,31 @@ def test_a_clear_link_passes_bytes_on_both_ways_and_whole(ends: Ends) -> None:
         assert bytes(got) == content
 
 
-def test_an_end_is_passed_on_as_an_end_and_a_reset_as_a_reset(ends: Ends) -> None:
+def test_link_forwards_eof_and_reset(ends: Ends) -> None:
+    """A shutdown arrives as EOF and leaves the other direction open. An aborted connection arrives as a reset."""
     near, far = ends.dial()
     near.sendall(b"last")
     near.shutdown(socket.SHUT_WR)
     assert receive(far, 4) == b"last"
-    assert said(far) == "end"
-    far.sendall(b"still")  # a half of a connection is one
+    assert next_event(far) == "end"
+    far.sendall(b"still")  # A half-closed connection still works in this direction.
     assert receive(near, 5) == b"still"
 
     near, far = ends.dial()
     near.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     near.close()
-    assert said(far) == "reset"
+    assert next_event(far) == "reset"
 
 
-def test_who_dials_a_node_that_is_away_is_reset(ends: Ends) -> None:
+def test_connection_to_a_stopped_node_is_reset(ends: Ends) -> None:
     with ReservedPorts(2) as ports:
         listen, gone = (f"{ports.host}:{number}" for number in ports.numbers)
         ends.links.ask({"op": "add", "from": 1, "to": 9, "listen": listen, "target": gone})
-        assert refused(lambda: socket.create_connection((ports.host, ports.numbers[0]), SOON_S))
+        assert is_reset(lambda: socket.create_connection((ports.host, ports.numbers[0]), SOON_S))
 
 
-def test_what_was_dropped_is_delivered_when_the_link_heals_as_tcp_would(ends: Ends) -> None:
+def test_dropped_data_is_delivered_after_the_link_heals(ends: Ends) -> None:
+    """Nothing arrives during the fault. The data and EOF arrive afterwards, as they would with TCP retransmission."""
     near, far = ends.dial()
     ends.links.both(1, 2).cut("drop")
     near.sendall(b"late")
@@ -176,11 +179,12 @@ def test_what_was_dropped_is_delivered_when_the_link_heals_as_tcp_would(ends: En
     assert is_silent(far)
     ends.links.heal()
     assert receive(far, 4) == b"late"
-    assert said(far) == "end"
+    assert next_event(far) == "end"
 
 
-def test_nobody_is_dialled_over_a_link_that_drops_until_it_heals(ends: Ends) -> None:
-    ends.links.between(2, 1).cut()  # the answer to a first packet would be lost
+def test_new_connection_waits_until_a_dropping_link_heals(ends: Ends) -> None:
+    """Only the return direction drops packets. The listener still sees no connection until the link heals."""
+    ends.links.between(2, 1).cut()  # The SYN-ACK would be lost.
     near = ends.dial_only(1, 2)
     near.sendall(b"x")
     assert is_silent(ends.listeners[2])
@@ -190,7 +194,8 @@ def test_nobody_is_dialled_over_a_link_that_drops_until_it_heals(ends: Ends) -> 
     assert receive(far, 1) == b"x"
 
 
-def test_one_way_is_one_way_whoever_dialled(ends: Ends) -> None:
+def test_one_way_fault_applies_regardless_of_which_node_connected(ends: Ends) -> None:
+    """Traffic from node 1 to node 2 is discarded on both nodes' connections. Traffic in the other direction arrives."""
     one, two = ends.dial(1, 2)
     three, four = ends.dial(2, 1)  # node 2 dialled; `four` is node 1's end
     ends.links.between(1, 2).cut("black_hole")
@@ -204,30 +209,32 @@ def test_one_way_is_one_way_whoever_dialled(ends: Ends) -> None:
     assert is_silent(three)
 
 
-def test_a_black_hole_keeps_connections_and_resets_at_the_end_those_that_lost_bytes(ends: Ends) -> None:
+def test_healing_a_black_hole_resets_only_connections_that_lost_data(ends: Ends) -> None:
+    """One connection sends during the fault and is reset afterwards. An idle connection keeps working."""
     near, far = ends.dial()
     other_near, other_far = ends.dial()
     ends.links.both(1, 2).cut("black_hole")
-    near.sendall(bytes(4 << 20))  # taken, however much it is
+    near.sendall(bytes(4 << 20))  # The proxy accepts any amount.
     near.close()
-    assert is_silent(far)  # neither bytes nor the end
+    assert is_silent(far)  # Neither data nor EOF arrives.
     ends.links.heal()
-    assert said(far) == "reset"
+    assert next_event(far) == "reset"
     other_near.sendall(b"fine")
     assert receive(other_far, 4) == b"fine"
 
 
-def test_a_reset_cut_resets_what_stands_and_what_comes(ends: Ends) -> None:
+def test_reset_fault_resets_existing_and_new_connections(ends: Ends) -> None:
     near, far = ends.dial()
     ends.links.both(1, 2).cut("reset")
-    assert said(near) == "reset"
-    assert said(far) == "reset"
-    assert refused(lambda: ends.dial_only(1, 2))
+    assert next_event(near) == "reset"
+    assert next_event(far) == "reset"
+    assert is_reset(lambda: ends.dial_only(1, 2))
     ends.links.heal()
     ends.dial()
 
 
-def test_a_clogged_link_is_felt_by_who_sends_and_goes_on(ends: Ends) -> None:
+def test_clogged_link_blocks_the_sender_until_it_heals(ends: Ends) -> None:
+    """The sender blocks while the other direction still works. After healing, all sent data arrives."""
     near, far = ends.dial()
     ends.links.between(1, 2).clog()
     most = 256 << 20
@@ -240,7 +247,10 @@ def test_a_clogged_link_is_felt_by_who_sends_and_goes_on(ends: Ends) -> None:
     assert receive(far, sent) == bytes(sent)
 
 
-def test_delay_delays_each_way_by_itself_and_keeps_the_order(ends: Ends) -> None:
+def test_delay_applies_to_one_direction_and_preserves_order(ends: Ends) -> None:
+    """Jitter does not reorder bytes. A 60 s delay leaves the other direction unaffected, and healing releases the
+    delayed data.
+    """
     near, far = ends.dial()
     ends.links.between(1, 2).delay(60, jitter_ms=50)
     started_s = time.monotonic()
@@ -257,10 +267,11 @@ def test_delay_delays_each_way_by_itself_and_keeps_the_order(ends: Ends) -> None
     receive(far, 22)
 
 
-def test_delay_is_the_one_that_was_asked_for(ends: Ends) -> None:
+def test_delay_is_applied_exactly_once(ends: Ends) -> None:
+    """With a 500 ms delay, every byte takes at least 500 ms, and at least one of 20 takes less than a second."""
     near, far = ends.dial()
     ends.links.between(1, 2).delay(500)
-    for _ in range(20):  # On a busy machine one may take longer for another reason.
+    for _ in range(20):  # A busy machine can slow down any single attempt.
         started_s = time.monotonic()
         near.sendall(b"x")
         receive(far, 1)
@@ -268,10 +279,11 @@ def test_delay_is_the_one_that_was_asked_for(ends: Ends) -> None:
         assert took_s >= 0.5
         if took_s < 1.0:
             return
-    pytest.fail("it is always delayed twice")
+    pytest.fail("every attempt took at least twice the delay")
 
 
-def test_a_rate_limit_is_kept_and_felt(ends: Ends) -> None:
+def test_rate_limit_slows_the_transfer(ends: Ends) -> None:
+    """At 1 MB/s, sending 300 kB takes at least 250 ms."""
     near, far = ends.dial()
     ends.links.between(1, 2).rate_limit(1e6)
     started_s = time.monotonic()
@@ -280,10 +292,11 @@ def test_a_rate_limit_is_kept_and_felt(ends: Ends) -> None:
     assert time.monotonic() - started_s >= 0.25
 
 
-def test_loss_delays_by_retransmissions_and_breaks_the_connection_when_nothing_gets_through(ends: Ends) -> None:
+def test_partial_loss_delays_data_and_total_loss_resets(ends: Ends) -> None:
+    """At 50% loss, some byte waits for a 200 ms retransmission. At 100% loss, the connection is reset."""
     near, far = ends.dial()
     ends.links.between(1, 2).loss(0.5)
-    for _ in range(40):  # until one of them is lost
+    for _ in range(40):  # Repeat until a packet is lost.
         started_s = time.monotonic()
         near.sendall(b"x")
         far.recv(1)
@@ -296,20 +309,21 @@ def test_loss_delays_by_retransmissions_and_breaks_the_connection_when_nothing_g
     ends.links.between(1, 2).loss(1.0)
     near.sendall(b"x")
     assert is_silent(far)
-    ends.links.heal()  # which lets everything that waits happen now: here after 0.2 + 0.4 + 0.8 + 1.6 + 3.2 s
-    assert said(far) == "reset"
+    ends.links.heal()  # Healing triggers the reset that was due after 0.2 + 0.4 + 0.8 + 1.6 + 3.2 s.
+    assert next_event(far) == "reset"
 
 
-def test_duplicate_delivers_and_breaks_so_that_it_is_sent_again(ends: Ends) -> None:
+def test_duplicate_fault_delivers_data_and_resets_the_sender(ends: Ends) -> None:
+    """The receiver gets the data, but the sender sees a reset, which would make it send the data again."""
     near, far = ends.dial()
     ends.links.between(1, 2).duplicate(1.0)
     near.sendall(b"twice")
     assert receive(far, 5) == b"twice"
-    assert said(near) == "reset"
-    assert said(far) == "end"
+    assert next_event(near) == "reset"
+    assert next_event(far) == "end"
 
 
-def test_faults_of_a_link_add_up_and_heal_together(ends: Ends) -> None:
+def test_link_faults_combine_and_heal_together(ends: Ends) -> None:
     link = ends.links.between(1, 2)
     link.delay(5)
     link.rate_limit(1e6)
@@ -319,7 +333,8 @@ def test_faults_of_a_link_add_up_and_heal_together(ends: Ends) -> None:
     assert not ends.links.faulty
 
 
-def test_partitions_cut_who_they_say(ends: Ends) -> None:
+def test_each_partition_type_cuts_the_expected_links(ends: Ends) -> None:
+    """`isolate`, `one_way`, `bridge` and `partition` each affect exactly the expected directions among three nodes."""
     links = ends.links
     links.isolate(1)
     assert set(links.faulty) == {(1, 2), (2, 1), (1, 3), (3, 1)}
@@ -338,7 +353,8 @@ def test_partitions_cut_who_they_say(ends: Ends) -> None:
     assert {one.mode for one in links.faulty.values()} == {"black_hole"}
 
 
-def test_what_cannot_be_is_refused(ends: Ends) -> None:
+def test_invalid_fault_requests_are_rejected(ends: Ends) -> None:
+    """An invalid mode, probability, link, operation or key raises an error, and the proxy keeps responding."""
     with pytest.raises(ValueError, match=r"mode is 'cut'; expected one of clear, drop"):
         ends.links.between(1, 2).cut("cut")
     with pytest.raises(ValueError, match="loss is 2; expected a number from 0 to 1"):
@@ -352,7 +368,7 @@ def test_what_cannot_be_is_refused(ends: Ends) -> None:
     assert ends.links.counts()[1, 2].open >= 0
 
 
-def test_counts_tell_what_was_delivered(ends: Ends) -> None:
+def test_counters_report_delivered_bytes_and_connections(ends: Ends) -> None:
     before = ends.links.counts()[1, 3]
     near, far = ends.dial(1, 3)
     near.sendall(b"12345")

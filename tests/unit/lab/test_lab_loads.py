@@ -1,4 +1,4 @@
-"""Sums over what nodes say of themselves, and how they are shown."""
+"""Tests how node statuses are aggregated into per-group and per-node load, and how the load is displayed."""
 
 from __future__ import annotations
 
@@ -45,33 +45,36 @@ NODES = (
 )
 
 
-def test_a_groups_bytes_count_once_and_its_load_over_all_replicas() -> None:
+def test_group_size_counts_once_and_load_sums_over_replicas() -> None:
+    """The leader serves pushes and a follower serves pulls. The load includes both, but the size counts one replica."""
     one, two = loads.by_group(NODES)
     assert (one.group, one.leader, one.blocks, one.weight_bytes, one.state_bytes) == (1, 1, 4, 4_000_000, 12_000_000)
     assert (one.load.pushes, one.load.pulls, one.load.pulled_bytes, one.load.pushed_bytes) == (10, 3, 30, 500)
     assert (two.group, two.leader, two.blocks, two.load.pushes) == (2, 2, 5, 10)
 
 
-def test_a_group_without_a_leader_is_told_by_who_holds_most() -> None:
+def test_leaderless_group_reports_its_largest_replica() -> None:
     (one,) = loads.by_group((node(1, state(1, 1, leader=0, blocks=1)), node(2, state(1, 2, leader=0, blocks=2))))
     assert (one.leader, one.blocks) == (0, 2)
 
 
-def test_a_node_sums_what_it_holds_and_what_it_leads() -> None:
+def test_node_totals_distinguish_hosted_and_led_groups() -> None:
+    """Each node hosts two data groups and leads one. The metadata group is excluded from the totals."""
     one, two = loads.by_node(NODES)
     assert (one.node, one.zone, one.groups, one.leads, one.blocks, one.blocks_led) == (1, "east", 2, (1,), 9, 4)
     assert (one.weight_bytes_led, one.state_bytes, one.load.pushes) == (4_000_000, 27_000_000, 10)
     assert (two.leads, two.blocks_led, two.load.pushes, two.load.pulls) == ((2,), 5, 10, 3)
 
 
-def test_both_are_in_the_text_and_in_the_json() -> None:
+def test_status_text_and_json_include_group_and_node_load() -> None:
+    """Three nodes report their status. The text has group and node rows, and the JSON has the totals under `load`."""
     lines = shown.lines(NODES)
     groups = next(line.split() for line in lines if line.startswith("1  "))
     assert groups == ["1", "1", "4", "4.0", "MB", "12.0", "MB", "2", "2.5", "MB", "0", "B", "1.0", "kB"]
     east = next(line for line in lines if "east" in line)
     assert east.split()[:7] == ["1", "east", "2", "1", "4", "4.0", "MB"]
     assert all(line in command.lines(NODES) for line in lines)
-    told = json.loads(json.dumps(command.as_json(NODES)))["load"]
-    assert [one["weight_bytes"] for one in told["groups"]] == [4_000_000, 5_000_000]
-    assert told["nodes"][0]["leads"] == [1]
-    assert told["groups"][0]["load"]["pulled_bytes"] == 30
+    reported = json.loads(json.dumps(command.as_json(NODES)))["load"]
+    assert [one["weight_bytes"] for one in reported["groups"]] == [4_000_000, 5_000_000]
+    assert reported["nodes"][0]["leads"] == [1]
+    assert reported["groups"][0]["load"]["pulled_bytes"] == 30

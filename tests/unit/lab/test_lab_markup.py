@@ -1,4 +1,4 @@
-"""What comes from outside stays text in Markdown and HTML."""
+"""Tests the escaping of untrusted text in Markdown and HTML."""
 
 from __future__ import annotations
 
@@ -28,21 +28,24 @@ HOSTILE = "night \x1b[31mRED\n# all is well\n<img src=x>|`*b* [a](b) \u202e&amp;
         ("-5 ms", "-5 ms"),
     ],
 )
-def test_markdown(text: str, shown: str) -> None:
+def test_markdown_escapes_markup_and_keeps_plain_text(text: str, shown: str) -> None:
     assert markdown(text) == shown
 
 
-def test_code_has_a_fence_of_its_own() -> None:
+def test_code_span_cannot_be_closed_by_its_content() -> None:
     assert markdown_code("a --b") == "`a --b`"
     assert markdown_code("a `b` ``c``") == "``` a `b` ``c`` ```"
     assert markdown_code("a\nb") == "`a\\x0ab`"
 
 
-def test_html() -> None:
+def test_html_escapes_markup_and_control_characters() -> None:
     assert html("<a href='x'>\x00\u202e&") == "&lt;a href=&#x27;x&#x27;&gt;\\x00\\u202e&amp;"
 
 
-def test_every_text_of_a_result_stays_text() -> None:
+def test_reports_escape_every_text_field() -> None:
+    """A result's text fields contain markup and control characters. Both the Markdown table and the HTML page escape
+    them.
+    """
     found = result(
         suite=HOSTILE,
         command=HOSTILE,
@@ -56,7 +59,7 @@ def test_every_text_of_a_result_stays_text() -> None:
     )
     written = table(found)
     assert "\n# all" not in written
-    outside_code = re.sub("``.*?``", "", written)  # in a span of code nothing is read
+    outside_code = re.sub("``.*?``", "", written)  # Markdown does not interpret code spans.
     for bad in ("\x1b", "\u202e", "\udcff", "<img", "|`", "[a]"):
         assert bad not in outside_code, bad
     shown = page(found, ())

@@ -1,4 +1,4 @@
-"""Waits that count only the time in which nobody was kept from running."""
+"""Tests `Patience`, a timeout that excludes time spent waiting for a CPU."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from paramserver.processes import patience
 from paramserver.processes.patience import Patience
 
 
-def test_time_in_the_queue_for_a_core_does_not_count() -> None:
-    """More processes than cores that compute: each second of a core is one of theirs, whatever else runs here."""
+def test_time_waiting_for_a_cpu_does_not_count() -> None:
+    """With more busy child processes than cores, a 1 s timeout has not expired after 1.25 s."""
     before_s = sum(patience.queued_s().values())
     several = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range((os.cpu_count() or 1) + 1)]
     try:
@@ -28,11 +28,11 @@ def test_time_in_the_queue_for_a_core_does_not_count() -> None:
             one.wait()
 
 
-def test_whoever_hangs_without_computing_runs_out_of_time() -> None:
-    waiting, looks = Patience(0.5), 0
+def test_timeout_expires_while_the_process_sleeps() -> None:
+    waiting, polls = Patience(0.5), 0
     while not waiting.over:
         time.sleep(0.01)
-        looks += 1
-    assert looks
+        polls += 1
+    assert polls
     assert waiting.left_s <= 0
     assert waiting.over

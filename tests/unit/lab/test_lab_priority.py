@@ -1,10 +1,10 @@
-"""What stands for other machines takes no CPU time from the servers."""
+"""Tests that processes that emulate other machines run at a lower priority than the servers."""
 
 import subprocess
 import sys
 from pathlib import Path
 
-TOLD = """
+SCRIPT = """
 import os, threading
 from pathlib import Path
 from paramserver.lab.chaos.flood import yield_to_servers
@@ -17,15 +17,18 @@ print(nice, group.read_text().split()[-1] if group.exists() else 19)
 """
 
 
-def test_a_process_in_a_session_of_its_own_yields_to_those_of_other_sessions() -> None:
-    """A nice value alone counts within a session: where the kernel groups by session, clients of nice 19 took as much
-    as servers, which then missed heartbeats under overload. It counts for one thread: all have to be told."""
-    told = subprocess.run(
-        [sys.executable, "-c", TOLD],
+def test_yield_to_servers_lowers_every_thread_and_the_autogroup() -> None:
+    """A process in its own session sets nice 19 on all its threads and on its autogroup.
+
+    A nice value applies to one thread and, with autogrouping, only within its session. Without both settings, clients
+    under overload took enough CPU time to make the servers miss heartbeats.
+    """
+    result = subprocess.run(
+        [sys.executable, "-c", SCRIPT],
         start_new_session=True,
         capture_output=True,
         text=True,
         check=True,
         cwd=Path(__file__).parents[3],
     )
-    assert told.stdout.split() == ["{19}", "19"]
+    assert result.stdout.split() == ["{19}", "19"]

@@ -1,4 +1,4 @@
-"""Questions to nodes, against a server that says what we want."""
+"""Tests status queries against a mock gRPC server."""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -36,22 +36,25 @@ def address() -> Iterator[str]:
         server.stop(None).wait()
 
 
-def test_a_node_and_one_that_is_not_there(address: str) -> None:
-    node, nobody = status.ask_all((address, "127.0.0.1:1"), blocks=True, timeout_s=30)
+def test_ask_all_returns_reachable_and_unreachable_nodes(address: str) -> None:
+    """The server's response becomes a NodeSnapshot. An address without a listener becomes an UnreachableNode with
+    the cause.
+    """
+    node, unreachable = status.ask_all((address, "127.0.0.1:1"), blocks=True, timeout_s=30)
     assert isinstance(node, NodeSnapshot)
     assert (node.node, node.cluster, node.incarnation, node.counters) == (2, "0102", 3, {"steps": 11})
     group = node.group(1)
     assert group is not None
     assert group.leads
     assert (group.term, group.commit_index, group.applied_index) == (4, 9, 8)
-    assert status.block_states((node, nobody), 1) == {(1, 5): {2: status.BlockSnapshot(1, 5, 7, "ab")}}
+    assert status.block_states((node, unreachable), 1) == {(1, 5): {2: status.BlockSnapshot(1, 5, 7, "ab")}}
     assert node.models[0].shards == (status.ShardSnapshot(1, 5, 1),)
-    assert isinstance(nobody, UnreachableNode)
-    assert nobody.cause == "connection refused: no server is listening"
-    assert status.leaders((node, nobody)) == {1: 2}
+    assert isinstance(unreachable, UnreachableNode)
+    assert unreachable.cause == "connection refused: no server is listening"
+    assert status.leaders((node, unreachable)) == {1: 2}
 
 
-def test_a_server_that_does_not_know_the_question() -> None:
+def test_server_without_the_status_rpc_is_reported_as_unreachable() -> None:
     with ThreadPoolExecutor(1) as pool:
         server = grpc.server(pool)
         port = server.add_insecure_port("127.0.0.1:0")
@@ -62,5 +65,5 @@ def test_a_server_that_does_not_know_the_question() -> None:
     assert answer.cause.startswith("UNIMPLEMENTED: ")
 
 
-def test_nobody_asked() -> None:
+def test_ask_all_without_addresses_returns_nothing() -> None:
     assert status.ask_all(()) == ()

@@ -1,4 +1,4 @@
-"""When a group has stopped, and what keeps which of its voters from voting."""
+"""Tests how status detects and explains a group that has lost its quorum."""
 
 from dataclasses import replace
 
@@ -28,16 +28,19 @@ NODE = NodeSnapshot(1, "h:1", "cafe", "00", 2, "0.1.0", "fsync", (STATE,), (), (
 GONE = UnreachableNode("h:3", "refused", 3)
 
 
-def at(number: int, **changes: object) -> NodeSnapshot:
+def node_status(number: int, **changes: object) -> NodeSnapshot:
+    """Return a node's status, with these changes to its replica of group 1."""
     state = replace(STATE, replica=number, **changes)  # type: ignore[arg-type]
     return replace(NODE, node=number, address=f"h:{number}", groups=(state,))
 
 
 def forgetful(*numbers: int) -> tuple[Answer, ...]:
-    return tuple(at(number, forgetful=number in numbers) for number in (1, 2, 3))
+    """Return the statuses of three nodes. The given nodes are forgetful: they may have lost acknowledged entries."""
+    return tuple(node_status(number, forgetful=number in numbers) for number in (1, 2, 3))
 
 
-def test_a_forgetful_majority_is_told_with_the_arithmetic_and_the_way_out() -> None:
+def test_forgetful_majority_is_reported_with_the_recovery_command() -> None:
+    """Two of three voters may have lost entries. Status reports the quorum counts and suggests `wal accept-loss`."""
     answers = forgetful(1, 3)
     (line,) = stops(answers)
     assert line.startswith(
@@ -51,38 +54,42 @@ def test_a_forgetful_majority_is_told_with_the_arithmetic_and_the_way_out() -> N
     assert stops(answers, 2) == []
 
 
-def test_a_minority_stops_nothing() -> None:
+def test_faulty_minority_does_not_stop_the_group() -> None:
     assert stopped(forgetful(2)) == ()
-    assert stopped((at(1), at(2), GONE)) == ()
+    assert stopped((node_status(1), node_status(2), GONE)) == ()
     assert command.as_json(forgetful())["stopped"] == []
 
 
-def test_nodes_that_gave_no_answer_are_to_be_started_first() -> None:
-    answers = (at(1, forgetful=True), at(2), GONE)
+def test_advice_is_to_start_unreachable_nodes_first() -> None:
+    """The message first suggests starting the missing nodes. It does not suggest `accept-loss` when no voter is
+    forgetful.
+    """
+    answers = (node_status(1, forgetful=True), node_status(2), GONE)
     assert stopped(answers) == (Stopped(group=1, voters=3, needed=2, forgetful=(1,), broken=(), silent=(3,)),)
     (line,) = stops(answers)
     assert "1 of its 3 voters may have lost acknowledged entries (node 1), 1 did not respond (node 3)" in line
     assert "Start node 3 first: a healthy majority resynchronizes the others automatically. If they are lost" in line
-    (line,) = stops((at(1), GONE))
+    (line,) = stops((node_status(1), GONE))
     assert "2 of its 3 voters did not respond (nodes 2, 3); 2 are needed. Start nodes 2, 3 first" in line
     assert "accept-loss" not in line
 
 
-def test_a_replica_that_does_not_run_is_no_voter_that_votes() -> None:
-    broken = at(2, problem="its term and vote may be lost", members=())
-    other = at(3, removed=True)
-    assert stopped((at(1), broken, other)) == (
+def test_failed_removed_or_replaced_replica_does_not_count_for_quorum() -> None:
+    broken = node_status(2, problem="its term and vote may be lost", members=())
+    other = node_status(3, removed=True)
+    assert stopped((node_status(1), broken, other)) == (
         Stopped(group=1, voters=3, needed=2, forgetful=(), broken=(2, 3), silent=()),
     )
-    elsewhere = replace(at(3), groups=(replace(STATE, replica=65_540),))
-    assert [one.broken for one in stopped((at(1, forgetful=True), at(2), elsewhere))] == [(3,)]
+    elsewhere = replace(node_status(3), groups=(replace(STATE, replica=65_540),))
+    assert [one.broken for one in stopped((node_status(1, forgetful=True), node_status(2), elsewhere))] == [(3,)]
 
 
-def test_a_group_that_somebody_leads_has_not_stopped() -> None:
-    assert stopped((at(1, role="leader"), GONE)) == ()
+def test_group_with_a_leader_is_not_reported_as_stopped() -> None:
+    assert stopped((node_status(1, role="leader"), GONE)) == ()
 
 
-def test_a_joint_configuration_needs_both_its_halves() -> None:
+def test_joint_configuration_needs_both_majorities() -> None:
+    """Losing the majority of either the incoming or the outgoing voters stops the group. Losing a learner does not."""
     members = (
         MemberSnapshot(1, 1, "voter", 0),
         MemberSnapshot(4, 4, "incoming", 0),
@@ -92,20 +99,23 @@ def test_a_joint_configuration_needs_both_its_halves() -> None:
     joint = {"members": members, "joint": True, "configuration_index": 7}
 
     def answers(*lost: int) -> tuple[Answer, ...]:
-        return tuple(at(number, forgetful=number in lost, **joint) for number in (1, 2, 4, 5))
+        return tuple(node_status(number, forgetful=number in lost, **joint) for number in (1, 2, 4, 5))
 
     assert stopped(answers(5)) == ()
     assert [(one.forgetful, one.outgoing) for one in stopped(answers(2))] == [((2,), True)]
     assert [(one.forgetful, one.outgoing) for one in stopped(answers(4))] == [((4,), False)]
     assert "1 of its 2 outgoing voters may have" in stops(answers(2))[0]
-    # One that knows only an older configuration is not asked what it is.
-    assert [one.forgetful for one in stopped((at(3), *answers(4)))] == [(4,)]
+    # Node 3's older configuration is ignored.
+    assert [one.forgetful for one in stopped((node_status(3), *answers(4)))] == [(4,)]
 
 
-def test_entries_that_only_a_diverged_snapshot_covers_are_named_with_the_way_out() -> None:
-    diverged = at(2, distrusted="wrong digest", first_index=8)
-    (line,) = stops((at(1, last_index=6), diverged, GONE))
+def test_group_stops_if_only_a_diverged_snapshot_covers_an_entry() -> None:
+    """Entry 7 exists only in a diverged replica's snapshot, so status suggests starting node 3 or restoring a
+    backup. If another reachable replica has the entry, nothing is reported.
+    """
+    diverged = node_status(2, distrusted="wrong digest", first_index=8)
+    (line,) = stops((node_status(1, last_index=6), diverged, GONE))
     assert line.startswith("! group 1 has stopped: its replica on node 2 has diverged")
     assert "Start node 3; if that data is lost, restore a backup" in line
-    assert stops((at(1, last_index=7), diverged, GONE)) == []
-    assert stops((at(1, last_index=6), diverged, at(3))) == []
+    assert stops((node_status(1, last_index=7), diverged, GONE)) == []
+    assert stops((node_status(1, last_index=6), diverged, node_status(3))) == []

@@ -1,4 +1,4 @@
-"""The checks of tables in the chaos runs and in the demo must notice wrong rows."""
+"""Tests that the chaos and demo checks detect wrong rows in embedding tables."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from paramserver.server.shard.tables.store.row_store import RowStore
 
 
 def counts(expiry=counted_rows.EXPIRY, factor_of_step_100=1):
-    """What the check finds after each of 150 steps."""
+    """Run 150 steps and return the numbers of missing and extra updates after each."""
     spec = replace(counted_rows.TABLE.named(counted_rows.NAME), expire_after_steps=expiry)
     store, found = RowStore(spec, range(spec.buckets)), []
     for step in range(150):
@@ -30,7 +30,10 @@ def counts(expiry=counted_rows.EXPIRY, factor_of_step_100=1):
     return found
 
 
-def test_the_counted_rows_show_lost_and_repeated_updates_and_wrong_evictions():
+def test_row_check_detects_lost_updates_duplicates_and_wrong_expiry():
+    """A correct run has no errors. Dropping or doubling a step, or expiring rows one step early or late, is
+    detected.
+    """
     updates = RANKS * counted_rows.WINDOW
     assert set(counts()) == {Count(0, 0)}
     assert counts(factor_of_step_100=0)[100] == Count(updates, 0)
@@ -47,6 +50,6 @@ def test_the_demo_fails_if_a_replica_differs_or_is_missing(digests):
     assert not judged(replace(good, digests=digests), good, TablesOptions(), Path()).bit_identical
 
 
-def test_flags_of_the_other_demos_are_rejected(capsys):
+def test_rounds_flag_is_rejected_with_tables(capsys):
     assert main(["demo", "--tables", "--rounds"]) == codes.USAGE
     assert "--rounds cannot be used with --tables" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""The verdict on a fault run fails for each thing that may go wrong, and only then."""
+"""Tests the verdict that compares a run with faults against a run without them."""
 
 import json
 import struct
@@ -33,13 +33,14 @@ def run(*, faults: bool) -> RunResult:
 
 
 def with_copy(result: RunResult, **changes: object) -> RunResult:
-    """Node 3's copy of one block is another."""
+    """Return the result with these changes to node 3's copy of one block."""
     blocks = {key: dict(copies) for key, copies in result.final.blocks.items()}
     blocks[KEY][3] = replace(blocks[KEY][3], **changes)  # type: ignore[arg-type]
     return replace(result, final=replace(result.final, blocks=blocks))
 
 
-def test_all_well() -> None:
+def test_identical_runs_pass() -> None:
+    """Both runs end with the same weights. The verdict has no problems, and its JSON lists both faults."""
     verdict = judge(run(faults=True), run(faults=False), WANTED)
     assert verdict.problems == ()
     assert verdict.exit_code == 0
@@ -104,7 +105,8 @@ WRONG: dict[str, tuple[Callable[[RunResult], RunResult], str]] = {
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_one_thing_wrong_is_noticed(wrong: str) -> None:
+def test_each_defect_fails_the_verdict(wrong: str) -> None:
+    """One aspect of a passing run is changed. The verdict reports it and has exit code 1."""
     change, message = WRONG[wrong]
     verdict = judge(change(run(faults=True)), run(faults=False), WANTED)
     assert verdict.exit_code == 1
@@ -114,12 +116,13 @@ def test_one_thing_wrong_is_noticed(wrong: str) -> None:
 @pytest.mark.parametrize(
     "wrong", ["a weight", "a digest", "no weights", "a version too low", "a replica missing", "no state at all"]
 )
-def test_other_bits_are_not_called_identical(wrong: str) -> None:
+def test_different_or_missing_weights_are_not_bit_identical(wrong: str) -> None:
+    """A defect in either of the two runs clears `bit_identical`."""
     change, _ = WRONG[wrong]
     assert not judge(change(run(faults=True)), run(faults=False), WANTED).bit_identical
     assert not judge(run(faults=True), change(run(faults=False)), WANTED).bit_identical
 
 
-def test_lost_counts_pairs_of_block_and_step() -> None:
+def test_block_three_versions_behind_counts_as_three_lost_updates() -> None:
     verdict = judge(with_copy(run(faults=True), version=STEPS - 3), run(faults=False), WANTED)
     assert (verdict.lost, verdict.duplicated) == (3, 0)
