@@ -1,7 +1,7 @@
-"""For tests of what a client on the fake cluster has done when a short time is over.
+"""A virtual clock for testing client timeouts on the fake cluster.
 
-Its time passes only while the test waits, for a result or in `until`, and nobody has work. For one client at a time,
-used by the test's own thread.
+Time advances only while the client is idle and the test waits for a result or in `until`. The clock supports one client
+at a time, used from the test's own thread.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.unit.worker import helpers
 
 
 def skip_client_waits(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    """Of clients that connect from now on."""
+    """Make clients that connect from now on use a virtual clock, and return that clock."""
     clock, loops, earlier = Clock(), list[Any](), set(threading.enumerate())
 
     class Loop(event_loop._Loop):

@@ -1,4 +1,4 @@
-"""What several tests of the worker need."""
+"""Fixtures for Ctrl-C handling and virtual time in the worker tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.worker.client_time import skip_client_waits
 
 @pytest.fixture
 def interruptible() -> Iterator[None]:
-    """SIGINT raises KeyboardInterrupt here, also where tests run in the background."""
+    """Makes SIGINT raise KeyboardInterrupt, even when pytest runs in the background."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -21,5 +21,5 @@ def interruptible() -> Iterator[None]:
 
 @pytest.fixture
 def client_time(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    """No deadline passes because the machine is busy, and none is waited for."""
+    """Runs the client on a virtual clock, so that timeouts take no real time and do not depend on machine load."""
     return skip_client_waits(monkeypatch)

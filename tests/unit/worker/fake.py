@@ -1,8 +1,7 @@
-"""A cluster in memory that speaks the worker's side of the protocol: leaders, views, leases, blocks, and faults on
-request.
+"""An in-memory cluster for client tests, with leaders, views, leases, blocks and fault injection.
 
-It is a model of the servers' answers, not of how they come to them: no log, no replicas. Commands are taken at once.
-All methods may be called from any thread; what a stream receives is handed to its own event loop.
+It models only the servers' responses. It has no log or replicas, and commands take effect immediately. Methods may be
+called from any thread, and each stream receives its frames on its own event loop.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ Deliver = Callable[[Any], None]
 
 
 def unavailable(message: str = "connection refused") -> Refusal:
-    """What gRPC makes of a broken connection."""
+    """Return the error that gRPC reports for a broken connection."""
     return Refusal(Reason.NOT_READY, message, code="UNAVAILABLE")
 
 
@@ -93,7 +92,7 @@ class FakeModel:
 
 
 class FakeCluster:
-    """Three nodes, data groups 1 to 3, group 0; group g is led by node g in term 1, group 0 by node 1."""
+    """Three nodes by default. In term 1, node g leads data group g, and node 1 also leads the metadata group."""
 
     def __init__(self, nodes: int = 3) -> None:
         self.lock = threading.RLock()
@@ -106,35 +105,35 @@ class FakeCluster:
         self.sessions: dict[bytes, tuple[int, bytes]] = {}
         self.answers: dict[tuple[int, int], Any] = {}
         self.frames: list[tuple[int, int, int]] = []
-        """(rank, block, step) of every frame taken, in order."""
+        """The (rank, block, step) of every received frame, in order."""
         self.payloads: list[tuple[int, int, bytes]] = []
-        """(block, step, bytes)"""
+        """The (block, step, payload) of every received frame, in order."""
         self.applied: list[tuple[int, int]] = []
-        """(block, version) in order: each must be there once."""
+        """The (block, version) of every applied update, in order. Each must appear only once."""
         self.hellos: list[Hello] = []
         self.calls: list[tuple[str, Method]] = []
         self.swallow_replies = 0
-        """So many applied blocks are not answered: the leader dies before it can."""
+        """The number of responses to drop after applying a block, as if the leader had died."""
         self.without_weights = False
         self.corrupt_replies = 0
         self.hold = False
-        """Contributions are taken and not applied."""
+        """If true, contributions are accepted but not applied."""
         self.refuse: list[Refusal] = []
-        """The next hellos get these."""
+        """Errors with which to reject the next hello frames."""
         self.lease_ms = LEASE_MS
         self.initial_renewals = 0
         self.created = 0
-        """Models, those that are no more included: no id comes back (M1 ids-never-reused)."""
+        """The number of models ever created, including deleted ones (M1 ids-never-reused)."""
         self.pulls: list[tuple[int, Any]] = []
         """(node, request) of every pull, in order."""
         self.no_quorum: set[int] = set()
-        """Groups whose reads nobody confirms."""
+        """Groups that have no quorum to confirm reads."""
         self.old_codec: Codec | None = None
-        """Servers that know no other codec answer in this one."""
+        """If set, all responses use this codec, as from an older server that supports no other."""
         self.zones: dict[int, str] = {}
-        """Node -> label, of those that have one."""
+        """The zone of each node that has one."""
         self.age_ms = 0
-        """Of what consistent pulls get."""
+        """The data age that linearizable and bounded-staleness pulls report."""
 
     # --- faults
 
@@ -155,7 +154,7 @@ class FakeCluster:
             self.down.discard(node)
 
     def elect(self, group: int, node: int, *, announce: bool = True, end_streams: bool = True) -> None:
-        """Another leader in the next term. Without `end_streams` the old one fell silent and ends nothing."""
+        """Make `node` the leader in the next term. If `end_streams` is false, the old streams stay open."""
         with self.lock:
             _, term = self.leaders[group]
             self.leaders[group] = (node, term + 1)
@@ -173,7 +172,7 @@ class FakeCluster:
                 deliver(pb.Announcement(group=group, term=term, node=node, address=self.addresses[node]))
 
     def set_view(self, model: FakeModel) -> None:
-        """The view of now takes effect in all groups: sums are dropped, streams end (S8 views)."""
+        """Start a new view in all groups, which drops partial sums and closes the streams (S8 views)."""
         model.view += 1
         model.sums.clear()
         for stream in [one for one in self.streams if one.hello and one.hello.model == model.number]:
@@ -252,7 +251,7 @@ class FakeCluster:
         open_sum = model.sums.setdefault(block, {})
         open_sum[rank] = frame
         needed = len(model.ranks)
-        if model.spec.mode is Mode.ELASTIC:  # of those who push, for it knows no leases that end
+        if model.spec.mode is Mode.ELASTIC:  # The fake has no lease expiry, so count the ranks with open streams.
             needed = len({one.hello.rank for one in self.streams if one.hello and one.hello.model == model.number})
         if self.hold or len(open_sum) < needed:
             return

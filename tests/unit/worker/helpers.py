@@ -1,4 +1,4 @@
-"""Clients on the fake cluster, and waiting without sleeping blindly."""
+"""Builds clients, models and gradients for the fake cluster, and polls for conditions."""
 
 from __future__ import annotations
 
@@ -40,15 +40,15 @@ def gradients(step: int, rank: int = 0) -> dict[str, np.ndarray]:
 
 
 def until(condition: Callable[[], Any], timeout_s: float = 30.0) -> Any:
-    """The first true value of `condition`."""
+    """Poll `condition` and return its first true value."""
     patience = Patience(timeout_s)
     while not (value := condition()):
-        assert not patience.over, "it never came true"
+        assert not patience.over, "timed out waiting for the condition"
         time.sleep(0.001)
     return value
 
 
 def applied_once(cluster: FakeCluster, steps: int) -> bool:
-    """Every block was applied exactly once a step, in order."""
+    """Return whether every block was applied exactly once per step."""
     expected = [(block, version) for block in range(BLOCKS) for version in range(1, steps + 1)]
     return sorted(cluster.applied) == expected

@@ -1,4 +1,4 @@
-"""Small IDX files."""
+"""Writes small data sets in MNIST's IDX format."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def write(
     labels: npt.NDArray[np.uint8],
     held_out: int,
 ) -> None:
-    """A data set of four files; the first `held_out` rows are those held out, too."""
+    """Write the four files of a data set. The held-out files repeat the first `held_out` training rows."""
     for (images_name, labels_name), count in zip(idx.FILES.values(), (len(labels), held_out), strict=True):
         (folder / images_name).write_bytes(packed(pixels[:count]))
         (folder / labels_name).write_bytes(packed(labels[:count]))

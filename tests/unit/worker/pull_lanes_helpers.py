@@ -1,4 +1,4 @@
-"""Helpers shared with test_worker_pull_lanes.py."""
+"""A mock call, address and key for tests of pulls over data connections (lanes)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ADDRESS, KEY = "127.0.0.1:1", b"k" * lanes.KEY_BYTES
 
 
 class Call:
-    """Its first reply is the error, or its end."""
+    """A mock call whose reads raise `error`, or report the end of the stream if there is none."""
 
     def __init__(self, error: BaseException | None = None) -> None:
         self._error = error

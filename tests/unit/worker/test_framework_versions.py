@@ -18,6 +18,7 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.mark.parametrize("module", ["torch", "transformers", "lightning"])
 def test_an_old_pytorch_is_named_before_anything_else_fails(tmp_path, module):
+    """With a mock PyTorch 2.1, importing an adapter raises one error that gives the required and installed versions."""
     (tmp_path / "torch.py").write_text("__version__ = '2.1.2+cu118'")
     command, environment = [sys.executable, "-c", f"import paramserver.{module}"], {"PYTHONPATH": f"{tmp_path}:{ROOT}"}
     error = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True).stderr
@@ -32,7 +33,7 @@ def test_versions_are_compared_as_numbers(monkeypatch):
         versions.require("this", "library", oldest="2.11")
 
 
-def test_the_extras_have_the_same_lower_limits_and_no_upper_ones():
+def test_extras_require_the_oldest_supported_versions_without_caps():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     listed = {one for name in ("torch", "transformers", "lightning") for one in extras[name]} - {"paramserver[torch]"}
     assert listed == {f"{package}>={version}" for package, version in versions.OLDEST.items()}

@@ -15,6 +15,9 @@ KEYS = np.arange(-200, 200)
 
 
 def test_every_version_of_a_copy_keeps_the_rows_of_its_step():
+    """A copy follows 200 random steps incrementally, including row expiry. Every earlier version still returns the
+    rows of its own step.
+    """
     store, random = RowStore(SPEC, range(4)), np.random.default_rng(0)
     copy, since, versions = TableCopy(SPEC), None, []
     for step in range(200):
@@ -34,7 +37,10 @@ def test_every_version_of_a_copy_keeps_the_rows_of_its_step():
         assert [one.tolist() for one in copy.rows()] == [unhashed(stored.hashes).tolist(), stored.values.tolist()]
 
 
-def test_a_cached_row_is_used_until_the_interval_since_its_request_has_passed():
+def test_cached_row_expires_relative_to_its_request_time():
+    """A row is fetched again 2 s after it was requested. Lookups stay correct when the cache is disabled or too
+    small.
+    """
     now, fetched = [0.0], []
 
     def fetch(hashes):

@@ -1,4 +1,4 @@
-"""The awaited client: the same calls as the other one's, and what a cancellation leaves behind."""
+"""Tests that the asyncio client matches the blocking client and handles cancellation safely."""
 
 from __future__ import annotations
 
@@ -36,7 +36,11 @@ async def model_of(client: aio.Client, **options: Any) -> aio.Model:
     return await client.model("demo", SHAPES, **given)
 
 
-def test_a_run_awaited_is_that_of_the_blocking_client() -> None:
+def test_asyncio_client_trains_like_the_blocking_client() -> None:
+    """Three steps use `push_pull`, `push` and `accumulate`. Each is applied once, and the model is closed after its
+    context exits.
+    """
+
     async def trained(cluster: FakeCluster) -> None:
         async with connecting(cluster, name="a") as client, await model_of(client) as model:
             assert (client.name, client.nodes, model.step) == ("a", cluster.addresses, 0)
@@ -59,8 +63,10 @@ def test_a_run_awaited_is_that_of_the_blocking_client() -> None:
     run(trained)
 
 
-def test_what_is_refused_is_refused_here_too() -> None:
-    async def refused(cluster: FakeCluster) -> None:
+def test_asyncio_client_raises_the_same_errors() -> None:
+    """A bad address, missing model, timeout, infinite gradient and stopped cluster each raise their usual error."""
+
+    async def rejected(cluster: FakeCluster) -> None:
         with pytest.raises(errors.InvalidArgument, match="host:port"):
             aio.connect("nowhere")
         client = await connecting(cluster)
@@ -77,11 +83,11 @@ def test_what_is_refused_is_refused_here_too() -> None:
         with pytest.raises(errors.Unavailable):
             await connecting(cluster, timeout=0.2)
 
-    run(refused)
+    run(rejected)
 
 
-def test_a_step_that_was_cancelled_goes_on() -> None:
-    """Nothing is lost and nothing applied twice, and until it is over nobody pushes another one."""
+def test_cancelled_step_continues_and_is_applied_once() -> None:
+    """The task is cancelled after its blocks were sent. New pushes are rejected until `wait` completes the step."""
 
     async def cancelled(cluster: FakeCluster) -> None:
         async with connecting(cluster) as client:
@@ -104,7 +110,9 @@ def test_a_step_that_was_cancelled_goes_on() -> None:
     run(cancelled)
 
 
-def test_a_step_cancelled_before_it_began_may_be_pushed() -> None:
+def test_training_continues_after_an_early_cancellation() -> None:
+    """Twenty pushes are cancelled right after they are scheduled. Every step is applied exactly once."""
+
     async def cancelled(cluster: FakeCluster) -> None:
         async with connecting(cluster) as client:
             model = await model_of(client)
@@ -115,7 +123,7 @@ def test_a_step_cancelled_before_it_began_may_be_pushed() -> None:
                 pushing.cancel()
                 with pytest.raises(asyncio.CancelledError):
                     await pushing
-                # Begun or not, the handle knows: one of the two is right, and either brings the model one step on.
+                # If the cancelled step has started, the push is rejected and wait() completes the step instead.
                 try:
                     await model.push_pull(gradients(model.step))
                 except errors.FailedPrecondition:
@@ -126,7 +134,9 @@ def test_a_step_cancelled_before_it_began_may_be_pushed() -> None:
     run(cancelled)
 
 
-def test_a_pull_that_was_cancelled_writes_no_more() -> None:
+def test_cancelled_pull_sends_no_more_requests() -> None:
+    """A pull that waits for a future version is cancelled. The cluster receives no further retry."""
+
     async def cancelled(cluster: FakeCluster) -> None:
         async with connecting(cluster) as client:
             model = await model_of(client)
@@ -138,12 +148,14 @@ def test_a_pull_that_was_cancelled_writes_no_more() -> None:
                 await pulling
             asked = len(cluster.pulls)
             await asyncio.sleep(0.05)
-            assert len(cluster.pulls) == asked, "nobody asks for it any more"
+            assert len(cluster.pulls) == asked, "a cancelled pull must not be retried"
 
     run(cancelled)
 
 
-def test_a_connection_that_was_cancelled_leaves_no_thread() -> None:
+def test_cancelled_connect_leaves_no_client_thread() -> None:
+    """All servers are down, so `connect` keeps retrying. Cancelling it stops the client's thread."""
+
     async def cancelled(cluster: FakeCluster) -> None:
         for node in (1, 2, 3):
             cluster.kill(node)
@@ -172,11 +184,12 @@ def test_a_connection_that_was_cancelled_leaves_no_thread() -> None:
         (paramserver.Subscriber, aio.Subscriber),
     ],
 )
-def test_both_have_the_same_calls(blocking: type, awaited: type) -> None:
-    # An awaited call is a future of its own kind.
-    spared = {"pull_later", "resume"}
+def test_asyncio_and_blocking_classes_have_the_same_api(blocking: type, awaited: type) -> None:
+    """Public methods have the same parameters in both classes, and public properties exist in both."""
+    # These methods return futures, which the asyncio client replaces with coroutines.
+    excluded = {"pull_later", "resume"}
     for name, member in inspect.getmembers(blocking, inspect.isfunction):
-        if name.startswith("_") or name in spared:
+        if name.startswith("_") or name in excluded:
             continue
         twin = getattr(awaited, name)
         assert inspect.signature(member).parameters == inspect.signature(twin).parameters, name

@@ -1,6 +1,7 @@
-"""Bad input as a user of the API meets them, and arrays of other libraries.
+"""Tests arrays from other libraries and invalid arguments to the client API.
 
-In each case the message names what was wrong, what was expected, and what came; nothing is sent."""
+An error must name the argument, the expected value and the received value.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ from tests.unit.worker.helpers import SHAPES, client_of, gradients, initial, mod
 
 
 class Exported:
-    """What another library's array is to us: DLPack and nothing else."""
+    """A mock array from another library, accessible only through DLPack."""
 
     def __init__(self, array: np.ndarray, device: tuple[int, int] = (1, 0)) -> None:
         self._array, self._device = array, device
@@ -36,7 +37,7 @@ class Exported:
 
 
 class Bfloat(Exported):
-    """`_array`: the bits, as uint16."""
+    """A mock bfloat16 array. `_array` holds its bit patterns as uint16."""
 
     def __dlpack__(self, **options: Any) -> Any:
         capsule = self._array.__dlpack__(**options)
@@ -47,7 +48,7 @@ class Bfloat(Exported):
 
 
 class Negated(Exported):
-    """PyTorch gives out the memory of such a tensor without a word, in which all signs are the wrong ones."""
+    """A mock PyTorch tensor with the negative bit set. DLPack would silently export it with the wrong signs."""
 
     def is_neg(self) -> bool:
         return True
@@ -58,7 +59,8 @@ class Unready(Exported):
         raise BufferError("Can't export tensors that require gradient")
 
 
-def refused(change: dict[str, Any], words: str, kind: type[Exception] = errors.InvalidArgument) -> None:
+def assert_rejected(change: dict[str, Any], words: str, kind: type[Exception] = errors.InvalidArgument) -> None:
+    """Assert that every way to push rejects the changed gradients and sends nothing, and that a valid step works."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -79,7 +81,7 @@ def refused(change: dict[str, Any], words: str, kind: type[Exception] = errors.I
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
-def test_anything_with_dlpack_is_read_where_it_lies(dtype: Any) -> None:
+def test_dlpack_arrays_and_lists_are_accepted_as_gradients(dtype: Any) -> None:
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         strided = Exported(np.full((80, 50), 2, dtype)[::2])
@@ -93,8 +95,10 @@ def bits_of(values: np.ndarray) -> np.ndarray:
     return np.frombuffer(encode(Codec.BF16, values), np.uint16).copy()
 
 
-def test_bfloat16_is_taken_exactly_and_given_rounded() -> None:
-    """Weights as they are published: NumPy knows no such type, and its DLPack refuses it."""
+def test_bfloat16_is_read_exactly_and_written_rounded() -> None:
+    """A strided bfloat16 array works as initial weights, gradient and output, although NumPy's DLPack rejects that
+    dtype.
+    """
     values = np.random.default_rng(1).standard_normal(3000).astype(np.float32)
     exact = floats(Encoded(Codec.BF16, bits_of(values)))
     assert not np.array_equal(exact, values)
@@ -116,6 +120,7 @@ def test_bfloat16_is_taken_exactly_and_given_rounded() -> None:
 
 
 def test_an_array_on_a_device_is_copied_by_cupy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One gradient is on a CUDA device. The client reads it through a mock CuPy and applies its values."""
     asked = []
 
     def from_dlpack(value: Any) -> Any:
@@ -131,10 +136,10 @@ def test_an_array_on_a_device_is_copied_by_cupy(monkeypatch: pytest.MonkeyPatch)
         assert np.array_equal(after["b"], initial()["b"] - LEARNING_RATE * 2)
 
 
-def test_an_array_on_a_device_without_cupy_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_array_without_cupy_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cupy", None)  # as if it was not installed
     words = r"tensor 'b': expected an array in host memory, received .*Exported on CUDA:1.*CuPy.*tensor\.cpu\(\)"
-    refused({"b": Exported(np.zeros(3000, np.float32), (2, 1))}, words)
+    assert_rejected({"b": Exported(np.zeros(3000, np.float32), (2, 1))}, words)
 
 
 @pytest.mark.parametrize(
@@ -152,11 +157,11 @@ def test_an_array_on_a_device_without_cupy_is_refused(monkeypatch: pytest.Monkey
         (None, "'b': expected an array of floats, received NoneType"),
     ],
 )
-def test_what_is_no_gradient_names_its_tensor(value: Any, words: str) -> None:
-    refused({"b": value}, words)
+def test_invalid_gradient_error_names_the_tensor(value: Any, words: str) -> None:
+    assert_rejected({"b": value}, words)
 
 
-def test_gradients_that_are_no_mapping() -> None:
+def test_gradients_must_be_a_mapping() -> None:
     with client_of(FakeCluster()) as client:
         with pytest.raises(errors.InvalidArgument, match="gradients: ndarray; expected a mapping"):
             model_of(client).push_pull(np.zeros(3))  # type: ignore[arg-type]
@@ -166,13 +171,14 @@ def test_gradients_that_are_no_mapping() -> None:
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_row_5_not_finite(value: float) -> None:
+def test_non_finite_gradient_is_rejected_with_its_position(value: float) -> None:
     bad = np.ones(3000, np.float32)
     bad[17] = value
-    refused({"b": bad}, f"step 0: {value} in tensor 'b' at element 17", errors.NonFinite)
+    assert_rejected({"b": bad}, f"step 0: {value} in tensor 'b' at element 17", errors.NonFinite)
 
 
-def test_row_5_is_counted() -> None:
+def test_non_finite_steps_are_counted_as_skipped_or_rejected() -> None:
+    """A NaN gradient increments `skipped` under the SKIP policy and `rejected` under the default policy."""
     with client_of(FakeCluster()) as client:
         model = model_of(client, non_finite=paramserver.NonFinite.SKIP)
         model.push_pull({**gradients(0), "c": np.full(1, np.nan)}).result()
@@ -183,14 +189,17 @@ def test_row_5_is_counted() -> None:
         assert (other.counts.skipped, other.counts.rejected) == (0, 1)
 
 
-def test_row_6_an_absurd_norm() -> None:
+def test_gradient_above_reject_norm_is_rejected() -> None:
     with client_of(FakeCluster()) as client:
         model = model_of(client, reject_norm=10.0)
         with pytest.raises(errors.NormTooLarge, match="at most 10, received 3e"):
             model.push_pull({**gradients(0), "c": np.full(1, 3e30, np.float32)})
 
 
-def test_row_7_create_again_says_both_specs() -> None:
+def test_spec_mismatch_and_unknown_names_are_reported() -> None:
+    """Recreating a model with another optimizer raises an error that holds both specs. Errors for unknown models and
+    tensors name them.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -206,7 +215,8 @@ def test_row_7_create_again_says_both_specs() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 201, "a\nb", "a\x1b[31m", "../x", "/x", "~x", ".x", " x", 5, None, b"x"])
-def test_row_8_names(name: Any) -> None:
+def test_invalid_model_tensor_and_client_names_are_rejected(name: Any) -> None:
+    """An invalid name raises InvalidArgument before any request is sent. The message contains no control characters."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         sent = len(cluster.calls)
@@ -218,7 +228,7 @@ def test_row_8_names(name: Any) -> None:
         ):
             with pytest.raises(errors.InvalidArgument, match=r"name|string") as caught:
                 call()
-            assert str(caught.value).isprintable(), "terminals are safe"
+            assert str(caught.value).isprintable(), "the message must be safe to print"
         assert len(cluster.calls) == sent
     if name is not None:
         with pytest.raises(errors.InvalidArgument, match=r"name|string"):
@@ -226,7 +236,7 @@ def test_row_8_names(name: Any) -> None:
 
 
 @pytest.mark.parametrize("shape", [(0,), (-1,), (2.5,), "ab", 3, None, (1,) * 33, (2**40,)])
-def test_row_7_shapes_that_there_are_not(shape: Any) -> None:
+def test_invalid_tensor_shape_is_rejected(shape: Any) -> None:
     with pytest.raises(errors.InvalidArgument, match="shape"):
         paramserver.Spec({"w": shape}, paramserver.sgd(0.1))
 
@@ -243,13 +253,16 @@ def test_row_7_shapes_that_there_are_not(shape: Any) -> None:
         (lambda model: paramserver.bounded(-5), "age_ms -5.*from 1 to"),
     ],
 )
-def test_row_12_steps_and_versions(call: Callable[[Model], Any], words: str) -> None:
+def test_invalid_step_version_or_age_is_rejected(call: Callable[[Model], Any], words: str) -> None:
     with client_of(FakeCluster()) as client:
         with pytest.raises((errors.InvalidArgument, errors.FailedPrecondition), match=words):
             call(model_of(client))
 
 
-def test_row_13_a_rank_that_is_taken_or_is_none() -> None:
+def test_taken_or_invalid_rank_is_rejected() -> None:
+    """The error for a taken rank names its holder and remaining lease. The error for an invalid rank gives the valid
+    range.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as one, client_of(cluster) as other:
         model_of(one, ranks=2)
@@ -263,14 +276,17 @@ def test_row_13_a_rank_that_is_taken_or_is_none() -> None:
 
 
 @pytest.mark.usefixtures("client_time")
-def test_row_15_deadlines() -> None:
+def test_timeouts_are_enforced_and_validated() -> None:
+    """A pull of a future version raises DeadlineExceeded. Invalid timeouts are rejected, and the model remains
+    usable.
+    """
     with client_of(FakeCluster(), timeout=0.3) as client:
         model = model_of(client)
         with pytest.raises(errors.DeadlineExceeded, match=r"pull of 'demo' was not done within 0.1 s") as caught:
             model.pull(version=9, timeout=0.1)
         assert caught.value.retryable
         with pytest.raises(errors.DeadlineExceeded, match=r"0.3 s"):
-            model.pull(version=9)  # none of its own: the client's
+            model.pull(version=9)  # Defaults to the client's timeout.
         for timeout in (10 * 365 * 86_400, 0, -1, float("nan"), float("inf"), "5"):
             for call in (
                 lambda given: model.pull(timeout=given),
@@ -283,8 +299,10 @@ def test_row_15_deadlines() -> None:
         assert model.push_pull(gradients(0)).result().version == 1
 
 
-def test_what_a_server_refuses_is_said_in_the_same_words() -> None:
-    """Its check of finiteness (S10 whole-gradient-decisions) names rank, tensor and step; nothing of gRPC is seen."""
+def test_server_rejection_keeps_its_message_and_hint() -> None:
+    """The server rejects a NaN. The client raises NonFinite with the server's text instead of a gRPC error
+    (S10 whole-gradient-decisions).
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, non_finite=paramserver.NonFinite.ALLOW)

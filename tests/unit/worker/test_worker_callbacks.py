@@ -1,4 +1,4 @@
-"""Progress is told on a thread of its own: whoever works does not wait for it."""
+"""Tests that callbacks run on a separate thread and do not block the work."""
 
 from __future__ import annotations
 
@@ -10,29 +10,31 @@ import pytest
 from paramserver.worker.concurrency.callbacks import Callbacks, Progress, reporting
 
 
-def test_the_first_and_the_newest_figures_are_told_in_order() -> None:
-    told: list[tuple[int, int]] = []
-    may_go_on = threading.Event()
+def test_slow_progress_callback_gets_first_and_last_updates_in_order() -> None:
+    """The callback blocks during 100 updates. The work finishes anyway, and intermediate updates are dropped."""
+    updates: list[tuple[int, int]] = []
+    release = threading.Event()
 
     def progress(done: int, total: int) -> None:
-        told.append((done, total))
-        assert may_go_on.wait(20)
+        updates.append((done, total))
+        assert release.wait(20)
 
     async def work(tell: Progress) -> str:
         for done in range(100):
             tell(done, 99)
             await asyncio.sleep(0)
-        may_go_on.set()
+        release.set()
         return "done"
 
     assert asyncio.run(reporting(progress, work)) == "done"
-    assert told[0] == (0, 99)
-    assert told[-1] == (99, 99), "it was told the end before the call returned"
-    assert told == sorted(told)
-    assert len(told) < 100
+    assert updates[0] == (0, 99)
+    assert updates[-1] == (99, 99), "the last update must arrive before the call returns"
+    assert updates == sorted(updates)
+    assert len(updates) < 100
 
 
-def test_what_it_raises_ends_the_work() -> None:
+def test_exception_in_progress_callback_cancels_the_work() -> None:
+    """The callback raises while the work is waiting. The work's cleanup runs, and the caller gets the exception."""
     ended = []
 
     def progress(done: int, total: int) -> None:

@@ -1,4 +1,4 @@
-"""Checkpoint files: what is written comes back, and nothing else is taken (bad input: damaged files in spirit)."""
+"""Tests that checkpoint files round-trip exactly and that corrupt or invalid files are rejected (bad input)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from paramserver.worker.errors import CheckpointError, InvalidArgument
 SUFFIXES = [".safetensors", ".npz"]
 
 
-def made(optimizer: OptimizerSpec | None = None, **more: Any) -> Checkpoint:
+def sample_checkpoint(optimizer: OptimizerSpec | None = None, **more: Any) -> Checkpoint:
     tensors = (TensorSpec("file", (40, 50)), TensorSpec("scalar", ()), TensorSpec("ключ é", (3,)))
     spec = ModelSpec("m", tensors, optimizer or adam(0.003), 3, block_bytes=4096, **more)
     layout, random = Layout(spec), np.random.default_rng(5)
@@ -52,19 +52,20 @@ def same(left: Checkpoint, right: Checkpoint) -> bool:
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
 @pytest.mark.parametrize("optimizer", [one.examples()[-1] for one in OPTIMIZERS.values()], ids=str)
-def test_what_is_written_comes_back_bit_by_bit(tmp_path: Path, suffix: str, optimizer: OptimizerSpec) -> None:
-    kept = made(optimizer, reduction=Reduction.SUM, non_finite=NonFinite.SKIP, log_codec=Codec.BF16)
+def test_checkpoint_round_trip_is_bit_identical(tmp_path: Path, suffix: str, optimizer: OptimizerSpec) -> None:
+    """Weights, optimizer state and metadata survive in both file formats, and no temporary file remains."""
+    kept = sample_checkpoint(optimizer, reduction=Reduction.SUM, non_finite=NonFinite.SKIP, log_codec=Codec.BF16)
     path = tmp_path / f"a{suffix}"
     assert write(path, kept) == path.stat().st_size
     assert same(read(path), kept)
     assert os.listdir(tmp_path) == [path.name]
 
 
-def test_others_can_read_the_weights(tmp_path: Path) -> None:
-    """By their names, with the libraries that everybody has."""
+def test_numpy_and_safetensors_can_read_checkpoint_weights(tmp_path: Path) -> None:
+    """Both libraries return each tensor under its own name, with the saved shape and bytes."""
     from safetensors.numpy import load_file
 
-    kept = made()
+    kept = sample_checkpoint()
     write(tmp_path / "a.safetensors", kept)
     write(tmp_path / "a.npz", kept)
     expected = Layout(kept.spec).unflatten(kept.weights)
@@ -76,31 +77,32 @@ def test_others_can_read_the_weights(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
-def test_a_file_that_was_cut_or_changed_anywhere_is_refused(tmp_path: Path, suffix: str) -> None:
-    """Every byte of the arrays is under a digest; what is not under one decides about nothing that is returned."""
-    kept, path = made(), tmp_path / f"a{suffix}"
+def test_truncated_or_corrupt_checkpoint_never_returns_wrong_data(tmp_path: Path, suffix: str) -> None:
+    """Every truncation is rejected. Each of 150 bit flips is either rejected or leaves the training state unchanged."""
+    kept, path = sample_checkpoint(), tmp_path / f"a{suffix}"
     write(path, kept)
-    whole = path.read_bytes()
+    intact = path.read_bytes()
     random = np.random.default_rng(3)
-    for length in (0, 1, 8, len(whole) // 2, len(whole) - 1):
-        path.write_bytes(whole[:length])
-        with pytest.raises(CheckpointError) as refused:
+    for length in (0, 1, 8, len(intact) // 2, len(intact) - 1):
+        path.write_bytes(intact[:length])
+        with pytest.raises(CheckpointError) as caught:
             read(path)
-        assert path.name in refused.value.cause
+        assert path.name in caught.value.cause
     unnoticed = 0
-    for place in random.integers(0, len(whole), 150):
-        damaged = bytearray(whole)
-        damaged[place] ^= 0x10
-        path.write_bytes(damaged)
+    for place in random.integers(0, len(intact), 150):
+        corrupt = bytearray(intact)
+        corrupt[place] ^= 0x10
+        path.write_bytes(corrupt)
         try:
             unnoticed += 1
             assert same(replace(read(path), origin=kept.origin), kept)
         except CheckpointError:
             unnoticed -= 1
-    assert unnoticed < 30, "padding and members' dates, no more"
+    assert unnoticed < 30, "only flips in padding and ZIP timestamps may go unnoticed"
 
 
 def changed(said: dict[str, Any], *where: Any) -> dict[str, Any]:
+    """Set a nested value. `where` is the path of keys, followed by the value."""
     *path, value = where
     place: Any = said
     for key in path[:-1]:
@@ -133,8 +135,8 @@ def changed(said: dict[str, Any], *where: Any) -> dict[str, Any]:
         (("model", None), "cannot be read"),
     ],
 )
-def test_a_description_that_is_wrong_is_refused(change: tuple[Any, ...], message: str) -> None:
-    arrays, text = packed(made())
+def test_invalid_checkpoint_metadata_is_rejected(change: tuple[Any, ...], message: str) -> None:
+    arrays, text = packed(sample_checkpoint())
     with pytest.raises(CheckpointError, match=message):
         unpacked(arrays, json.dumps(changed(json.loads(text), *change)))
 
@@ -148,15 +150,15 @@ def test_a_description_that_is_wrong_is_refused(change: tuple[Any, ...], message
         (lambda arrays: arrays.update(file=arrays["file"].T), "expected"),
     ],
 )
-def test_arrays_that_are_wrong_are_refused(spoil: Callable[[dict[str, Any]], Any], message: str) -> None:
-    arrays, text = packed(made())
+def test_missing_extra_or_mismatched_arrays_are_rejected(spoil: Callable[[dict[str, Any]], Any], message: str) -> None:
+    arrays, text = packed(sample_checkpoint())
     spoil(arrays)
     with pytest.raises(CheckpointError, match=message):
         unpacked(arrays, text)
 
 
-def test_values_that_the_model_does_not_allow_are_refused() -> None:
-    kept = made()
+def test_nan_in_a_checkpoint_is_rejected_unless_the_model_allows_it() -> None:
+    kept = sample_checkpoint()
     kept.slots[1][2001] = np.nan
     with pytest.raises(CheckpointError, match="optimizer/second_moment/ключ é' element 0 is nan"):
         unpacked(*packed(kept))
@@ -165,7 +167,7 @@ def test_values_that_the_model_does_not_allow_are_refused() -> None:
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
-def test_foreign_files_are_refused(tmp_path: Path, suffix: str) -> None:
+def test_file_without_checkpoint_metadata_is_rejected(tmp_path: Path, suffix: str) -> None:
     from safetensors.numpy import save_file
 
     path = tmp_path / f"a{suffix}"
@@ -178,8 +180,9 @@ def test_foreign_files_are_refused(tmp_path: Path, suffix: str) -> None:
 
 
 def test_pickles_and_compressed_members_are_never_read(tmp_path: Path) -> None:
+    """An .npz file with a pickled object or a compressed member raises CheckpointError."""
     path = tmp_path / "a.npz"
-    write(path, made())
+    write(path, sample_checkpoint())
     with zipfile.ZipFile(path, "a") as archive, archive.open("evil.npy", "w") as member:
         np.lib.format.write_array(member, np.array([{}], object), allow_pickle=True)
     with pytest.raises(CheckpointError, match=r"invalid \.npz"):
@@ -190,9 +193,10 @@ def test_pickles_and_compressed_members_are_never_read(tmp_path: Path) -> None:
         read(path)
 
 
-def test_a_write_that_fails_leaves_what_was_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_keeps_the_previous_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The disk fills up during an overwrite. The old file is unchanged, and no temporary file remains."""
     path = tmp_path / "a.npz"
-    write(path, made())
+    write(path, sample_checkpoint())
     before = path.read_bytes()
 
     def full(_path: Path) -> None:
@@ -200,12 +204,13 @@ def test_a_write_that_fails_leaves_what_was_there(tmp_path: Path, monkeypatch: p
 
     monkeypatch.setattr(files, "_sync", full)
     with pytest.raises(CheckpointError, match="No space left"):
-        write(path, replace(made(), step=18))
+        write(path, replace(sample_checkpoint(), step=18))
     assert path.read_bytes() == before
     assert os.listdir(tmp_path) == ["a.npz"]
 
 
-def test_paths_are_checked_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_path_rejects_unusable_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An unknown extension, a missing path, a directory and a missing safetensors package each get a specific error."""
     (tmp_path / "folder.npz").mkdir()
     for name, reading, message in (
         ("a.pickle", False, "unknown file extension"),
@@ -225,13 +230,13 @@ def test_paths_are_checked_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         check_path(tmp_path / "a.safetensors", reading=False)
 
 
-def test_of_the_rates_those_are_kept_that_training_goes_on_with() -> None:
+def test_only_current_and_future_learning_rates_are_kept() -> None:
     asked = ((10, 0.1), (30, 0.3), (20, 0.2), (30, 0.4), (5, 0.5))
     assert needed_rates(asked, 20) == ((20, 0.2), (30, 0.4))
     assert needed_rates(asked, 4) == ((5, 0.5), (10, 0.1), (20, 0.2), (30, 0.4))
     assert needed_rates((), 4) == ()
 
 
-def test_a_file_in_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_path_expands_a_leading_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     assert check_path("~/a.npz", reading=False) == tmp_path / "a.npz"

@@ -1,4 +1,4 @@
-"""connect, models, ranks, sessions: what is refused, and with which words."""
+"""Tests connecting, opening models, claiming ranks and resuming sessions on the fake cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.worker.fake import CLUSTER, FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until
 
 
-def test_what_a_client_knows() -> None:
+def test_client_reports_cluster_nodes_leaders_and_unreachable_nodes() -> None:
     cluster = FakeCluster()
     with client_of(cluster, name="trainer") as client:
         assert client.cluster == CLUSTER.hex()
@@ -50,13 +50,13 @@ def test_what_a_client_knows() -> None:
         [],
     ],
 )
-def test_a_bad_endpoint_is_named(servers: str | list[str]) -> None:
-    """bad input: bad command lines."""
+def test_invalid_server_address_is_rejected(servers: str | list[str]) -> None:
+    """bad input: a malformed address raises InvalidArgument, which shows the expected `host:port` form."""
     with pytest.raises(errors.InvalidArgument, match="host:port"):
         parse_servers(servers)
 
 
-def test_good_endpoints() -> None:
+def test_server_addresses_are_trimmed_and_deduplicated() -> None:
     assert parse_servers(" a:1, b:2,a:1 ") == ("a:1", "b:2")
     assert parse_servers(["[::1]:7001"]) == ("[::1]:7001",)
 
@@ -70,7 +70,7 @@ def test_an_unreachable_cluster_is_unavailable_with_the_reason() -> None:
         client_of(cluster, timeout=0.3)
 
 
-def test_one_server_that_answers_is_enough() -> None:
+def test_connect_needs_only_one_reachable_server() -> None:
     cluster = FakeCluster()
     cluster.kill(1)
     cluster.kill(2)
@@ -78,7 +78,10 @@ def test_one_server_that_answers_is_enough() -> None:
         assert client.nodes == cluster.addresses
 
 
-def test_calls_after_close_are_refused() -> None:
+def test_calls_after_close_raise_closed() -> None:
+    """Closing a model releases its rank. Closing twice is allowed, and other calls on a closed model or client raise
+    Closed.
+    """
     cluster = FakeCluster()
     client = client_of(cluster)
     model = model_of(client)
@@ -96,7 +99,8 @@ def test_calls_after_close_are_refused() -> None:
 
 
 @pytest.mark.usefixtures("client_time")
-def test_closing_many_models_waits_once_for_servers_that_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_waits_only_once_for_unreachable_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client holds three ranks when all servers die. After the first release fails, it skips the other two."""
     plain, released = FakeNetwork.call, set[int]()
 
     async def call(self: FakeNetwork, address: str, method: Method, request: Any, timeout_s: float) -> Any:
@@ -114,7 +118,10 @@ def test_closing_many_models_waits_once_for_servers_that_are_gone(monkeypatch: p
     assert released == {0}
 
 
-def test_closing_ends_a_step_in_flight() -> None:
+def test_close_fails_an_in_flight_step_with_outcome_unknown() -> None:
+    """The client closes while the servers hold step 0. The future's error lists the step and its unacknowledged
+    blocks.
+    """
     cluster = FakeCluster()
     cluster.hold = True
     client = client_of(cluster)
@@ -126,7 +133,7 @@ def test_closing_ends_a_step_in_flight() -> None:
     assert (caught.value.step, caught.value.blocks) == (0, tuple(range(BLOCKS)))
 
 
-def test_a_forked_child_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_raises_forked_when_the_process_id_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     with client_of(FakeCluster()) as client:
         pid = os.getpid()
         with monkeypatch.context() as patch:
@@ -139,7 +146,9 @@ def test_a_forked_child_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_model_is_initialized_once_and_never_reset() -> None:
-    """M3 initial-values-once: the second client's values are not even made."""
+    """A second client opens a trained model. It continues at step 1, and its initializer is never called
+    (M3 initial-values-once).
+    """
     cluster = FakeCluster()
     with client_of(cluster) as one:
         model_of(one).push_pull(gradients(0)).result()
@@ -160,7 +169,7 @@ def test_initialization_survives_a_new_leader() -> None:
         assert np.array_equal(model.pull()["a"], initial()["a"])
 
 
-def test_an_initialization_lease_that_is_lost_is_claimed_anew() -> None:
+def test_lost_initialization_lease_is_claimed_again() -> None:
     cluster = FakeCluster()
     cluster.refuse = [Refusal(Reason.STALE_LEASE, "another client initialises this model now")]
     with client_of(cluster) as client:
@@ -169,7 +178,7 @@ def test_an_initialization_lease_that_is_lost_is_claimed_anew() -> None:
 
 
 @pytest.mark.usefixtures("client_time")
-def test_without_initial_values_it_waits_for_those_of_others() -> None:
+def test_open_without_initial_values_waits_for_another_client() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         with pytest.raises(errors.DeadlineExceeded, match="no values yet"):
@@ -177,7 +186,9 @@ def test_without_initial_values_it_waits_for_those_of_others() -> None:
 
 
 def test_another_spec_under_the_same_name_is_a_mismatch() -> None:
-    """bad input: unknown models and other specs."""
+    """bad input: reopening a model with another rank count or optimizer raises SpecMismatch with a hint to delete
+    the model.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model_of(client)
@@ -189,18 +200,22 @@ def test_another_spec_under_the_same_name_is_a_mismatch() -> None:
             model_of(client, optimizer=paramserver.adam())
 
 
-def test_who_does_not_ask_for_a_size_of_blocks_takes_the_one_there_is() -> None:
+def test_omitted_block_size_defaults_to_the_existing_model() -> None:
+    """Opening without `block_bytes` succeeds. A different explicit size or another rank count is still a mismatch."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        made = model_of(client)
-        assert model_of(client, rank=None, block_bytes=None).spec == made.spec
+        created = model_of(client)
+        assert model_of(client, rank=None, block_bytes=None).spec == created.spec
         with pytest.raises(errors.SpecMismatch):
-            model_of(client, rank=None, block_bytes=2 * made.spec.block_bytes)
+            model_of(client, rank=None, block_bytes=2 * created.spec.block_bytes)
         with pytest.raises(errors.SpecMismatch):
             model_of(client, rank=None, block_bytes=None, ranks=2)
 
 
-def test_opening_by_name_alone() -> None:
+def test_existing_model_can_be_opened_by_name_alone() -> None:
+    """The spec comes from the servers. An unknown name is an error, and so is passing only tensors or only an
+    optimizer.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         with pytest.raises(errors.NotFound, match="no model"):
@@ -213,13 +228,13 @@ def test_opening_by_name_alone() -> None:
             client.model("other", {"a": (1,)})
 
 
-def test_arrays_stand_for_their_shapes() -> None:
+def test_arrays_can_be_passed_in_place_of_shapes() -> None:
     with client_of(FakeCluster()) as client:
         model = client.model("arrays", initial(), optimizer=paramserver.sgd(0.5), initial=initial)
         assert {tensor.name: tensor.shape for tensor in model.spec.tensors} == SHAPES
 
 
-def test_a_bad_spec_is_refused_before_it_is_sent() -> None:
+def test_all_spec_errors_are_reported_together() -> None:
     with client_of(FakeCluster()) as client:
         with pytest.raises(errors.InvalidArgument) as caught:
             client.model("../x", {"a": (0,)}, optimizer=paramserver.sgd(float("nan")), block_bytes=5)
@@ -230,7 +245,8 @@ def test_a_bad_spec_is_refused_before_it_is_sent() -> None:
 # --- gradients
 
 
-def test_wrong_gradients_are_refused_before_anything_is_sent() -> None:
+def test_invalid_gradients_are_rejected_before_sending() -> None:
+    """Missing or unknown tensors and a wrong shape, dtype or step send no frame. A valid push then succeeds."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -250,9 +266,10 @@ def test_wrong_gradients_are_refused_before_anything_is_sent() -> None:
         assert model.push_pull(good, step=0).result().version == 1
 
 
-def test_a_gradient_that_is_not_finite_is_rejected_by_default() -> None:
-    """bad input: gradients that are not finite, S10 whole-gradient-decisions: decided for the whole gradient before its
-    first frame."""
+def test_non_finite_gradient_is_rejected_by_default() -> None:
+    """bad input: an infinite value in the last block raises NonFinite before the first frame is sent
+    (S10 whole-gradient-decisions).
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -266,7 +283,10 @@ def test_a_gradient_that_is_not_finite_is_rejected_by_default() -> None:
         assert model.push_pull(gradients(0)).result().version == 1
 
 
-def test_by_policy_a_step_is_skipped_in_every_block_or_none() -> None:
+def test_skip_policy_skips_the_step_in_every_block() -> None:
+    """One NaN makes the client send every block without a payload. The version advances and the weights are
+    unchanged.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, non_finite=paramserver.NonFinite.SKIP)
@@ -282,8 +302,8 @@ def test_by_policy_a_step_is_skipped_in_every_block_or_none() -> None:
 # --- ranks and sessions
 
 
-def test_a_rank_that_is_held_is_refused_with_holder_and_lease() -> None:
-    """bad input: a rank claimed twice."""
+def test_claiming_a_held_rank_reports_its_holder_and_lease() -> None:
+    """bad input: a second client claims rank 0 and gets RankTaken. It can still claim rank 1."""
     cluster = FakeCluster()
     with client_of(cluster) as one, client_of(cluster) as other:
         model_of(one, rank=0, ranks=2)
@@ -294,8 +314,10 @@ def test_a_rank_that_is_held_is_refused_with_holder_and_lease() -> None:
         assert model_of(other, rank=1, ranks=2).rank == 1
 
 
-def test_a_worker_started_again_with_its_session_takes_its_rank_back(tmp_path: Path) -> None:
-    """S7 restarted-rank, S9 view-changes: kill -9 in the middle of a step, then the same command."""
+def test_restarted_worker_regains_its_rank_with_its_session_file(tmp_path: Path) -> None:
+    """A worker dies with step 1 partly applied. After a restart, it pulls version 1 and repeats the step, which each
+    block applies once (S7 restarted-rank, S9 view-changes).
+    """
     cluster = FakeCluster()
     path = tmp_path / "w.session"
     killed = client_of(cluster, session_file=path)
@@ -304,7 +326,7 @@ def test_a_worker_started_again_with_its_session_takes_its_rank_back(tmp_path: P
     cluster.hold = True
     model.push_pull(gradients(1))
     until(lambda: len(cluster.frames) == 3 * BLOCKS)
-    # Half of the blocks are applied, then the process is gone: nothing is released, the lock goes with it.
+    # Apply two of the five blocks, then simulate a crash: the file lock is released, but the rank is not.
     fake = cluster.models[1]
     with cluster.lock:
         for block in (0, 1):
@@ -323,8 +345,10 @@ def test_a_worker_started_again_with_its_session_takes_its_rank_back(tmp_path: P
     assert applied_once(cluster, 2)
 
 
-def test_a_worker_that_names_no_rank_takes_a_free_one(tmp_path: Path) -> None:
-    """E1 elastic-ranks: it comes on any machine, and knows nothing of the others."""
+def test_rank_any_takes_a_free_rank(tmp_path: Path) -> None:
+    """Two elastic workers get ranks 0 and 1, and a third is rejected. A restarted worker regains its last rank
+    (E1 elastic-ranks).
+    """
     cluster, mode = FakeCluster(), paramserver.bsp(elastic=True)
     path = tmp_path / "w.session"
     with client_of(cluster, session_file=path) as one, client_of(cluster) as other:
@@ -336,11 +360,15 @@ def test_a_worker_that_names_no_rank_takes_a_free_one(tmp_path: Path) -> None:
         second.close()
         assert model_of(one, rank="any", ranks=2, mode=mode).rank == 1
         one._file.close()
-        with client_of(cluster, session_file=path) as again:  # the first was killed
-            assert model_of(again, rank="any", ranks=2, mode=mode).rank == 1, "the one that its session noted last"
+        with client_of(cluster, session_file=path) as again:  # Restarts the first worker.
+            assert model_of(again, rank="any", ranks=2, mode=mode).rank == 1, (
+                "the last rank recorded in the session file"
+            )
 
 
-def test_models_that_are_opened_at_once_regain_their_ranks_after_a_restart(tmp_path: Path) -> None:
+def test_concurrently_opened_models_regain_their_ranks_after_restart(tmp_path: Path) -> None:
+    """Four threads open four elastic models with one session file. After a crash, each model gets rank 0 again."""
+
     def ranks(client: paramserver.Client) -> list[int | None]:
         def opened(name: str) -> int | None:
             options: dict[str, Any] = {"optimizer": paramserver.sgd(0.5), "mode": paramserver.bsp(elastic=True)}
@@ -358,7 +386,8 @@ def test_models_that_are_opened_at_once_regain_their_ranks_after_a_restart(tmp_p
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_handles_that_are_opened_at_once_get_different_ranks(tmp_path: Path, restarted: bool) -> None:
+def test_concurrently_opened_handles_get_different_ranks(tmp_path: Path, restarted: bool) -> None:
+    """Eight threads open one model with `rank="any"` and get ranks 0 to 7, with or without an earlier session file."""
     cluster, path = FakeCluster(), tmp_path / "w.session" if restarted else None
     options: dict[str, Any] = {"rank": "any", "ranks": 8, "mode": paramserver.bsp(elastic=True)}
     with client_of(cluster, session_file=path) as first:
@@ -368,7 +397,7 @@ def test_handles_that_are_opened_at_once_get_different_ranks(tmp_path: Path, res
         assert sorted(model.rank for model in models) == list(range(8))
 
 
-def test_fixed_ranks_are_named() -> None:
+def test_non_elastic_model_requires_a_numeric_rank() -> None:
     with client_of(FakeCluster()) as client:
         with pytest.raises(errors.InvalidArgument, match=r"rank 'any' of a model with fixed ranks; expected 0 to 1"):
             model_of(client, rank="any", ranks=2)
@@ -376,8 +405,10 @@ def test_fixed_ranks_are_named() -> None:
             model_of(client, rank="all", ranks=2)
 
 
-def test_sequence_numbers_rise_over_restarts(tmp_path: Path) -> None:
-    """A4 catalogue-deduplication: a number used before would be answered with what was answered then."""
+def test_sequence_numbers_increase_across_restarts(tmp_path: Path) -> None:
+    """Each start of a session uses a higher range, because a reused number would get a cached response
+    (A4 catalogue-deduplication).
+    """
     cluster = FakeCluster()
     path = tmp_path / "w.session"
     for start in (1, 2):
@@ -394,8 +425,10 @@ def test_a_session_file_may_be_a_function_of_the_cluster(tmp_path: Path) -> None
         assert client.session_file == str(tmp_path / CLUSTER.hex())
 
 
-def test_a_command_that_is_sent_again_keeps_its_sequence_number() -> None:
-    """The answer of the first attempt is lost with group 0's leader; the claim happens once."""
+def test_retried_command_keeps_its_sequence_number() -> None:
+    """The metadata leader changes and the response to a rank claim is lost. The retry does not claim the rank a
+    second time.
+    """
     cluster = FakeCluster()
     taken = []
     original = cluster._command
@@ -435,7 +468,7 @@ def test_leases_are_renewed() -> None:
         until(lambda: sum(method is Method.RENEW_LEASE for _, method in cluster.calls) >= 3)
 
 
-def test_the_front_door_is_lazy_and_complete() -> None:
+def test_every_public_name_resolves_from_the_package() -> None:
     for name in paramserver.__all__:
         assert getattr(paramserver, name) is not None
     assert paramserver.connect is connect
@@ -443,16 +476,17 @@ def test_the_front_door_is_lazy_and_complete() -> None:
         _ = paramserver.nothing
 
 
-def test_a_training_that_is_done_says_so_and_how_to_start_over(caplog: pytest.LogCaptureFixture) -> None:
+def test_finished_training_logs_how_to_start_over(caplog: pytest.LogCaptureFixture) -> None:
+    """After three steps, `steps(3)` yields nothing and logs the command that deletes the model."""
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         for step in model.steps(3):
             model.push({name: np.ones(one.shape) for name, one in model.pull().items()}, step=step).result()
         assert (model.step, caplog.messages) == (3, [])
         assert list(model.steps(3)) == []
-    (said,) = caplog.messages
-    assert said.startswith(f"nothing to train: model {model.name!r} is at step 3 of 3 already")
-    assert f"paramserver model delete {model.name} --servers " in said
+    (message,) = caplog.messages
+    assert message.startswith(f"nothing to train: model {model.name!r} is at step 3 of 3 already")
+    assert f"paramserver model delete {model.name} --servers " in message
 
 
 def test_absent_ranks_are_named() -> None:
@@ -467,7 +501,8 @@ def test_a_program_may_have_modules_called_worker_and_consensus(tmp_path: Path) 
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
 
 
-def test_the_default_timeout_may_be_set() -> None:
+def test_default_timeout_can_be_changed_after_connecting() -> None:
+    """Later calls use the new timeout, and a negative value is rejected."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         client.timeout = 0.05

@@ -1,5 +1,4 @@
-"""A model handle's codecs: what travels, what a rank computes with, and what is refused before anything is sent; and
-pulls of what is newer only."""
+"""Tests gradient and weight compression in the client, and conditional pulls with `if_newer_than`."""
 
 from __future__ import annotations
 
@@ -27,37 +26,39 @@ from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, g
 LOSSY = ("bf16", "fp16")
 
 
-def uneven(scale: float = 1.0) -> dict[str, np.ndarray]:
-    """Gradients that no short codec can say."""
+def random_gradients(scale: float = 1.0) -> dict[str, np.ndarray]:
+    """Return random gradients that 16-bit codecs cannot represent exactly."""
     random = np.random.default_rng(5)
     return {name: (scale * random.standard_normal(shape)).astype(np.float32) for name, shape in SHAPES.items()}
 
 
 @pytest.mark.parametrize("name", LOSSY)
-def test_gradients_travel_in_the_handles_codec_and_weights_in_theirs(name: str) -> None:
+def test_gradient_codec_compresses_only_gradients(name: str) -> None:
+    """With a 16-bit codec, the payload has two bytes per element. The returned fp32 weights reflect the rounded
+    gradient.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, codec=name)
         assert (model.codec, model.weights_codec) == (Codec[name.upper()], Codec.FP32)
-        weights = model.push_pull(uneven()).result()
+        weights = model.push_pull(random_gradients()).result()
         sizes = [len(payload) for _, step, payload in cluster.payloads[-BLOCKS:]]
         assert sum(sizes) == 2 * 5001
         expected = initial()["a"] - 0.5 * codecs.decode(
-            model.codec, bytes(encode(model.codec, uneven()["a"].ravel())), 2000
+            model.codec, bytes(encode(model.codec, random_gradients()["a"].ravel())), 2000
         ).reshape(40, 50)
         assert np.array_equal(weights["a"], expected)
         assert applied_once(cluster, 1)
 
 
 @pytest.mark.parametrize("name", LOSSY)
-def test_what_a_rank_computes_with_is_the_same_however_it_comes(name: str) -> None:
-    """By push_pull, by pull, after a restart, from any replica: the codec's values of one version; the servers keep
-    fp32."""
+def test_compressed_weights_are_identical_on_every_read_path(name: str) -> None:
+    """`push_pull`, `pull` and a new client all get the same rounded weights, while the servers keep fp32."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, weights_codec=name)
         codec = Codec[name.upper()]
-        pushed = model.push_pull(uneven()).result()
+        pushed = model.push_pull(random_gradients()).result()
         assert {hello.weights_codec for hello in cluster.hellos if hello.lease_epoch} == {codec}
         assert model.pull().digest() == pushed.digest()
         assert {request.codec for _, request in cluster.pulls} == {codec}
@@ -66,15 +67,17 @@ def test_what_a_rank_computes_with_is_the_same_however_it_comes(name: str) -> No
         assert pushed.flat.tobytes() == codecs.decode(codec, bytes(encode(codec, kept)), kept.size).tobytes()
         assert pushed.flat.tobytes() != kept.tobytes()
         cluster.without_weights = True
-        later = model.push_pull(uneven()).result()
+        later = model.push_pull(random_gradients()).result()
         cluster.without_weights = False
         assert model.pull().digest() == later.digest()
     with client_of(cluster) as again:
         assert model_of(again, weights_codec=name).pull().digest() == later.digest()
 
 
-def test_a_server_that_does_not_know_the_codec_is_noticed() -> None:
-    """It would answer in fp32: other bits than other ranks compute with."""
+def test_response_in_the_wrong_codec_raises_protocol_error() -> None:
+    """An older server returns fp32 instead of bf16. Accepting that would give this rank different weights from the
+    other ranks.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, weights_codec="bf16")
@@ -86,14 +89,15 @@ def test_a_server_that_does_not_know_the_codec_is_noticed() -> None:
 
 @pytest.mark.parametrize("field", ["codec", "weights_codec", "log_codec"])
 @pytest.mark.parametrize("value", ["int4", "", "BF16", 3, np.float16])
-def test_a_codec_that_there_is_not(field: str, value: Any) -> None:
+def test_unknown_codec_is_rejected_before_the_model_is_created(field: str, value: Any) -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client, pytest.raises(errors.InvalidArgument, match=f"{field} .*'fp32', 'bf16', 'fp16'"):
         model_of(client, **{field: value})
     assert not cluster.models
 
 
-def test_the_logs_codec_is_part_of_the_model() -> None:
+def test_log_codec_is_part_of_the_model_spec() -> None:
+    """Reopening a bf16 model with fp16 or the default log codec raises SpecMismatch. The alias `bfloat16` matches."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, log_codec=paramserver.Codec.BF16)
@@ -111,8 +115,8 @@ def test_the_logs_codec_is_part_of_the_model() -> None:
 
 
 @pytest.mark.parametrize(("codec", "largest", "wider"), [("fp16", 65_520.0, "bf16"), ("bf16", 3.4e38, "fp32")])
-def test_the_way_out_is_a_codec_that_can_hold_it(codec: str, largest: float, wider: str) -> None:
-    """For what is beyond bf16 it was bf16."""
+def test_overflow_hint_suggests_a_wider_codec(codec: str, largest: float, wider: str) -> None:
+    """The hint suggests bf16 when fp16 overflows, and fp32 when bf16 overflows."""
     with client_of(FakeCluster()) as client:
         wrong = gradients(0)
         wrong["b"][17] = largest
@@ -121,7 +125,8 @@ def test_the_way_out_is_a_codec_that_can_hold_it(codec: str, largest: float, wid
         assert f"codec='{wider}'" in caught.value.hint
 
 
-def test_what_the_codec_would_make_infinite_is_refused_before_anything_is_sent() -> None:
+def test_gradient_that_overflows_the_codec_is_rejected_before_sending() -> None:
+    """With fp16, -70,000 is rejected as an overflow and NaN as non-finite. The largest value, 65,504, is accepted."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, codec="fp16")
@@ -141,7 +146,8 @@ def test_what_the_codec_would_make_infinite_is_refused_before_anything_is_sent()
         model.push_pull(wrong).result()
 
 
-def test_by_policy_it_skips_the_step_or_goes_on_as_infinity() -> None:
+def test_codec_overflow_follows_the_non_finite_policy() -> None:
+    """An fp16 overflow skips the step under SKIP, and produces an infinite weight under ALLOW."""
     for policy, kind in ((paramserver.NonFinite.SKIP, True), (paramserver.NonFinite.ALLOW, False)):
         cluster = FakeCluster()
         with client_of(cluster) as client:
@@ -157,7 +163,9 @@ def test_by_policy_it_skips_the_step_or_goes_on_as_infinity() -> None:
 
 
 def test_initial_values_are_read_again_instead_of_kept():
-    """A large checkpoint is read from its file block by block, and unacknowledged blocks must not pile up in memory."""
+    """Resent initial blocks are read from their source again, so that a large checkpoint does not accumulate in
+    memory.
+    """
     read = []
 
     class Recording(FileFlat):
@@ -177,12 +185,14 @@ def test_initial_values_are_read_again_instead_of_kept():
 
 
 @pytest.mark.parametrize("codec", tuple(Codec))
-def test_a_block_is_encoded_once_and_sent_again_as_it_was(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S12 encode-once, also when the gradient's buffer was touched meanwhile; what is acknowledged is let go."""
-    made: list[Codec] = []
+def test_block_is_encoded_once_and_resent_unchanged(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Three blocks are sent twice. The encoder runs three times, and the second send reuses the payloads
+    (S12 encode-once).
+    """
+    encoded: list[Codec] = []
 
     def counting(which: Codec, values: Any) -> memoryview:
-        made.append(which)
+        encoded.append(which)
         return encode(which, values)
 
     monkeypatch.setattr(group_step, "encode", counting)
@@ -200,7 +210,7 @@ def test_a_block_is_encoded_once_and_sent_again_as_it_was(codec: Codec, monkeypa
     first = [step.next_frame() for _ in range(3)]
     step.rewind()
     again = [step.next_frame() for _ in range(3)]
-    assert made == [codec] * 3
+    assert encoded == [codec] * 3
     for one, other in zip(first, again, strict=True):
         assert one is not None
         assert other is not None
@@ -209,7 +219,8 @@ def test_a_block_is_encoded_once_and_sent_again_as_it_was(codec: Codec, monkeypa
     assert isinstance(codecs.received(codec, first[0].payload, 1024), Encoded) == (codec is not Codec.FP32)  # type: ignore[union-attr]
 
 
-def test_bytes_that_are_acknowledged_are_let_go() -> None:
+def test_acknowledged_payload_is_freed() -> None:
+    """Two blocks are sent and one is acknowledged. Only the other block's payload stays in memory."""
     layout = Layout(ModelSpec("m", (TensorSpec("w", (2048,)),), sgd(0.1), 1, block_bytes=4096))
     gradient = np.ones(2048, np.float32)
     step = GroupStep(
@@ -232,14 +243,17 @@ def test_bytes_that_are_acknowledged_are_let_go() -> None:
     assert [one() is not None for one in held] == [True, False]
 
 
-# --- only what is newer ---------------------------------------------------------------------------------------------
+# --- conditional pulls
 
 
 def reader_of(client: Any) -> Any:
     return client.model("demo")
 
 
-def test_a_reader_gets_nothing_until_there_is_something_newer() -> None:
+def test_conditional_pull_returns_none_until_a_newer_version_exists() -> None:
+    """Before a step, the pull returns None and leaves `out` untouched. After the step, it fills `out` with version
+    1.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -264,7 +278,10 @@ def test_a_reader_gets_nothing_until_there_is_something_newer() -> None:
     "options", [{}, {"min_version": 0}, {"consistency": paramserver.LINEARIZABLE}], ids=["newest", "least", "linear"]
 )
 @pytest.mark.usefixtures("client_time")
-def test_where_some_blocks_are_newer_all_of_them_come(options: dict[str, Any]) -> None:
+def test_conditional_pull_returns_all_blocks_if_any_is_newer(options: dict[str, Any]) -> None:
+    """Only block 3 has advanced. The result includes every block, and a default pull first waits for all of them to
+    advance.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, ranks=2)
@@ -273,7 +290,7 @@ def test_where_some_blocks_are_newer_all_of_them_come(options: dict[str, Any]) -
         fake.before[3] = fake.weights[3]
         fake.weights[3], fake.versions[3] = fake.weights[3] + 1, 1
         if not options:
-            # The others are waited for, as without it.
+            # Like an unconditional pull, this waits for the other blocks.
             with pytest.raises(errors.DeadlineExceeded):
                 reader.pull(if_newer_than=0, timeout=0.2)
             for block in set(range(BLOCKS)) - {3}:
@@ -287,7 +304,8 @@ def test_where_some_blocks_are_newer_all_of_them_come(options: dict[str, Any]) -
         assert model.rank == 0
 
 
-def test_a_rank_knows_by_itself() -> None:
+def test_up_to_date_rank_resolves_a_conditional_pull_locally() -> None:
+    """A rank that has just produced version 1 returns None for `if_newer_than=1` without sending a request."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -298,7 +316,7 @@ def test_a_rank_knows_by_itself() -> None:
         assert model.pull(if_newer_than=0).version == 1
 
 
-def test_what_can_not_be_asked() -> None:
+def test_invalid_if_newer_than_is_rejected() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -309,7 +327,10 @@ def test_what_can_not_be_asked() -> None:
                 model.pull(if_newer_than=wrong)
 
 
-def test_a_server_that_keeps_what_is_newer_to_itself_is_noticed() -> None:
+def test_incorrect_not_newer_response_raises_protocol_error() -> None:
+    """The server responds with NOT_NEWER although the pull needs the weights. The client raises instead of returning
+    None.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)

@@ -1,4 +1,4 @@
-"""Pulls that must be new: what is asked of servers, what comes of refusals, what is refused before anything is sent."""
+"""Tests linearizable and bounded-staleness pulls."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, client_of, gradients, model_of
 
 
-def test_a_pull_says_how_new_it_must_be() -> None:
+def test_pull_sends_its_consistency_level_to_every_group() -> None:
+    """Linearizable and bounded pulls set their request fields and return the data's age. A rank's default pull sets
+    neither field.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -35,7 +38,10 @@ def test_a_pull_says_how_new_it_must_be() -> None:
 
 
 @pytest.mark.usefixtures("client_time")
-def test_without_a_quorum_a_linearizable_pull_ends_with_the_reason_and_a_bounded_one_while_it_is_new_enough() -> None:
+def test_without_quorum_only_a_bounded_pull_within_its_limit_succeeds() -> None:
+    """Group 2 has no quorum and its data is 400 ms old. A linearizable pull and a 399 ms limit time out, while a 400
+    ms limit succeeds.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -52,9 +58,12 @@ def test_without_a_quorum_a_linearizable_pull_ends_with_the_reason_and_a_bounded
 
 @pytest.mark.usefixtures("client_time")
 @pytest.mark.parametrize("busy_rounds", [0, 1, 2])
-def test_a_default_pull_accepts_an_old_state_only_after_busy_replicas_had_a_second_chance(monkeypatch, busy_rounds):
+def test_default_pull_retries_a_busy_replica_before_reading_stale_data(monkeypatch, busy_rounds):
+    """Only node 1 can confirm reads. A reader falls back to a non-linearizable read after node 1 is busy twice. A
+    conditional pull does not ask for confirmation.
+    """
     cluster, asked = FakeCluster(), []
-    answer = cluster.pull
+    original_pull = cluster.pull
 
     def pull(address, request):
         node = cluster.node_at(address)
@@ -62,7 +71,7 @@ def test_a_default_pull_accepts_an_old_state_only_after_busy_replicas_had_a_seco
             asked.append((node, request.linearizable))
             if request.linearizable and (node != 1 or asked.count((1, True)) <= busy_rounds):
                 raise Refusal(Reason.BUSY if node == 1 else Reason.UNCONFIRMED, "not now")
-        return answer(address, request)
+        return original_pull(address, request)
 
     with client_of(cluster) as client:
         reader = client.model(model_of(client).name)
@@ -74,7 +83,7 @@ def test_a_default_pull_accepts_an_old_state_only_after_busy_replicas_had_a_seco
         assert [linearizable for _, linearizable in asked] == [False]
 
 
-def test_an_answer_that_is_older_than_its_bound_is_no_answer() -> None:
+def test_response_older_than_the_staleness_limit_is_rejected() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -84,7 +93,7 @@ def test_an_answer_that_is_older_than_its_bound_is_no_answer() -> None:
 
 
 @pytest.mark.parametrize("age_ms", [0, -1, 86_400_001, 2**64, 1.5, True, "100", None])
-def test_a_bound_that_can_not_be_meant(age_ms: Any) -> None:
+def test_invalid_staleness_limit_is_rejected(age_ms: Any) -> None:
     with pytest.raises(errors.InvalidArgument, match="age_ms"):
         paramserver.bounded(age_ms)
 
@@ -97,7 +106,7 @@ def test_a_bound_that_can_not_be_meant(age_ms: Any) -> None:
         ({"consistency": paramserver.LINEARIZABLE, "version": 1}, "version and consistency"),
     ],
 )
-def test_what_no_pull_can_be(options: dict[str, Any], words: str) -> None:
+def test_invalid_consistency_options_are_rejected_before_sending(options: dict[str, Any], words: str) -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)

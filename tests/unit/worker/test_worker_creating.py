@@ -1,4 +1,4 @@
-"""From a name to a model with values: functions that take their time, attempts that failed, and who comes after."""
+"""Tests model creation with slow, failing and concurrent initializers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of, gradients, model_of, until
 
 
-def opened(client: Client, size: int, initial: Any = None, **options: Any) -> Model:
+def open_model(client: Client, size: int, initial: Any = None, **options: Any) -> Model:
     return client.model("m", {"w": (size,)}, optimizer=sgd(0.5), initial=initial, **options)
 
 
@@ -31,56 +31,60 @@ def fails() -> dict[str, np.ndarray]:
     raise MemoryError("the checkpoint did not fit")
 
 
-# --- functions that take their time
+# --- slow initializers
 
 
-def test_a_function_that_takes_long_is_called_once_and_holds_nobody_up() -> None:
+def test_slow_initializer_runs_once_and_blocks_no_other_model() -> None:
+    """While the initializer blocks, the client renews its lease and trains another model."""
     cluster = FakeCluster()
     cluster.lease_ms = 100
-    calls, may_end = [], threading.Event()
+    calls, release = [], threading.Event()
 
     def slow() -> dict[str, np.ndarray]:
         calls.append(threading.current_thread())
-        assert may_end.wait(30)
+        assert release.wait(30)
         return ones(3)
 
     with client_of(cluster, timeout=30) as client, ThreadPoolExecutor(1) as threads:
         other = model_of(client)
         before = cluster.initial_renewals
-        opening = threads.submit(opened, client, 3, slow)
+        opening = threads.submit(open_model, client, 3, slow)
         until(lambda: calls)
         until(lambda: cluster.initial_renewals >= before + 3, 30)
-        assert other.push_pull(gradients(0)).result().version == 1, "other models go on meanwhile"
-        may_end.set()
+        assert other.push_pull(gradients(0)).result().version == 1, "other models must keep training"
+        release.set()
         assert opening.result().pull()["w"].tolist() == [1, 1, 1]
         assert len(calls) == 1
 
 
-def test_values_are_made_once_though_the_lease_was_lost() -> None:
+def test_initializer_runs_once_even_if_the_lease_is_lost() -> None:
+    """The lease epoch changes while the initializer runs. The client uploads the values without computing them
+    again.
+    """
     cluster, calls = FakeCluster(), []
 
-    def stands_still() -> dict[str, np.ndarray]:
+    def loses_lease() -> dict[str, np.ndarray]:
         calls.append(1)
         with cluster.lock:
-            cluster.models[1].init_epoch += 1  # it ended, and somebody else had it for a moment
+            cluster.models[1].init_epoch += 1  # The lease expired, and another client held it briefly.
         return ones(3)
 
     with client_of(cluster) as client:
-        assert opened(client, 3, stands_still).pull()["w"].tolist() == [1, 1, 1]
+        assert open_model(client, 3, loses_lease).pull()["w"].tolist() == [1, 1, 1]
         assert calls == [1]
 
 
-def test_what_ends_a_thread_does_not_end_the_client() -> None:
+def test_system_exit_in_an_initializer_leaves_the_client_usable() -> None:
     def leaves() -> Any:
         raise SystemExit(3)
 
     with client_of(FakeCluster()) as client:
         with pytest.raises(RuntimeError, match="SystemExit: 3"):
-            opened(client, 3, leaves)
-        assert opened(client, 3, ones(3)).step == 0
+            open_model(client, 3, leaves)
+        assert open_model(client, 3, ones(3)).step == 0
 
 
-# --- attempts that failed
+# --- failed attempts
 
 
 @pytest.mark.parametrize(
@@ -88,90 +92,100 @@ def test_what_ends_a_thread_does_not_end_the_client() -> None:
     [{"w": np.zeros(4, np.float32)}, {"w": np.zeros(3, int)}, {"w": np.zeros(3, "U1")}, {}, {"w": [1.0]}, [1.0]],
     ids=["shape", "dtype", "text", "missing", "list", "no mapping"],
 )
-def test_what_can_be_judged_is_judged_before_anything_is_created(wrong: Any) -> None:
+def test_invalid_initial_values_are_rejected_before_creation(wrong: Any) -> None:
+    """Invalid values or frozen names create no model. Once the model exists, the initial values are ignored."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         with pytest.raises(errors.InvalidArgument, match="initial"):
-            opened(client, 3, wrong)
+            open_model(client, 3, wrong)
         with pytest.raises(errors.InvalidArgument, match="unknown one"):
-            opened(client, 3, ones(3), rank=0, frozen=["x"])
+            open_model(client, 3, ones(3), rank=0, frozen=["x"])
         assert cluster.created == 0
-        made = opened(client, 3, ones(3))
-        assert opened(client, 3, wrong).spec == made.spec, "of a model that is there they are not looked at"
+        created = open_model(client, 3, ones(3))
+        assert open_model(client, 3, wrong).spec == created.spec, "an existing model ignores initial values"
 
 
-def test_the_name_of_an_attempt_that_failed_is_free() -> None:
+def test_name_can_be_reused_after_a_failed_initialization() -> None:
+    """The first initializer raises. A second attempt with another shape replaces the model under a new ID."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         with pytest.raises(MemoryError, match="did not fit"):
-            opened(client, 3, fails)
-        assert opened(client, 4, ones(4)).pull()["w"].tolist() == [1, 1, 1, 1]
-        assert list(cluster.models) == [2], "under an id of its own"
+            open_model(client, 3, fails)
+        assert open_model(client, 4, ones(4)).pull()["w"].tolist() == [1, 1, 1, 1]
+        assert list(cluster.models) == [2], "the replacement has a new ID"
         with pytest.raises(errors.SpecMismatch):
-            opened(client, 3, ones(3))
+            open_model(client, 3, ones(3))
 
 
-def test_who_is_giving_values_is_not_interrupted() -> None:
+def test_model_is_not_replaced_while_its_initialization_lease_is_held() -> None:
+    """A client with a different spec gets SpecMismatch until the first client's lease expires."""
     cluster = FakeCluster()
     with client_of(cluster) as one, client_of(cluster) as other:
         with pytest.raises(MemoryError):
-            opened(one, 3, fails)
+            open_model(one, 3, fails)
         with pytest.raises(errors.SpecMismatch, match="another is sending its initial values") as raised:
-            opened(other, 4, ones(4))
+            open_model(other, 4, ones(4))
         assert raised.value.found is not None
         assert list(cluster.models) == [1]
-        cluster.models[1].init_session = 0  # it has died, and its lease ended
-        assert opened(other, 4, ones(4)).spec.parameters == 4
+        cluster.models[1].init_session = 0  # The first client died, and its lease expired.
+        assert open_model(other, 4, ones(4)).spec.parameters == 4
 
 
-def test_a_rank_that_waits_for_values_is_told_that_the_spec_is_another() -> None:
+def test_waiting_client_gets_spec_mismatch_when_the_model_is_replaced() -> None:
+    """One client waits for the values of a 3-element model. Another creates it with 4 elements, so the wait fails."""
     cluster = FakeCluster()
     with client_of(cluster) as client, client_of(cluster) as other, ThreadPoolExecutor(1) as threads:
-        waiting = threads.submit(opened, other, 3)
+        waiting = threads.submit(open_model, other, 3)
         until(lambda: cluster.models)
-        opened(client, 4, ones(4))
+        open_model(client, 4, ones(4))
         with pytest.raises(errors.SpecMismatch, match="another spec") as raised:
             waiting.result(20)
         assert raised.value.found is not None
         assert raised.value.found.parameters == 4
 
 
-def test_late_values_of_the_first_attempt_never_reach_the_second() -> None:
+def test_late_initial_values_do_not_overwrite_a_replacement_model() -> None:
+    """A slow initializer loses its lease, and another client recreates the model. The first client gets
+    SpecMismatch.
+    """
     cluster = FakeCluster()
-    began, may_end = threading.Event(), threading.Event()
+    began, release = threading.Event(), threading.Event()
 
     def late() -> dict[str, np.ndarray]:
         began.set()
-        assert may_end.wait(30)
+        assert release.wait(30)
         return {"w": np.full(3, 7, np.float32)}
 
     with client_of(cluster) as client, client_of(cluster) as other, ThreadPoolExecutor(1) as threads:
-        first = threads.submit(opened, client, 3, late, timeout=30)
+        first = threads.submit(open_model, client, 3, late, timeout=30)
         assert began.wait(20)
         with cluster.lock:
-            cluster.models[1].init_session = 0  # it stood still for longer than its lease
-        opened(other, 4, ones(4))
-        may_end.set()
+            cluster.models[1].init_session = 0  # The first client stalled until its lease expired.
+        open_model(other, 4, ones(4))
+        release.set()
         with pytest.raises(errors.SpecMismatch):
             first.result(20)
-        assert opened(other, 4).pull()["w"].tolist() == [1, 1, 1, 1]
+        assert open_model(other, 4).pull()["w"].tolist() == [1, 1, 1, 1]
 
 
-def test_two_threads_of_a_client_do_not_take_the_lease_from_each_other() -> None:
+def test_threads_of_one_client_claim_initialization_only_once() -> None:
+    """Three calls open one name from two threads. Those with the first spec succeed, and the other gets
+    SpecMismatch.
+    """
     cluster = FakeCluster()
-    began, may_end = threading.Event(), threading.Event()
+    began, release = threading.Event(), threading.Event()
 
     def slow() -> dict[str, np.ndarray]:
         began.set()
-        assert may_end.wait(30)
+        assert release.wait(30)
         return ones(3)
 
     with client_of(cluster, timeout=30) as client, ThreadPoolExecutor(2) as threads:
-        first = threads.submit(opened, client, 3, slow)
+        first = threads.submit(open_model, client, 3, slow)
         assert began.wait(20)
-        second = threads.submit(opened, client, 4, ones(4))
-        third = threads.submit(opened, client, 3, ones(3))
-        may_end.set()
+        second = threads.submit(open_model, client, 4, ones(4))
+        third = threads.submit(open_model, client, 3, ones(3))
+        release.set()
         assert first.result(20).step == third.result(20).step == 0
         with pytest.raises(errors.SpecMismatch):
             second.result(20)
@@ -182,23 +196,26 @@ def test_two_threads_of_a_client_do_not_take_the_lease_from_each_other() -> None
 # --- callbacks
 
 
-def test_a_callback_that_takes_long_holds_up_nothing_but_the_next_one() -> None:
-    cluster, may_end, called = FakeCluster(), threading.Event(), []
+def test_slow_callback_does_not_block_the_next_step() -> None:
+    """The first step's callback blocks. The second step completes anyway, and its callback eventually runs."""
+    cluster, release, called = FakeCluster(), threading.Event(), []
     with client_of(cluster) as client:
         model = model_of(client)
-        with cluster.lock:  # were the step done already, the callback would hold up this thread
+        with cluster.lock:  # If the step finished first, the callback would block this thread.
             first = model.push_pull(gradients(0))
-            first.add_done_callback(lambda _: may_end.wait(30))
+            first.add_done_callback(lambda _: release.wait(30))
         first.result()
         second = model.push_pull(gradients(1))
         second.add_done_callback(lambda _: called.append(1))
         assert second.result(20).version == 2
-        may_end.set()
+        release.set()
         until(lambda: called)
 
 
 @pytest.mark.parametrize("trainable", [False, True])
-def test_a_tensor_on_the_meta_device_is_told_that_it_has_no_values(trainable: bool) -> None:
+def test_meta_tensor_is_rejected_as_an_initial_value(trainable: bool) -> None:
+    """A mock tensor on PyTorch's meta device raises an error that explains that it has no values."""
+
     class Meta:
         shape, is_meta, requires_grad = (3,), True, trainable
 
@@ -209,10 +226,11 @@ def test_a_tensor_on_the_meta_device_is_told_that_it_has_no_values(trainable: bo
             raise ValueError("Unknown device type meta for Dlpack")
 
     with client_of(FakeCluster()) as client, pytest.raises(errors.InvalidArgument, match="meta device has no values"):
-        opened(client, 3, {"w": Meta()})
+        open_model(client, 3, {"w": Meta()})
 
 
-def test_values_that_come_from_files_are_read_once() -> None:
+def test_lazily_loaded_initial_values_are_read_once() -> None:
+    """The initial values come from a mapping that counts accesses. Validation and upload share one read."""
     reads = []
 
     class Files(UserDict[str, np.ndarray]):
@@ -221,5 +239,5 @@ def test_values_that_come_from_files_are_read_once() -> None:
             return super().__getitem__(name)
 
     with client_of(FakeCluster()) as client:
-        opened(client, 4, Files(ones(4)))
+        open_model(client, 4, Files(ones(4)))
     assert reads == ["w"]

@@ -1,4 +1,4 @@
-"""int8 and topk on a worker: what a step leaves out is in the next ones, once (S12 encode-once)."""
+"""Tests error feedback for int8 and topk: each step's compression residual is carried over once (S12 encode-once)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from paramserver.worker.push.group_step import GroupStep
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of
 
-BOTH = tuple(GradientCodec)
+CODECS = tuple(GradientCodec)
 ELEMENTS = 2500
 LAYOUT = Layout(ModelSpec("m", (TensorSpec("w", (ELEMENTS,)),), sgd(0.1), 1, block_bytes=4096))
 
@@ -39,39 +39,44 @@ def step_of(feedback: ErrorFeedback, codec: GradientCodec, number: int, gradient
     )
 
 
-def sent(step: GroupStep) -> list[bytes]:
+def send_blocks(step: GroupStep) -> list[bytes]:
     frames = [step.next_frame() for _ in range(3)]
     return [bytes(frame.payload) for frame in frames if frame is not None]
 
 
-def answer(step: GroupStep, *blocks: int) -> None:
+def acknowledge(step: GroupStep, *blocks: int) -> None:
     for block in blocks:
         applied = BlockFrame(block=block, step=step.step, version=step.step + 1, status=BlockStatus.APPLIED)
         assert step.handle_answer(applied)
 
 
-@pytest.mark.parametrize("codec", BOTH)
-def test_a_step_that_is_begun_again_has_the_same_bytes_and_one_that_was_applied_moves_on(codec: GradientCodec) -> None:
+@pytest.mark.parametrize("codec", CODECS)
+def test_residual_advances_only_for_acknowledged_blocks(codec: GradientCodec) -> None:
+    """Resending or recomputing a step gives the same bytes. In the next step, only the acknowledged blocks include a
+    residual.
+    """
     gradient = np.random.default_rng(1).standard_normal(ELEMENTS, dtype=np.float32)
     feedback = ErrorFeedback(LAYOUT, codec)
     feedback.begin(0)
     begun = step_of(feedback, codec, 0, gradient)
-    first = sent(begun)
+    first = send_blocks(begun)
     begun.rewind()
-    assert sent(begun) == first  # a new stream
+    assert send_blocks(begun) == first  # a new stream
     feedback.begin(0)
     again = step_of(feedback, codec, 0, gradient)
-    assert sent(again) == first  # given up, and computed again
-    answer(again, 0, 2)
+    assert send_blocks(again) == first  # The step was abandoned and recomputed.
+    acknowledge(again, 0, 2)
     feedback.begin(1)
-    later = sent(step_of(feedback, codec, 1, gradient))
+    later = send_blocks(step_of(feedback, codec, 1, gradient))
     assert [one == other for one, other in zip(first, later, strict=True)] == [False, True, False]
-    left_out = gradient[:1024] - floats(received(codec, first[0], 1024))
-    assert later[0] == bytes(encode(codec, gradient[:1024] + left_out))
+    residual = gradient[:1024] - floats(received(codec, first[0], 1024))
+    assert later[0] == bytes(encode(codec, gradient[:1024] + residual))
 
 
-def test_a_block_counts_once_though_its_step_is_sent_again() -> None:
-    """As where a part of a round is applied before its roster is made again."""
+def test_residual_is_added_once_when_a_step_is_repeated() -> None:
+    """One or three acknowledgements of a block give the same next step. Repeats occur when a partly applied round
+    changes its members.
+    """
     gradient = np.random.default_rng(1).standard_normal(ELEMENTS, dtype=np.float32)
     later = []
     for times in (1, 3):
@@ -79,28 +84,29 @@ def test_a_block_counts_once_though_its_step_is_sent_again() -> None:
         for _ in range(times):
             feedback.begin(0)
             step = step_of(feedback, GradientCodec.INT8, 0, gradient)
-            sent(step)
-            answer(step, 0)
+            send_blocks(step)
+            acknowledge(step, 0)
         feedback.begin(1)
-        later.append(sent(step_of(feedback, GradientCodec.INT8, 1, gradient)))
+        later.append(send_blocks(step_of(feedback, GradientCodec.INT8, 1, gradient)))
     assert later[0] == later[1]
 
 
-def test_a_gradient_that_is_not_finite_leaves_nothing_behind() -> None:
+def test_nan_gradient_does_not_poison_the_residual() -> None:
+    """One step contains NaN. The next step's payloads are finite."""
     feedback = ErrorFeedback(LAYOUT, GradientCodec.INT8)
     wrong = np.full(ELEMENTS, 0.3, np.float32)
     wrong[5] = np.nan
     step = step_of(feedback, GradientCodec.INT8, 0, wrong)
-    sent(step)
-    answer(step, 0, 1, 2)
+    send_blocks(step)
+    acknowledge(step, 0, 1, 2)
     feedback.begin(1)
-    for payload in sent(step_of(feedback, GradientCodec.INT8, 1, np.ones(ELEMENTS, np.float32)))[:2]:
+    for payload in send_blocks(step_of(feedback, GradientCodec.INT8, 1, np.ones(ELEMENTS, np.float32)))[:2]:
         assert np.isfinite(floats(received(GradientCodec.INT8, payload, 1024))).all()
 
 
 @pytest.mark.parametrize("name", ["int8", "topk"])
-def test_the_sum_of_many_steps_is_that_of_their_gradients(name: str) -> None:
-    """Each step is off, all together are no more so than one."""
+def test_compression_error_does_not_accumulate_over_steps(name: str) -> None:
+    """The same gradient is pushed 60 times. The mean update is within 0.1% of it for int8, and within 50% for topk."""
     cluster = FakeCluster()
     codec = GradientCodec[name.upper()]
     steps, random = 60, np.random.default_rng(3)
@@ -115,11 +121,12 @@ def test_the_sum_of_many_steps_is_that_of_their_gradients(name: str) -> None:
         assert applied_once(cluster, steps)
     mean = weights.flat / np.float32(-0.5 * steps)
     wanted = np.concatenate([one.ravel() for one in gradient.values()])
-    away = np.abs(mean - wanted).mean() / np.abs(wanted).mean()
-    assert away < (0.001 if name == "int8" else 0.5)
+    relative_error = np.abs(mean - wanted).mean() / np.abs(wanted).mean()
+    assert relative_error < (0.001 if name == "int8" else 0.5)
 
 
-def test_with_a_norm_parts_and_skipped_steps() -> None:
+def test_int8_works_with_norm_clipping_and_skipped_steps() -> None:
+    """The first update has the clipped norm. A second step with an infinite value is skipped."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, codec="int8", clip_norm=1.0, non_finite=paramserver.NonFinite.SKIP)
@@ -133,6 +140,6 @@ def test_with_a_norm_parts_and_skipped_steps() -> None:
 
 @pytest.mark.parametrize("field", ["weights_codec", "log_codec"])
 @pytest.mark.parametrize("value", ["int8", GradientCodec.TOPK])
-def test_only_gradients_are_sent_so(field: str, value: Any) -> None:
+def test_int8_and_topk_are_rejected_for_weights_and_the_log(field: str, value: Any) -> None:
     with client_of(FakeCluster()) as client, pytest.raises(errors.InvalidArgument, match=f"{field} .*'fp32', 'bf16'"):
         model_of(client, **{field: value})

@@ -1,4 +1,4 @@
-"""Export files: what compression changes, what it reports, and what reading rejects."""
+"""Tests quantization, pruning, error reports and integrity checks of exported weights."""
 
 import contextlib
 from pathlib import Path
@@ -29,6 +29,7 @@ def path(tmp_path):
 
 
 def exported(arrays, path, *how):
+    """Export the arrays with `Compression(*how)` and return each tensor's report by name."""
     weights = paramserver.Weights(NamedTensors(packed(arrays, None, paramserver.NonFinite.ALLOW).raw), 12, 3, "")
     return {one.name: one for one in export(weights, path, Compression(*how))}
 
@@ -39,7 +40,10 @@ def normal(*shape):
 
 @pytest.mark.parametrize("prune", [0, 0.05, 0.5, 0.99])
 @pytest.mark.parametrize("dtype", [None, "bf16", "fp16", "int8"])
-def test_the_reported_error_is_that_of_the_loaded_weights(path, dtype, prune):
+def test_reported_error_matches_the_loaded_weights(path, dtype, prune):
+    """For each dtype and pruning fraction, the report gives the true largest error. Integer tensors and biases are
+    not pruned.
+    """
     arrays = {
         "conv": normal(3, 3, 5, 7),
         "bias": normal(7),
@@ -70,7 +74,8 @@ def test_the_reported_error_is_that_of_the_loaded_weights(path, dtype, prune):
 @pytest.mark.parametrize("tied", [None, [("wte", "head")]], ids=["published", "trained"])
 @pytest.mark.parametrize("how", [("int8", 0), ("bf16", 0), (None, 0.5)])
 @pytest.mark.parametrize("kept", ["wte", "head"])
-def test_keep_and_the_report_follow_tied_tensors(path, tied, how, kept):
+def test_keeping_one_tied_tensor_keeps_both(path, tied, how, kept):
+    """Excluding either tied name from compression preserves both tensors exactly, and the report lists the tie."""
     arrays = {"wte": normal(8, 4), "head": normal(8, 4), "other": normal(4, 4)}
     reports, loaded = exported(arrays, path, *how, [kept], (), tied), paramserver.load_weights(path)
     assert [np.array_equal(loaded[name], arrays[name]) for name in arrays] == [True, True, False]
@@ -88,6 +93,7 @@ def test_pruning_counts_a_tied_tensor_once_and_keeps_it_tied(path):
 
 
 def test_tensors_that_are_equal_by_chance_are_not_tied(path):
+    """Equal tensors are compressed separately if they are constant, or if the model declares no ties."""
     ones, copy = np.full((2, 2), 0.1, np.float32), normal(2, 2)
     assert exported({"a": ones, "b": ones}, path, "bf16", 0, ["a"])["b"].dtype == "BF16"
     assert exported({"a": copy, "b": copy}, path, "bf16", 0, ["a"], (), [])["b"].dtype == "BF16"
@@ -111,6 +117,9 @@ def test_a_pruned_file_is_smaller(path, dtype, share):
 
 @pytest.mark.parametrize("transposed", [False, True])
 def test_each_channel_gets_its_own_scale_in_either_layout(path, transposed):
+    """Channel magnitudes span four orders of magnitude. Along either axis, each channel's int8 error is relative to
+    its own maximum.
+    """
     matrix = normal(8, 64) * np.logspace(-4, 0, 8, dtype=np.float32)[:, None]
     exported({"w": matrix.T if transposed else matrix}, path, "int8")
     stored = safetensors.numpy.load_file(path)
@@ -153,6 +162,7 @@ def test_rejected_weights_leave_the_old_file(path, arrays, how, error, cause):
 
 
 def test_no_flipped_bit_or_truncation_changes_the_weights_unnoticed(path):
+    """The file is truncated and bit-flipped at every byte. Loading either raises or returns the original weights."""
     intact, expected = FIXTURE.read_bytes(), paramserver.load_weights(FIXTURE)
     for at in range(len(intact)):
         path.write_bytes(intact[:at])
@@ -164,7 +174,10 @@ def test_no_flipped_bit_or_truncation_changes_the_weights_unnoticed(path):
             assert (loaded.version, loaded.safetensors) == (expected.version, expected.safetensors)
 
 
-def test_other_files_are_rejected_by_name(path):
+def test_unsupported_files_are_rejected_with_the_cause(path):
+    """A missing file, a PyTorch file, plain safetensors, a newer format and a wrong extension each get a specific
+    error.
+    """
     with pytest.raises(InvalidArgument, match="does not exist"):
         paramserver.load_weights(path)
     safetensors.numpy.save_file(SMALL, path)

@@ -1,4 +1,4 @@
-"""A program that may open too few files is told so, where gRPC would abort it."""
+"""Tests that a low file descriptor limit raises an error instead of letting gRPC abort the process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ except paramserver.errors.ParameterServerError as error:
 
 
 @pytest.mark.parametrize(("limit", "told"), [(4, "ulimit -n"), (8, "ulimit -n"), (10, "ulimit -n"), (64, "no server")])
-def test_too_few_open_files_are_an_error_that_names_the_limit(limit: int, told: str) -> None:
+def test_low_open_file_limit_raises_an_error_that_names_ulimit(limit: int, told: str) -> None:
+    """With up to 10 descriptors, `connect` suggests `ulimit -n`. With 64, it gets as far as finding no server."""
     ran = subprocess.run([sys.executable, "-c", PROGRAM, str(limit)], capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stderr
     assert told in ran.stdout

@@ -1,4 +1,4 @@
-"""A process that forked from the one that connected is told so by every call, for gRPC does not survive a fork."""
+"""Tests that client calls raise Forked in a child process, because gRPC does not survive a fork."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from paramserver.worker.concurrency.futures import Future
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of, gradients, model_of
 
-ENDS = {"close"}
-"""They do nothing in a child: what is there is the parent's."""
+ALLOWED_IN_CHILD = {"close"}
+"""Methods that do nothing in a child, because the resources belong to the parent."""
 
 
 def in_child(calls: dict[str, Callable[[], Any]]) -> dict[str, str]:
-    """Name -> the error's class, or what came, in a process that was forked from this one."""
+    """Run each call in a forked child, and return its result or exception as text, by name."""
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
@@ -50,7 +50,8 @@ def public(kind: type) -> set[str]:
     return {name for name, _ in inspect.getmembers(kind, inspect.isfunction) if not name.startswith("_")}
 
 
-def test_every_call_says_that_the_process_forked() -> None:
+def test_every_call_in_a_forked_child_raises_forked() -> None:
+    """Every public method except `close` raises in the child. The parent can still finish its open step."""
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         future = model.push_pull(gradients(0))
@@ -100,8 +101,8 @@ def test_every_call_says_that_the_process_forked() -> None:
             "Future.add_done_callback": lambda: future.add_done_callback(print),
         }
         for kind in (Client, Model, Future, Handover):
-            missing = {f"{kind.__name__}.{name}" for name in public(kind) - ENDS} - set(calls)
-            assert not missing, "new calls are to be tried here"
+            missing = {f"{kind.__name__}.{name}" for name in public(kind) - ALLOWED_IN_CHILD} - set(calls)
+            assert not missing, "add every new public method to this test"
         found = in_child({**calls, "close": client.close, "model close": model.close})
         assert {name: text for name, text in found.items() if not text.startswith("Forked: ")} == {
             "close": "returned None",
@@ -110,7 +111,7 @@ def test_every_call_says_that_the_process_forked() -> None:
         assert all("connect() in the child" in found[name] for name in calls)
         for name, gradient in gradients(1).items():
             opened.put(name, gradient)
-        assert opened.finish().result().version == 2, "the parent goes on"
+        assert opened.finish().result().version == 2, "the parent must be unaffected"
 
 
 def test_a_child_cannot_connect_while_a_client_of_its_parent_is_open() -> None:
@@ -126,8 +127,8 @@ def test_a_connect_that_times_out_after_a_fork_names_the_fork(monkeypatch: pytes
         paramserver.connect(f"{ports.host}:{ports.numbers[0]}", timeout=0.2)
 
 
-def test_the_tree_of_errors_says_what_to_do() -> None:
-    """Each has a code, and whether trying again is safe; all can be reached from paramserver.errors."""
+def test_every_error_class_is_exported_and_documented() -> None:
+    """Each class has a code, a `retryable` flag and a docstring, and formats its message as cause and hint."""
     found = [one for _, one in inspect.getmembers(errors, inspect.isclass) if one.__module__ == "paramserver.errors"]
     assert {one.__name__ for one in found} == set(paramserver.errors.__all__)
     for one in found:

@@ -1,4 +1,4 @@
-"""No collective call of a group lasts as long as the function that the other processes wait for."""
+"""Tests that a worker group waits for a slow function with many short collective calls instead of one long call."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +10,8 @@ from paramserver.worker.api import group
 
 
 class Threads(group.WorkerGroup):
+    """A mock process group of three threads that counts its collective calls."""
+
     size = 3
 
     def __init__(self, index, slots, barrier):
@@ -46,7 +48,8 @@ def after_calls(member, count, result):
     return result
 
 
-def test_the_others_complete_collective_calls_while_the_first_process_waits(members):
+def test_collective_calls_keep_completing_while_the_first_process_waits(members):
+    """The first process's function returns only after three collective calls. All processes then get its result."""
     assert in_all(members, lambda one: one.decide(lambda: after_calls(members[1], 3, "done"))) == ["done"] * 3
 
 

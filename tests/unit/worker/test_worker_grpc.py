@@ -1,4 +1,4 @@
-"""The real channels against a gRPC server of this process, in front of the fake cluster."""
+"""Tests the client's real gRPC channels against in-process servers backed by the fake cluster."""
 
 from __future__ import annotations
 
@@ -141,7 +141,8 @@ def fronts() -> Iterator[tuple[FakeCluster, list[Front]]]:
         front.server.stop(0)
 
 
-def test_a_run_over_sockets(fronts: tuple[FakeCluster, list[Front]]) -> None:
+def test_training_works_over_grpc(fronts: tuple[FakeCluster, list[Front]]) -> None:
+    """Five steps are each applied once, and pulling a discarded version raises Gone."""
     cluster, started = fronts
     servers = ",".join(front.address for front in started)
     with paramserver.connect(servers, timeout=30) as client:
@@ -157,8 +158,10 @@ def test_a_run_over_sockets(fronts: tuple[FakeCluster, list[Front]]) -> None:
         assert client.unreachable() == {}
 
 
-def test_a_killed_server_over_sockets(fronts: tuple[FakeCluster, list[Front]]) -> None:
-    """Its streams break, the others announce who leads now, and what was not acknowledged is sent there."""
+def test_step_survives_a_killed_server_over_grpc(fronts: tuple[FakeCluster, list[Front]]) -> None:
+    """A server dies before acknowledging a step. The client resends to the new leaders, and uses the server again
+    after it restarts.
+    """
     cluster, started = fronts
     with paramserver.connect([started[0].address], timeout=30) as client:
         model = model_of(client)
@@ -180,7 +183,8 @@ def test_a_killed_server_over_sockets(fronts: tuple[FakeCluster, list[Front]]) -
         until(lambda: client.unreachable() == {})
 
 
-def test_a_refusal_keeps_its_detail_on_the_way(fronts: tuple[FakeCluster, list[Front]]) -> None:
+def test_error_details_survive_grpc_transport(fronts: tuple[FakeCluster, list[Front]]) -> None:
+    """A second client claims a held rank. Its RankTaken error has the holder and the remaining lease."""
     _, started = fronts
     with paramserver.connect(started[1].address, timeout=30) as one, paramserver.connect(started[2].address) as other:
         model_of(one, ranks=2)
@@ -189,8 +193,8 @@ def test_a_refusal_keeps_its_detail_on_the_way(fronts: tuple[FakeCluster, list[F
         assert (caught.value.holder, caught.value.lease_ends_ms) == ("session 1", 7000)
 
 
-def test_nobody_there_is_one_line() -> None:
-    """With time enough for the refusal to come on a busy machine."""
+def test_unreachable_server_gives_a_one_line_error() -> None:
+    """The error names the address. The 3 s timeout lets the connection failure arrive even on a busy machine."""
     with pytest.raises(errors.Unavailable, match=r"no server responded within 3 s \(127.0.0.1:1: ") as caught:
         paramserver.connect("127.0.0.1:1", timeout=3)
     assert "\n" not in str(caught.value)

@@ -1,4 +1,4 @@
-"""A step that is handed over tensor by tensor: what is sent when, what is refused, and that faults change nothing."""
+"""Tests streamed steps, which submit a gradient tensor by tensor with `begin`, `put` and `finish`."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.unit.worker.fake import LEARNING_RATE, FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until
 
 
-def opened_on(cluster: FakeCluster, client: paramserver.Client, **options: Any) -> Model:
-    """What was sent for its initial values is forgotten."""
+def open_model(cluster: FakeCluster, client: paramserver.Client, **options: Any) -> Model:
+    """Open the model and clear the recorded frames of its initialization."""
     model = model_of(client, **options)
     with cluster.lock:
         cluster.frames.clear()
@@ -29,24 +29,26 @@ def blocks_of(cluster: FakeCluster, step: int) -> list[int]:
     return [block for _, block, at in cluster.frames if at == step]
 
 
-def handed(model: Model, step: int, rank: int = 0) -> paramserver.Tensors:
+def streamed_step(model: Model, step: int, rank: int = 0) -> paramserver.Tensors:
+    """Submit one step tensor by tensor, and return the new weights."""
     opened = model.begin(step=step)
     for name, gradient in gradients(step, rank).items():
         opened.put(name, gradient)
     return opened.finish().result()
 
 
-def test_a_block_is_sent_as_soon_as_it_is_whole_and_never_before() -> None:
+def test_block_is_sent_as_soon_as_it_is_complete() -> None:
+    """Tensor `a` completes only block 0, which is applied before the other tensors are put. Each block is sent once."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client)
+        model = open_model(cluster, client)
         opened = model.begin()
         assert opened.streamed
         opened.put("a", gradients(0)["a"])
         until(lambda: blocks_of(cluster, 0) == [0])
         assert opened.missing == ("b", "c")
-        until(lambda: cluster.models[1].versions[0] == 1)  # it is applied while the rest is still computed
-        opened.put("c", gradients(0)["c"])  # in the last block, which "b" is still missing in
+        until(lambda: cluster.models[1].versions[0] == 1)  # Applied before the other gradients exist.
+        opened.put("c", gradients(0)["c"])  # The last block still needs "b".
         opened.buffer["b"][:] = gradients(0)["b"]
         opened.put("b")
         after = opened.finish().result()
@@ -57,15 +59,17 @@ def test_a_block_is_sent_as_soon_as_it_is_whole_and_never_before() -> None:
     assert applied_once(cluster, 1)
 
 
-def test_blocks_wait_their_turn_within_their_group() -> None:
-    """S5 one-block-order. Groups 2 and 3 have two blocks each, 1-2 and 3-4: the last tensors come first."""
+def test_blocks_are_sent_in_order_within_each_group() -> None:
+    """Tensors are put in reverse order. Group 3 sends blocks 3 and 4 immediately, but group 2 holds block 2 until
+    block 1 is ready (S5 one-block-order).
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client)
+        model = open_model(cluster, client)
         opened = model.begin()
         opened.put("c", gradients(0)["c"])
         opened.put("b", gradients(0)["b"])
-        # 2 waits for 1, which "a" is missing in; nothing holds group 3 back.
+        # Block 1 still needs "a", so block 2 waits.
         until(lambda: blocks_of(cluster, 0) == [3, 4])
         opened.put("a", gradients(0)["a"])
         opened.finish().result()
@@ -74,26 +78,28 @@ def test_blocks_wait_their_turn_within_their_group() -> None:
     assert applied_once(cluster, 1)
 
 
-def test_handed_over_and_pushed_whole_are_the_same_bits() -> None:
+def test_streamed_steps_are_bit_identical_to_push_pull() -> None:
+    """Three bf16 steps produce the same payloads and weights with either API."""
     found = []
     for way in ("whole", "handed"):
         cluster = FakeCluster()
         with client_of(cluster) as client:
-            model = opened_on(cluster, client, codec="bf16")
+            model = open_model(cluster, client, codec="bf16")
             for step in range(3):
                 if way == "whole":
                     after = model.push_pull(gradients(step)).result()
                 else:
-                    after = handed(model, step)
+                    after = streamed_step(model, step)
             found.append((after.digest(), sorted(cluster.payloads)))
     assert found[0] == found[1]
 
 
 @pytest.mark.parametrize("fault", ["leaders", "view"])
-def test_a_stream_that_broke_sends_again_what_was_ready_and_no_more(fault: str) -> None:
+def test_broken_stream_resends_only_the_completed_blocks(fault: str) -> None:
+    """The leaders or the view change after block 0 is sent. Only that block is resent, and the step is applied once."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client)
+        model = open_model(cluster, client)
         cluster.hold = True
         opened = model.begin()
         opened.put("a", gradients(0)["a"])
@@ -113,10 +119,11 @@ def test_a_stream_that_broke_sends_again_what_was_ready_and_no_more(fault: str) 
 
 
 @pytest.mark.usefixtures("client_time")
-def test_a_finish_that_ran_out_of_time_goes_on_with_wait() -> None:
+def test_wait_resumes_a_finish_that_timed_out() -> None:
+    """After `finish` times out, `begin` is rejected. `wait` completes the step, and the next step works."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client)
+        model = open_model(cluster, client)
         cluster.hold = True
         opened = model.begin()
         for name, gradient in gradients(0).items():
@@ -129,14 +136,15 @@ def test_a_finish_that_ran_out_of_time_goes_on_with_wait() -> None:
             cluster.hold = False
             cluster.set_view(cluster.models[1])
         assert model.wait().version == 1
-        assert handed(model, 1).version == 2, "a stream that rested takes the next step"
+        assert streamed_step(model, 1).version == 2, "the resumed stream must accept the next step"
     assert applied_once(cluster, 2)
 
 
-def test_weights_come_to_where_the_caller_wants_them() -> None:
+def test_begin_writes_new_weights_into_out() -> None:
+    """`out` may be a pulled result or a dict of arrays. The step's own gradient buffer is rejected."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client)
+        model = open_model(cluster, client)
         out = model.pull()
         opened = model.begin(out=out)
         for name, gradient in gradients(0).items():
@@ -152,13 +160,14 @@ def test_weights_come_to_where_the_caller_wants_them() -> None:
             model.begin(out=opened.buffer)
 
 
-# --- what is missing, and what is frozen
+# --- missing and frozen tensors
 
 
-def test_what_was_not_put_is_named_and_may_count_as_zeros() -> None:
+def test_missing_tensors_are_an_error_unless_finish_is_partial() -> None:
+    """`finish` names the missing tensors. With `partial=True`, their gradients count as zeros."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client)
+        model = open_model(cluster, client)
         opened = model.begin()
         with pytest.raises(errors.InvalidArgument, match="no tensor was put"):
             opened.finish(partial=True)
@@ -171,51 +180,55 @@ def test_what_was_not_put_is_named_and_may_count_as_zeros() -> None:
         assert np.array_equal(after["b"], initial()["b"])
         assert np.array_equal(after["a"], initial()["a"] - LEARNING_RATE * gradients(0)["a"])
         kinds = {block: size for block, _, data in cluster.payloads if (size := len(data)) == 0}
-        assert set(kinds) >= {2, 3, 4}, "blocks of which nothing was put are sent as empty"
+        assert set(kinds) >= {2, 3, 4}, "blocks without a gradient must be sent empty"
 
 
 def test_frozen_tensors_are_not_waited_for() -> None:
+    """Tensor `b` is frozen. Its blocks are sent without a `put`, and its weights do not change."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client, frozen=["b"])
+        model = open_model(cluster, client, frozen=["b"])
         opened = model.begin()
         assert opened.missing == ("a", "c")
         with pytest.raises(errors.InvalidArgument, match="tensor 'b': expected no gradient, because it is frozen"):
             opened.put("b", gradients(0)["b"])
         opened.put("a", gradients(0)["a"])
-        until(lambda: {0, 1, 2, 3} <= set(blocks_of(cluster, 0)))  # 2 and 3 are of "b" alone
+        until(lambda: {0, 1, 2, 3} <= set(blocks_of(cluster, 0)))  # Blocks 2 and 3 contain only "b".
         opened.put("c", gradients(0)["c"])
         after = opened.finish().result()
         assert np.array_equal(after["b"], initial()["b"])
         assert {block for block, _, data in cluster.payloads if not data} >= {2, 3}
 
 
-# --- judged as a whole, or piece by piece
+# --- gradient checks
 
 
 @pytest.mark.parametrize(
     "options", [{"clip_norm": 1.0}, {"reject_norm": 1e9}, {"non_finite": paramserver.NonFinite.SKIP}]
 )
-def test_what_looks_at_the_whole_gradient_holds_everything_back(options: dict) -> None:
-    """S10 whole-gradient-decisions."""
+def test_norm_checks_and_skip_policy_disable_streaming(options: dict) -> None:
+    """These options need the complete gradient, so nothing is sent before `finish`. The result matches `push_pull`
+    (S10 whole-gradient-decisions).
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client, **options)
+        model = open_model(cluster, client, **options)
         opened = model.begin()
         assert not opened.streamed
         for name, gradient in gradients(0).items():
             opened.put(name, gradient)
         assert not blocks_of(cluster, 0)
-        handed_over = opened.finish().result().digest()
+        streamed_digest = opened.finish().result().digest()
     with client_of(FakeCluster()) as client:
         whole = model_of(client, **options).push_pull(gradients(0)).result().digest()
-    assert handed_over == whole
+    assert streamed_digest == whole
 
 
-def test_a_norm_that_is_refused_gives_the_step_up_and_nothing_was_sent() -> None:
+def test_rejected_norm_abandons_the_step_without_sending() -> None:
+    """`finish` raises NormTooLarge. The same step can then be pushed with a smaller gradient."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client, reject_norm=1.0)
+        model = open_model(cluster, client, reject_norm=1.0)
         opened = model.begin()
         for name, gradient in gradients(0).items():
             opened.put(name, gradient)
@@ -227,10 +240,10 @@ def test_a_norm_that_is_refused_gives_the_step_up_and_nothing_was_sent() -> None
         assert model.push_pull(small).result().version == 1
 
 
-def test_a_step_that_is_skipped_is_skipped_in_all_blocks() -> None:
+def test_nan_in_the_last_tensor_skips_every_block() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client, non_finite=paramserver.NonFinite.SKIP)
+        model = open_model(cluster, client, non_finite=paramserver.NonFinite.SKIP)
         opened = model.begin()
         for name, gradient in gradients(0).items():
             opened.put(name, gradient if name != "c" else np.full((1,), np.nan, np.float32))
@@ -239,12 +252,13 @@ def test_a_step_that_is_skipped_is_skipped_in_all_blocks() -> None:
         assert all(np.array_equal(after[name], value) for name, value in initial().items())
 
 
-def test_a_tensor_that_is_not_finite_was_not_put() -> None:
-    """bad input: gradients that are not finite. What was put before is on its way: the step can be finished with
-    another value."""
+def test_non_finite_tensor_is_rejected_and_can_be_put_again() -> None:
+    """bad input: `put` rejects an infinite value after an earlier tensor was accepted. The step finishes with a
+    corrected tensor.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client)
+        model = open_model(cluster, client)
         opened = model.begin()
         opened.put("a", gradients(0)["a"])
         bad = gradients(0)["b"]
@@ -261,13 +275,16 @@ def test_a_tensor_that_is_not_finite_was_not_put() -> None:
         assert model.counts.rejected == 1
 
 
-# --- what is refused
+# --- errors
 
 
-def test_what_a_put_refuses() -> None:
+def test_invalid_tensors_and_out_of_order_calls_are_rejected() -> None:
+    """Wrong names, shapes and dtypes raise errors. So do a repeated `put`, a push during an open step, and calls
+    after `finish` or `close`.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client)
+        model = open_model(cluster, client)
         opened = model.begin()
         for name, gradient, words in (
             ("d", np.zeros(1, np.float32), "tensor 'd': expected one of the model"),
@@ -307,14 +324,17 @@ def test_what_a_put_refuses() -> None:
             opened.put("a", np.zeros((40, 50), np.float32))
 
 
-def test_a_rank_that_was_taken_over_in_the_middle_of_a_step_ends_it() -> None:
+def test_rank_takeover_fails_the_open_step() -> None:
+    """A second handle claims the rank midway through a step. The first raises RankTaken, and the second completes
+    the step exactly once.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client)
+        model = open_model(cluster, client)
         opened = model.begin()
         opened.put("a", gradients(0)["a"])
         until(lambda: blocks_of(cluster, 0) == [0])
-        other = opened_on(cluster, client)
+        other = open_model(cluster, client)
         opened.put("b", gradients(0)["b"])
         opened.put("c", gradients(0)["c"])
         with pytest.raises(errors.RankTaken, match=r"rank 0 was taken over by session 1; .*opened the model twice"):
@@ -328,10 +348,11 @@ def test_a_rank_that_was_taken_over_in_the_middle_of_a_step_ends_it() -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"clip_norm": 1e9}])
-def test_a_finish_that_is_refused_leaves_the_step_open(options: dict) -> None:
+def test_rejected_finish_leaves_the_step_open(options: dict) -> None:
+    """`finish` gets an invalid timeout. The caller can still put the remaining tensors and finish."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client, **options)
+        model = open_model(cluster, client, **options)
         opened = model.begin()
         opened.put("a", gradients(0)["a"])
         with pytest.raises(errors.InvalidArgument, match="timeout"):
@@ -344,25 +365,27 @@ def test_a_finish_that_is_refused_leaves_the_step_open(options: dict) -> None:
     assert applied_once(cluster, 1)
 
 
-def test_a_step_given_up_by_closing_is_taken_up_by_the_next_life() -> None:
-    """S7 restarted-rank: blocks that were sent answer as duplicates, the others take the gradient that is computed
-    again."""
+def test_step_abandoned_by_close_is_completed_after_reopening() -> None:
+    """The model closes after block 0 is applied. A new handle repeats the step, and block 0 is not applied twice
+    (S7 restarted-rank).
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        model = opened_on(cluster, client)
+        model = open_model(cluster, client)
         opened = model.begin()
         opened.put("a", gradients(0)["a"])
         until(lambda: cluster.models[1].versions[0] == 1)
         model.close()
         again = model_of(client)
         assert again.step == 0
-        after = handed(again, 0)
+        after = streamed_step(again, 0)
         for name, value in initial().items():
             assert np.array_equal(after[name], value - LEARNING_RATE * gradients(0)[name])
     assert applied_once(cluster, 1)
 
 
-def test_awaited() -> None:
+def test_cancelled_asyncio_finish_is_completed_by_wait() -> None:
+    """A step is streamed through the asyncio client and its `finish` is cancelled. `wait` completes it exactly once."""
     cluster = FakeCluster()
 
     async def run() -> None:

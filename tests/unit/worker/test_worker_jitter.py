@@ -1,4 +1,4 @@
-"""Retries leave the random numbers of the training script alone."""
+"""Tests that retry jitter does not consume the training script's random numbers."""
 
 import random
 

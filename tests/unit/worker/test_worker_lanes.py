@@ -1,4 +1,4 @@
-"""When a client gives a lane up, and goes over gRPC."""
+"""Tests when a client falls back from data connections (lanes) to gRPC."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ from tests.unit.worker.pull_lanes_helpers import ADDRESS, KEY, Call
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    monkeypatch.setattr(choice, "time", SimpleNamespace(monotonic=(standing := Clock())))
-    return standing
+    monkeypatch.setattr(choice, "time", SimpleNamespace(monotonic=(fake_clock := Clock())))
+    return fake_clock
 
 
-def test_one_failure_costs_lanes_for_seconds_and_a_firewall_for_minutes(clock: Clock) -> None:
+def test_lane_port_is_avoided_longer_after_repeated_failures(clock: Clock) -> None:
+    """After one burst of failed connections, the port is eligible again within 10 s. After a second burst, it is
+    not.
+    """
     unreachable = choice.UnreachableLanePorts()
     for avoided in (False, True):
         for _stream in range(3):
@@ -31,7 +34,7 @@ def test_one_failure_costs_lanes_for_seconds_and_a_firewall_for_minutes(clock: C
         assert (ADDRESS in unreachable) is avoided
 
 
-def test_lanes_that_break_now_and_then_stay_in_use() -> None:
+def test_lane_stays_in_use_after_occasional_failures() -> None:
     unreachable = choice.UnreachableLanePorts()
     for _ in range(10):
         unreachable.broke(ADDRESS, 2)
@@ -39,7 +42,7 @@ def test_lanes_that_break_now_and_then_stay_in_use() -> None:
         unreachable.carried(ADDRESS)
 
 
-def test_a_reply_that_stops_half_way_breaks_the_lane(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_that_stalls_mid_frame_breaks_the_lane(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         near = socket.create_connection(listening.getsockname())
         with near, listening.accept()[0] as far:
@@ -50,7 +53,9 @@ def test_a_reply_that_stops_half_way_breaks_the_lane(monkeypatch: pytest.MonkeyP
                 lanes.connect("127.0.0.1", lanes.LaneOffer(2, KEY), timeout_s=1).receive()
 
 
-def test_that_a_server_offers_no_lane_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_fallback_to_grpc_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    """An older server offers no lane on two streams. Both streams work, and the fallback is logged only once."""
+
     class Older(Call):
         async def read(self) -> bytes:
             return encode_block(BlockFrame(block=0, step=0, version=0, status=BlockStatus.STREAM_OPEN))

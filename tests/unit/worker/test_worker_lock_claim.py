@@ -1,4 +1,4 @@
-"""A waiter whose renewals are slow, against a mock of the metadata group."""
+"""Tests lock acquisition with slow lease renewals, against a mock metadata group."""
 
 import asyncio
 import itertools
@@ -34,21 +34,27 @@ class MockCatalogue:
 
 @pytest.mark.parametrize("delay_s", [0.6, 1.5], ids=["blocks the queue", "expires"])
 def test_a_waiter_that_could_never_hold_the_lock_leaves_the_queue(delay_s):
-    async def story():
+    """Every renewal takes more than half of the lease. The claim fails with a hint about --ttl and releases its
+    place.
+    """
+
+    async def scenario():
         claim = Claim(catalogue := MockCatalogue([delay_s] * 100), "slow", 1000)
         with pytest.raises(FailedPrecondition, match=r"more than half of the lease.*--ttl"):
             await claim.granted()
         await claim.task
         assert catalogue.queue == []
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_few_slow_renewals_only_delay_the_lock():
-    async def story():
+    """Three slow renewals are followed by a fast one, and the lock is then granted."""
+
+    async def scenario():
         claim = Claim(MockCatalogue([1.5, 0.6, 0.6, 0.1]), "slow", 1000)
         await claim.granted()
         assert claim.remaining_s() == pytest.approx(0.85)
         await claim.release()
 
-    asyncio.run(story())
+    asyncio.run(scenario())

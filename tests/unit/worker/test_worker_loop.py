@@ -1,4 +1,4 @@
-"""Waiting for what goes on on the client's thread."""
+"""Tests waiting for results from the client's event loop thread."""
 
 import _thread
 import concurrent.futures
@@ -11,11 +11,13 @@ from paramserver.worker.concurrency.event_loop import LoopThread, outcome
 
 
 @pytest.mark.usefixtures("interruptible")
-def test_ctrl_c_that_does_not_wake_the_wait_is_noticed() -> None:
-    """`interrupt_main` is a signal that came just before the system call: it is pending, and nothing wakes."""
+def test_wait_notices_a_pending_ctrl_c() -> None:
+    """`interrupt_main` leaves a signal pending without waking the blocked call. The wait still raises
+    KeyboardInterrupt.
+    """
 
     def wait() -> None:
-        # Started where it is expected: an interrupt that came before would end the whole run.
+        # Start the timer inside pytest.raises, because an earlier interrupt would abort the test run.
         threading.Timer(0.2, _thread.interrupt_main).start()
         outcome(concurrent.futures.Future(), 3600)
 
@@ -23,7 +25,8 @@ def test_ctrl_c_that_does_not_wake_the_wait_is_noticed() -> None:
         wait()
 
 
-def test_a_wait_ends_with_its_result_its_error_or_its_time() -> None:
+def test_wait_returns_the_result_or_raises_the_error_or_timeout() -> None:
+    """A pending future times out and later returns its result. A future's own TimeoutError is passed through."""
     future: concurrent.futures.Future[int] = concurrent.futures.Future()
     began = time.monotonic()
     with pytest.raises(TimeoutError):
@@ -37,10 +40,10 @@ def test_a_wait_ends_with_its_result_its_error_or_its_time() -> None:
         outcome(failed)
 
 
-def test_what_comes_for_a_thread_that_ended_is_dropped() -> None:
-    """gRPC hands on events of a closed client, on the thread of another one."""
+def test_callback_for_a_stopped_loop_is_dropped() -> None:
+    """gRPC can deliver a closed client's events on another client's thread. Scheduling them must not raise."""
     thread = LoopThread("ended")
     loop = thread._loop
     thread.stop()
     assert loop.is_closed()
-    loop.call_soon_threadsafe(lambda: pytest.fail("nothing runs any more"))
+    loop.call_soon_threadsafe(lambda: pytest.fail("a closed loop must not run callbacks"))

@@ -1,4 +1,4 @@
-"""Mixed precision: float16 inside, float32 outside, and a scale that nobody has to remember."""
+"""Tests mixed precision, which computes in float16 with float32 inputs and outputs and a stateless loss scale."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from paramserver.worker.bundled.training.network import NeuralNetwork
 
 
 @pytest.mark.parametrize("network", [Cnn((8, 8), 10), Mlp((64, 32, 10))], ids=["cnn", "mlp"])
-def test_its_gradient_is_near_that_of_float32_and_the_same_each_time(network: NeuralNetwork) -> None:
+def test_mixed_gradient_is_deterministic_and_close_to_float32(network: NeuralNetwork) -> None:
+    """Each gradient is within 2% of the float32 gradient, and is bit-identical when recomputed."""
     weights = network.initial(1)
     batch = Batches(digits.load(), seed=1, rank=0, ranks=1, size=32, augmentation=USUAL).make(0)
     loss, gradient = network.loss_and_gradient(weights, batch.images, batch.labels)
@@ -55,27 +56,31 @@ class Recorded:
 
 
 @pytest.mark.parametrize(("value", "tried"), [(3.0, 1), (40.0, 2), (1000.0, 3), (60000.0, 5), (2.0**-24, 1)])
-def test_the_scale_falls_until_the_gradient_is_finite_and_leaves_no_trace(value: float, tried: int) -> None:
+def test_loss_scale_decreases_until_the_gradient_is_finite(value: float, tried: int) -> None:
+    """Larger gradients need more attempts. The returned gradient is unscaled, and each step starts from the largest
+    scale.
+    """
     inner = Recorded(value)
     mixed = Mixed(inner)
-    for _ in range(2):  # the second step starts from the top again: nothing is remembered
+    for _ in range(2):  # No state carries over to the second step.
         inner.scales.clear()
         _, gradient = mixed.loss_and_gradient(mixed.initial(1), np.zeros((1, 1), np.float32), np.zeros(1, np.int64))
         assert inner.scales == list(SCALES[:tried])
         assert gradient["w"].tolist() == [value]
 
 
-def test_a_gradient_too_large_for_any_scale_is_given_as_it_is() -> None:
-    """What becomes of it is the model's policy: `skip` for a model that is trained so (S10
-    whole-gradient-decisions)."""
+def test_gradient_that_overflows_at_every_scale_is_returned_infinite() -> None:
+    """All scales are tried. The model's non-finite policy then decides whether to skip the step
+    (S10 whole-gradient-decisions).
+    """
     inner = Recorded(1e5)
     _, gradient = Mixed(inner).loss_and_gradient({"w": np.zeros(1, np.float32)}, np.zeros((1, 1), np.float32), None)
     assert inner.scales == list(SCALES)
     assert gradient["w"].tolist() == [np.inf]
 
 
-def test_small_gradients_survive_by_the_scale() -> None:
-    """Without it they would vanish below 2^-25."""
+def test_loss_scale_prevents_underflow() -> None:
+    """A gradient of 2^-30 is returned exactly, although it is zero in float16."""
     inner = Recorded(2.0**-30)
     _, gradient = Mixed(inner).loss_and_gradient({"w": np.zeros(1, np.float32)}, np.zeros((1, 1), np.float32), None)
     assert gradient["w"].tolist() == [2.0**-30]

@@ -1,4 +1,4 @@
-"""The networks ask their array namespace for nothing that one of NumPy and CuPy lacks or does another way."""
+"""Tests that the networks use only array functions that behave the same in NumPy and CuPy."""
 
 from __future__ import annotations
 
@@ -11,20 +11,23 @@ from paramserver.worker.bundled.training.evaluate import evaluate
 from paramserver.worker.bundled.training.mixed import Mixed
 from paramserver.worker.bundled.training.network import NETWORKS, NeuralNetwork, build
 
-BOTH = ("arange", "asarray", "ascontiguousarray", "exp", "isfinite", "log", "maximum", "ones", "zeros")
-"""In both, with the same meaning (docs.cupy.dev, comparison table)."""
+SHARED_FUNCTIONS = ("arange", "asarray", "ascontiguousarray", "exp", "isfinite", "log", "maximum", "ones", "zeros")
+"""Functions with the same meaning in both libraries (see the comparison table at docs.cupy.dev)."""
 ONLY_CUPY = {"asnumpy": np.asarray}
 
 
 def namespace() -> SimpleNamespace:
-    given = {name: getattr(np, name) for name in BOTH}
+    given = {name: getattr(np, name) for name in SHARED_FUNCTIONS}
     tricks = SimpleNamespace(as_strided=np.lib.stride_tricks.as_strided)
     return SimpleNamespace(**given, **ONLY_CUPY, lib=SimpleNamespace(stride_tricks=tricks))
 
 
 @pytest.mark.parametrize("precision", ["fp32", "mixed"])
 @pytest.mark.parametrize("name", NETWORKS)
-def test_a_network_needs_no_more_than_both_libraries_have(name: str, precision: str) -> None:
+def test_networks_use_only_functions_shared_by_numpy_and_cupy(name: str, precision: str) -> None:
+    """With a restricted namespace, fp32 results are bit-identical to NumPy's, and mixed-precision losses are within
+    1%.
+    """
     images = np.random.default_rng(1).random((5, 8, 8), np.float32)
     labels = np.arange(5)
     found = []
@@ -41,7 +44,7 @@ def test_a_network_needs_no_more_than_both_libraries_have(name: str, precision: 
         assert loss == other_loss
         assert all(array.tobytes() == other[key].tobytes() for key, array in gradient.items())
         assert evaluation == other_evaluation
-    else:  # products in float16 are the library's own
+    else:  # Each library has its own float16 matrix product.
         assert loss == pytest.approx(other_loss, rel=0.01)
         assert {key: array.dtype for key, array in other.items()} == dict.fromkeys(gradient, np.dtype(np.float32))
         assert other_evaluation.loss == pytest.approx(evaluation.loss, rel=0.01)

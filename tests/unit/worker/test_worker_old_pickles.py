@@ -27,12 +27,12 @@ def values():
     }
 
 
-def test_values_equal_those_that_are_created_today():
+def test_old_pickled_values_equal_newly_created_ones():
     loaded = pickle.loads(FIXTURE.read_bytes())
     assert {name: loaded[name] for name in values()} == values()
 
 
-def test_a_spec_and_weights_can_be_used():
+def test_old_pickled_spec_and_weights_are_usable():
     loaded = pickle.loads(FIXTURE.read_bytes())
     spec = paramserver.Spec({"w": (2, 3)}, paramserver.adamw(0.01), ranks=2)
     assert loaded["spec"] == spec
@@ -41,7 +41,7 @@ def test_a_spec_and_weights_can_be_used():
 
 
 @pytest.mark.parametrize("home", sorted({home for homes in MOVED.values() for home in homes}))
-def test_each_new_module_exists(home):
+def test_every_redirect_target_module_exists(home):
     assert importlib.util.find_spec(f"paramserver.{home}").origin is not None
 
 

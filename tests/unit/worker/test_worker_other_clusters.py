@@ -1,4 +1,4 @@
-"""Addresses that were given to another cluster, clusters that were begun anew, and lists that name two."""
+"""Tests cluster identity checks: reassigned addresses, recreated clusters and server lists that mix two clusters."""
 
 from __future__ import annotations
 
@@ -24,19 +24,22 @@ from tests.unit.worker.helpers import applied_once, gradients, model_of, until
 OTHER = bytes(reversed(range(16)))
 
 
-def folder(number: int) -> bytes:
+def directory_id(number: int) -> bytes:
     return bytes([number]) * 16
 
 
-class Street(FakeNetwork):
-    """Servers of `cluster`, but for the addresses in `taken`, where others answer now. These judge calls as servers do,
-    and would take what names no cluster."""
+class SharedNetwork(FakeNetwork):
+    """A network in which other servers have taken over the addresses in `taken`.
+
+    Those servers check the caller's cluster identity. Except for discovery, a call without an identity fails the test,
+    because a real server would accept it.
+    """
 
     def __init__(self, cluster: FakeCluster, taken: dict[str, pb.ClusterDescription], asked: Counter[str]) -> None:
         super().__init__(cluster)
         self.taken = taken
         self.asked = asked
-        """Of those in `taken`: calls that named a cluster, by address."""
+        """The number of identity checks at each address in `taken`."""
 
     def _judge(self, address: str) -> None:
         found = self.taken.get(address)
@@ -73,12 +76,12 @@ class Street(FakeNetwork):
 
 
 def described(cluster: bytes, *addresses: str, folders: int = 0) -> pb.ClusterDescription:
-    """`folders`: the number in the first node's folder's id; 0: none is told, as by the release before."""
+    """Describe a cluster. Node n gets directory ID `folders + n`, or none if `folders` is 0, as in older releases."""
     return pb.ClusterDescription(
         cluster=cluster,
         node=1,
         nodes=[
-            pb.NodeDescription(node=node, address=address, node_uuid=folder(folders + node) if folders else b"")
+            pb.NodeDescription(node=node, address=address, node_uuid=directory_id(folders + node) if folders else b"")
             for node, address in enumerate(addresses, start=1)
         ],
     )
@@ -87,12 +90,15 @@ def described(cluster: bytes, *addresses: str, folders: int = 0) -> pb.ClusterDe
 def client_of(
     cluster: FakeCluster, taken: dict[str, Any], servers: list[str] | None = None, asked: Counter[str] | None = None
 ) -> Client:
-    network: Any = partial(Street, cluster, taken, Counter() if asked is None else asked)
+    network: Any = partial(SharedNetwork, cluster, taken, Counter() if asked is None else asked)
     return connect(servers or list(cluster.addresses.values()), network=network, timeout=30)
 
 
 @pytest.mark.usefixtures("client_time")
-def test_training_goes_on_when_an_address_was_given_to_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_training_continues_when_another_cluster_takes_an_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another cluster takes node 1's address. The client treats the node as unreachable, and uses it again when it
+    returns.
+    """
     monkeypatch.setattr(network, "LOOK_AGAIN_MS", 300)
     monkeypatch.setattr(network, "FOREIGN_S", 0.6)
     cluster, taken, asked = FakeCluster(), {}, Counter[str]()
@@ -110,7 +116,7 @@ def test_training_goes_on_when_an_address_was_given_to_another_cluster(monkeypat
         until(lambda: asked[lost])
         assert "belongs to cluster 0f0e0d0c0b0a, and the call is for" in client.unreachable()[1]
 
-        # It is left alone, looked at again, and taken back when it is ours.
+        # The client probes the address occasionally, and uses it again once our node is back.
         seen = asked[lost]
         until(lambda: asked[lost] > seen)
         assert asked[lost] - seen < 5
@@ -122,7 +128,8 @@ def test_training_goes_on_when_an_address_was_given_to_another_cluster(monkeypat
         assert applied_once(cluster, 3)
 
 
-def test_a_call_ends_when_all_servers_belong_to_another_cluster() -> None:
+def test_calls_fail_when_all_servers_belong_to_another_cluster() -> None:
+    """Another cluster takes every address. Both `describe` and `push_pull` raise FailedPrecondition."""
     cluster, taken = FakeCluster(), {}
     with client_of(cluster, taken) as client:
         model = model_of(client)
@@ -132,12 +139,13 @@ def test_a_call_ends_when_all_servers_belong_to_another_cluster() -> None:
             client.describe("demo")
         assert "another cluster was started at this address" in raised.value.hint
         for node in cluster.addresses:
-            cluster.kill(node)  # streams that stood end, and what answers now is asked
+            cluster.kill(node)  # Close the open streams, so that the client reaches the new servers.
         with pytest.raises(errors.FailedPrecondition, match="belongs to cluster"):
             model.push_pull(gradients(0)).result()
 
 
-def test_a_cluster_begun_anew_is_another_one() -> None:
+def test_recreated_cluster_is_rejected() -> None:
+    """The cluster ID is unchanged, but all data directories are new. Calls fail with a hint to reconnect."""
     cluster, taken = FakeCluster(), {}
     addresses = list(cluster.addresses.values())
     before = described(CLUSTER, *addresses, folders=10)
@@ -150,20 +158,24 @@ def test_a_cluster_begun_anew_is_another_one() -> None:
         assert "reconnect" in raised.value.hint
 
 
-def test_a_cluster_that_kept_one_of_its_folders_is_the_same() -> None:
-    whole = ClusterIdentity(CLUSTER, frozenset(map(folder, (1, 2, 3))))
+def test_cluster_identity_matches_if_one_data_directory_remains() -> None:
+    """One shared directory ID is enough, and missing IDs are accepted. Disjoint IDs mean that the cluster was
+    recreated.
+    """
+    original = ClusterIdentity(CLUSTER, frozenset(map(directory_id, (1, 2, 3))))
     for folders in ((1, 8, 9), ()):
-        check(whole, ClusterIdentity(CLUSTER, frozenset(map(folder, folders))), "here")
-    check(None, whole, "here")
+        check(original, ClusterIdentity(CLUSTER, frozenset(map(directory_id, folders))), "here")
+    check(None, original, "here")
     with pytest.raises(Refusal, match="recreated"):
-        check(whole, ClusterIdentity(CLUSTER, frozenset(map(folder, (7, 8, 9)))), "here")
+        check(original, ClusterIdentity(CLUSTER, frozenset(map(directory_id, (7, 8, 9)))), "here")
 
 
 @pytest.mark.parametrize("own_first", [True, False])
-def test_a_list_of_two_clusters_is_refused_and_says_which_is_which(own_first: bool) -> None:
+def test_server_list_that_mixes_two_clusters_is_rejected(own_first: bool) -> None:
+    """In either order, `connect` raises an error that gives each responding address's cluster."""
     cluster = FakeCluster()
     own, foreign = cluster.addresses[1], "elsewhere:7000"
-    cluster.kill(2)  # who does not answer does not count
+    cluster.kill(2)  # Unreachable servers are ignored.
     servers = [own, cluster.addresses[2], foreign]
     taken = {foreign: described(OTHER, foreign)}
     with pytest.raises(errors.InvalidArgument) as raised:
@@ -173,7 +185,10 @@ def test_a_list_of_two_clusters_is_refused_and_says_which_is_which(own_first: bo
 
 
 @pytest.mark.parametrize("own_first", [True, False])
-def test_a_node_whose_address_was_given_away_does_not_make_a_list_of_two_clusters(own_first: bool) -> None:
+def test_connect_tolerates_a_member_address_taken_by_another_cluster(own_first: bool) -> None:
+    """All listed addresses are members of one cluster, but another cluster responds at node 1's. The client picks
+    the right cluster.
+    """
     cluster = FakeCluster()
     lost = cluster.addresses[1]
     cluster.kill(1)
@@ -187,6 +202,8 @@ def test_a_node_whose_address_was_given_away_does_not_make_a_list_of_two_cluster
 
 @pytest.mark.usefixtures("client_time")
 def test_a_slow_server_of_the_same_cluster_is_not_waited_for() -> None:
+    """Two of three servers take 60 s to respond. `connect` succeeds within its 0.9 s timeout."""
+
     class Slow(FakeNetwork):
         async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
             if address != cluster.addresses[1]:
@@ -199,16 +216,16 @@ def test_a_slow_server_of_the_same_cluster_is_not_waited_for() -> None:
         assert client.cluster == CLUSTER.hex()
 
 
-def test_servers_of_the_release_before_serve_as_they_did() -> None:
-    """They tell of no data folders, and compare nothing."""
+def test_older_servers_without_directory_ids_still_work() -> None:
+    """The servers report no data directory IDs. The client sends only the cluster ID, and training works."""
     cluster, sent = FakeCluster(), set()
 
-    class Before(FakeNetwork):
+    class OlderRelease(FakeNetwork):
         async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
             sent.add(named_in(self.metadata()))
             return await super().call(address, method, request, timeout_s)
 
-    network: Any = partial(Before, cluster)
+    network: Any = partial(OlderRelease, cluster)
     with connect(list(cluster.addresses.values()), network=network, timeout=30) as client:
         assert model_of(client).push_pull(gradients(0)).result().version == 1
     assert sent == {None, ClusterIdentity(CLUSTER)}

@@ -1,4 +1,4 @@
-"""Part of a model by tensor name: which blocks travel, and what they hold."""
+"""Tests partial pulls and pushes by tensor name, frozen tensors and reusable specs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from paramserver.worker.pull.parts import Parts
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import BLOCK_BYTES, BLOCKS, SHAPES, client_of, gradients, initial, model_of
 
-# Of 1024 elements a block: a is 0 to 1999, b 2000 to 4999, c 5000.
+# Each block has 1,024 elements. Tensor a occupies 0 to 1999, b 2000 to 4999, and c 5000.
 FIRST, LAST = {0, 1}, {4}
 
 
@@ -23,7 +23,10 @@ def parts() -> Parts:
     return Parts(Layout(ModelSpec("m", tensors, sgd(0.1), 1, block_bytes=BLOCK_BYTES)))
 
 
-def test_the_blocks_of_a_part_and_what_else_lies_there() -> None:
+def test_part_lists_its_blocks_spans_and_gaps() -> None:
+    """A set of tensors maps to the blocks that hold it. Gaps are the ranges in those blocks that belong to other
+    tensors.
+    """
     found = parts().of(["a"])
     assert found.blocks == FIRST
     assert found.spans == (slice(0, 2048),)
@@ -33,19 +36,20 @@ def test_the_blocks_of_a_part_and_what_else_lies_there() -> None:
     assert ends.blocks == FIRST | LAST
     assert ends.spans == (slice(0, 2048), slice(4096, 5001))
     assert ends.gaps == (slice(2000, 2048), slice(4096, 5000))
-    whole = parts().of(SHAPES)
-    assert (len(whole.blocks), whole.gaps) == (BLOCKS, ())
+    everything = parts().of(SHAPES)
+    assert (len(everything.blocks), everything.gaps) == (BLOCKS, ())
 
 
 @pytest.mark.parametrize(
     ("names", "words"), [([], "at least one"), (["x", "a"], "'x'.*unknown"), ("a", "not one string")]
 )
-def test_a_part_that_there_is_not(names: list[str] | str, words: str) -> None:
+def test_invalid_tensor_selection_is_rejected(names: list[str] | str, words: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=words):
         parts().of(names)
 
 
-def test_a_pull_of_some_tensors_asks_for_their_blocks() -> None:
+def test_partial_pull_requests_only_the_needed_blocks() -> None:
+    """Pulling `a` requests blocks 0 and 1. The result can be reused as `out` only for the same tensors."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -56,7 +60,7 @@ def test_a_pull_of_some_tensors_asks_for_their_blocks() -> None:
         assert np.array_equal(found["a"], initial()["a"] - LEARNING_RATE * gradients(0)["a"])
         assert (found.version, found.versions, found.whole) == (1, (1, 1), False)
         asked = {request.group: list(request.blocks) for _, request in cluster.pulls}
-        assert asked == {1: [], 2: [1]}, "all of group 1's, and one of group 2's two"
+        assert asked == {1: [], 2: [1]}, "all blocks of group 1, and one of group 2"
         assert found.digest() == model.pull(["a"]).digest() != model.pull(["b"]).digest()
         assert model.pull(["a"], out=found) is found
         with pytest.raises(errors.InvalidArgument, match="these names"):
@@ -66,8 +70,10 @@ def test_a_pull_of_some_tensors_asks_for_their_blocks() -> None:
         assert model.pull(["c"], if_newer_than=1) is None
 
 
-def test_a_push_of_some_tensors_sends_the_rest_as_empty() -> None:
-    """S6 two-versions: every block is touched; one that nobody has anything for changes nothing but its version."""
+def test_partial_push_sends_other_blocks_empty() -> None:
+    """Only `c` has a gradient. Every block's version advances, and the other weights are unchanged
+    (S6 two-versions).
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -79,7 +85,7 @@ def test_a_push_of_some_tensors_sends_the_rest_as_empty() -> None:
         assert sent == {0: 0, 1: 0, 2: 0, 3: 0, 4: 4 * 905}
         assert after.versions == (2,) * BLOCKS
         assert np.array_equal(after["a"], before["a"])
-        assert np.array_equal(after["b"], before["b"]), "zeros beside c, not what was pushed before"
+        assert np.array_equal(after["b"], before["b"]), "the rest of c's block must be zeros"
         assert after["c"][0] == before["c"][0] - LEARNING_RATE
         with pytest.raises(errors.InvalidArgument, match="nothing"):
             model.push_pull({"c": np.ones(1, np.float32)})
@@ -89,8 +95,8 @@ def test_a_push_of_some_tensors_sends_the_rest_as_empty() -> None:
             model.push_pull({"x": np.ones(2, np.float32)}, partial=True)
 
 
-def test_what_is_not_sent_is_not_judged() -> None:
-    """What lies in the buffer from the last gradient is nobody's business."""
+def test_partial_push_checks_only_the_given_tensors() -> None:
+    """A rejected push leaves NaN in the buffer for `a`. A later push of only `c` ignores it."""
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         bad = gradients(0)
@@ -102,7 +108,8 @@ def test_what_is_not_sent_is_not_judged() -> None:
             model.push_pull({"c": np.full(1, np.nan, np.float32)}, partial=True)
 
 
-def test_a_spec_may_be_used_again() -> None:
+def test_one_spec_can_create_several_models() -> None:
+    """One Spec creates two models and compares equal to their specs. Passing spec options alongside it is rejected."""
     cluster = FakeCluster()
     spec = paramserver.Spec(SHAPES, sgd(0.5), block_bytes=BLOCK_BYTES, mode=paramserver.bsp())
     with client_of(cluster) as client:
@@ -116,14 +123,14 @@ def test_a_spec_may_be_used_again() -> None:
     assert spec != paramserver.Spec(SHAPES, sgd(0.25), block_bytes=BLOCK_BYTES)
 
 
-def test_a_mode_that_there_is_not() -> None:
+def test_mode_given_as_a_string_is_rejected() -> None:
     with client_of(FakeCluster()) as client:
         with pytest.raises(errors.InvalidArgument, match=r"mode 'asp'.*expected paramserver.bsp\(\)"):
             client.model("m", SHAPES, optimizer=sgd(0.5), mode="asp")
 
 
-def test_frozen_tensors_keep_their_bits() -> None:
-    """Blocks of theirs alone are empty; in one that they share they are zeros, whatever was there before."""
+def test_frozen_tensors_never_change() -> None:
+    """A frozen tensor is sent as empty blocks, or as zeros in a shared block. Passing a gradient for it is rejected."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, frozen=["a"])
@@ -159,13 +166,17 @@ def test_frozen_tensors_keep_their_bits() -> None:
         (["a", "b"], 0.5, "blocks 4 also hold"),
     ],
 )
-def test_what_cannot_be_frozen(frozen: list[str], decay: float, words: str) -> None:
+def test_invalid_frozen_tensors_are_rejected(frozen: list[str], decay: float, words: str) -> None:
+    """Unknown names and freezing every tensor are errors. With weight decay, so is sharing a block with a trained
+    tensor.
+    """
     with client_of(FakeCluster()) as client:
         with pytest.raises(errors.InvalidArgument, match=words):
             model_of(client, frozen=frozen, optimizer=sgd(0.5, weight_decay=decay))
 
 
-def test_with_weight_decay_frozen_tensors_have_blocks_of_their_own() -> None:
+def test_weight_decay_allows_frozen_tensors_in_separate_blocks() -> None:
+    """The frozen tensor fills exactly two blocks. The model opens with weight decay, and the tensor is unchanged."""
     shapes = {"frozen": (2048,), "trained": (10,)}
     values = {name: np.ones(shape, np.float32) for name, shape in shapes.items()}
     with client_of(FakeCluster()) as client:

@@ -1,4 +1,4 @@
-"""Batches made ahead: bounded, in order, and without a trace once it is closed."""
+"""Tests the ordering, look-ahead limit and shutdown of batch prefetching."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ import pytest
 from paramserver.worker.bundled.data.prefetch import Prefetch
 
 
-def left() -> list[str]:
+def prefetch_threads() -> list[str]:
     return [thread.name for thread in threading.enumerate() if thread.name == "prefetch"]
 
 
-def test_values_come_in_order_whoever_is_slow() -> None:
+def test_values_arrive_in_order_with_slow_producer_or_consumer() -> None:
+    """Steps 3 to 19 are produced and consumed at varying speeds. Each gets its own value, and step 20 is rejected."""
+
     def slow(step: int) -> int:
-        # Both sides take turns at being the one that is waited for: these are times that things take.
+        # These sleeps simulate work, so that the producer and the consumer each wait at times.
         time.sleep(0.002 * (step % 3))
         return step * step
 
@@ -26,10 +28,11 @@ def test_values_come_in_order_whoever_is_slow() -> None:
             assert ahead.get(step) == step * step
         with pytest.raises(ValueError, match="step 20"):
             ahead.get(20)
-    assert left() == []
+    assert prefetch_threads() == []
 
 
-def test_no_more_are_made_than_are_allowed_to_wait() -> None:
+def test_producer_stops_at_the_look_ahead_limit() -> None:
+    """With `ahead=3`, step 4 is not produced until step 1 has been consumed."""
     full, beyond = threading.Event(), threading.Event()
 
     def make(step: int) -> int:
@@ -43,10 +46,12 @@ def test_no_more_are_made_than_are_allowed_to_wait() -> None:
         assert not beyond.wait(0.05)
         assert ahead.get(1) == 1
         assert beyond.wait(10)
-    assert left() == []
+    assert prefetch_threads() == []
 
 
-def test_an_error_reaches_the_step_that_it_belongs_to() -> None:
+def test_producer_error_is_raised_at_its_own_step() -> None:
+    """Step 2 fails. Steps 0 and 1 are delivered, and every request for step 2 raises the error."""
+
     def make(step: int) -> int:
         if step == 2:
             raise OSError("the disk is gone")
@@ -57,10 +62,10 @@ def test_an_error_reaches_the_step_that_it_belongs_to() -> None:
         for _ in range(2):
             with pytest.raises(OSError, match="the disk is gone"):
                 ahead.get(2)
-    assert left() == []
+    assert prefetch_threads() == []
 
 
-def test_another_step_than_the_next_is_refused() -> None:
+def test_get_is_rejected_out_of_order_or_after_close() -> None:
     with Prefetch(lambda step: step, 5, 10) as ahead:
         for wrong in (4, 6):
             with pytest.raises(ValueError, match="the next is 5"):
@@ -71,7 +76,7 @@ def test_another_step_than_the_next_is_refused() -> None:
         ahead.get(6)
 
 
-def test_ctrl_c_ends_it() -> None:
+def test_ctrl_c_stops_the_prefetch_thread() -> None:
     def interrupted() -> None:
         with Prefetch(lambda step: step, 0, 1000) as ahead:
             ahead.get(0)
@@ -79,10 +84,10 @@ def test_ctrl_c_ends_it() -> None:
 
     with pytest.raises(KeyboardInterrupt):
         interrupted()
-    assert left() == []
+    assert prefetch_threads() == []
 
 
-def test_nothing_to_make() -> None:
+def test_empty_range_leaves_no_thread() -> None:
     with Prefetch(lambda step: step, 7, 7):
         pass
-    assert left() == []
+    assert prefetch_threads() == []

@@ -1,4 +1,4 @@
-"""A lane that a client keeps between pulls, with this test as the server at its other end."""
+"""Tests the data connection (lane) that a client reuses between pulls. The test acts as the server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ HEADER = block_header(BlockFrame(block=0, step=0, version=1, status=BlockStatus.
 
 @pytest.fixture
 def ends() -> Iterator[tuple[lanes.Lane, lanes.Lane]]:
-    """The client's and the server's."""
+    """The client's and the server's ends of one lane."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         client = socket.create_connection(listening.getsockname())
         with listening.accept()[0] as server:
@@ -29,10 +29,10 @@ def ends() -> Iterator[tuple[lanes.Lane, lanes.Lane]]:
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), Refusal(Reason.NOT_READY, "the connection broke")])
-def test_blocks_of_a_pull_that_ended_before_its_first_reply_reach_no_other_pull(
+def test_lane_is_not_reused_after_a_pull_fails_before_its_first_reply(
     ends: tuple[lanes.Lane, lanes.Lane], error: BaseException
 ) -> None:
-    """The server had sent them on the lane meanwhile, and they passed for weights of the next model that was pulled."""
+    """The next pull must not offer the same lane. Blocks left in it could be mistaken for another model's weights."""
     keys, calls = [], [Call(), Call(error), Call()]
 
     def ask(_version: int, key: bytes) -> Call:
@@ -53,7 +53,9 @@ def test_blocks_of_a_pull_that_ended_before_its_first_reply_reach_no_other_pull(
 
 
 @pytest.mark.timeout(10)
-def test_a_closed_lane_ends_its_threads_although_blocks_lie_in_its_socket(ends: tuple[lanes.Lane, lanes.Lane]) -> None:
+def test_closing_a_lane_stops_its_threads_despite_unread_blocks(ends: tuple[lanes.Lane, lanes.Lane]) -> None:
+    """The server sends more blocks than the lane reads ahead. Both lane threads still exit after `close`."""
+
     async def main() -> set[threading.Thread]:
         for _ in range(AHEAD + 5):
             ends[1].send(HEADER, b"")

@@ -1,4 +1,4 @@
-"""Pulls over several replicas: whom they ask, and what a replica in trouble costs."""
+"""Tests how pulls are spread over replicas and retried when a replica fails."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from paramserver.worker.transport.retry import RETRIES_AT_ONCE, RETRIES_PER_S
 from tests.unit.worker.fake import CLUSTER, FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import gradients, model_of, until
 
-# Whom a pull asks depends on how long replicas took, and on how long ago they failed.
+# Replica selection depends on response times and on the time since each failure.
 pytestmark = pytest.mark.usefixtures("client_time")
 
 ELEMENTS = 60 * 1024
@@ -33,8 +33,8 @@ ELEMENTS = 60 * 1024
 PIECE_BLOCKS = 4
 
 
-class Troubled(FakeNetwork):
-    """Does with a pull what `does[node]` says."""
+class FaultyNetwork(FakeNetwork):
+    """A network that passes each node's pull responses through the function `does[node]`."""
 
     def __init__(
         self, cluster: FakeCluster, does: dict[int, Callable[[list[BlockFrame]], Iterator[BlockFrame]]]
@@ -56,37 +56,38 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def client_of(cluster: FakeCluster, does: dict[int, Any] | None = None, **options: Any) -> Client:
-    network: Any = partial(Troubled, cluster, does if does is not None else {})
+    network: Any = partial(FaultyNetwork, cluster, does if does is not None else {})
     return connect(list(cluster.addresses.values()), network=network, **{"timeout": 5.0, **options})
 
 
-def large(client: Client, **options: Any) -> Model:
+def large_model(client: Client, **options: Any) -> Model:
     values = {"w": np.arange(ELEMENTS, dtype=np.float32)}
     given = {"optimizer": sgd(0.5), "initial": values, "block_bytes": 4096, "rank": 0, **options}
     return client.model("large", {"w": (ELEMENTS,)}, **given)
 
 
-def served(cluster: FakeCluster) -> Counter[int]:
-    """Node -> blocks it was asked for."""
+def requested_blocks(cluster: FakeCluster) -> Counter[int]:
+    """Return the number of blocks requested from each node."""
     counts: Counter[int] = Counter()
     for node, request in cluster.pulls:
         counts[node] += len(request.blocks)
     return counts
 
 
-def check(model: Model, weights: Any) -> None:
+def assert_initial_weights(model: Model, weights: Any) -> None:
     assert np.array_equal(weights["w"], np.arange(ELEMENTS, dtype=np.float32))
     assert weights.versions == (0,) * 60
 
 
 @pytest.mark.parametrize("policy", ["least_outstanding", "round_robin"])
 def test_a_pull_of_a_model_is_spread_over_all_replicas(policy: str) -> None:
+    """The 60 blocks are each requested once, in small pieces that are spread evenly over three nodes."""
     cluster = FakeCluster()
     with client_of(cluster, pull_policy=policy) as client:
-        model = large(client)
+        model = large_model(client)
         cluster.pulls.clear()
-        check(model, model.pull())
-        counts = served(cluster)
+        assert_initial_weights(model, model.pull())
+        counts = requested_blocks(cluster)
         assert sum(counts.values()) == 60, "nothing is asked for twice"
         assert set(counts) == {1, 2, 3}
         assert max(counts.values()) - min(counts.values()) <= 2 * PIECE_BLOCKS
@@ -96,30 +97,31 @@ def test_a_pull_of_a_model_is_spread_over_all_replicas(policy: str) -> None:
 def test_the_leader_policy_asks_leaders_only() -> None:
     cluster = FakeCluster()
     with client_of(cluster, pull_policy="leader") as client:
-        model = large(client)
+        model = large_model(client)
         until(lambda: len(client.leaders()) == 4)
         cluster.pulls.clear()
-        check(model, model.pull())
+        assert_initial_weights(model, model.pull())
         assert {(node, request.group) for node, request in cluster.pulls} == {(1, 1), (2, 2), (3, 3)}
 
 
-def test_nearest_asks_its_own_zone_and_another_when_that_is_gone() -> None:
+def test_nearest_policy_prefers_its_zone_and_falls_back_to_others() -> None:
+    """Only node 2 is in the client's zone and serves the first pull. After it dies, nodes 1 and 3 serve the second."""
     cluster = FakeCluster()
     cluster.zones = {1: "east", 2: "west", 3: "east"}
     with client_of(cluster, pull_policy="nearest", zone="west") as client:
-        model = large(client)
+        model = large_model(client)
         until(lambda: client.zones == cluster.zones)
         cluster.pulls.clear()
-        check(model, model.pull())
-        assert set(served(cluster)) == {2}
+        assert_initial_weights(model, model.pull())
+        assert set(requested_blocks(cluster)) == {2}
         cluster.kill(2)
         cluster.pulls.clear()
-        check(model, model.pull())
-        assert set(served(cluster)) == {1, 3}
+        assert_initial_weights(model, model.pull())
+        assert set(requested_blocks(cluster)) == {1, 3}
         until(lambda: client.zones == {1: "east", 3: "east"})
 
 
-def test_a_label_that_makes_no_sense_is_none() -> None:
+def test_invalid_zone_labels_are_ignored() -> None:
     cluster = FakeCluster()
     cluster.zones = {1: "a\nb", 2: "x" * 64, 3: "west"}
     with client_of(cluster) as client:
@@ -127,7 +129,7 @@ def test_a_label_that_makes_no_sense_is_none() -> None:
         assert client.zones == {3: "west"}
 
 
-def refuse(reason: Reason, **more: Any) -> Callable[[list[BlockFrame]], Iterator[BlockFrame]]:
+def reject(reason: Reason, **more: Any) -> Callable[[list[BlockFrame]], Iterator[BlockFrame]]:
     def does(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
         raise Refusal(reason, "not here", **more)
         yield
@@ -136,7 +138,7 @@ def refuse(reason: Reason, **more: Any) -> Callable[[list[BlockFrame]], Iterator
 
 
 class Waiting(FakeNetwork):
-    """Each pull is told to wait, and does so for longer than a server may be silent."""
+    """Responds to each pull with WAIT, and then pauses for longer than the silence timeout."""
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
         yield BlockFrame(block=0, step=0, version=0, status=BlockStatus.WAIT)
@@ -145,26 +147,27 @@ class Waiting(FakeNetwork):
             yield frame
 
 
-def test_a_pull_that_is_told_to_wait_asks_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_response_prevents_a_retry_on_another_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each server sends WAIT and then exceeds the silence timeout. No block is requested twice."""
     monkeypatch.setattr(replicas, "SILENCE_FIRST_S", 0.05)
     monkeypatch.setattr(replicas, "SILENCE_MOST_S", 0.05)
     monkeypatch.setattr(puller, "SILENCE_S", 0.05)
     cluster = FakeCluster()
     network: Any = partial(Waiting, cluster)
     with connect(list(cluster.addresses.values()), network=network, timeout=60.0) as client:
-        model = large(client)
+        model = large_model(client)
         cluster.pulls.clear()
-        check(model, model.pull())
-        assert sum(served(cluster).values()) == 60, "nothing is asked for twice"
+        assert_initial_weights(model, model.pull())
+        assert sum(requested_blocks(cluster).values()) == 60, "nothing is asked for twice"
 
 
 def break_off(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
-    """One block, and then the connection breaks."""
+    """Deliver one block and then break the connection."""
     yield frames[0]
     raise Refusal(Reason.NOT_READY, "Socket closed", code="UNAVAILABLE")
 
 
-def damage(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
+def corrupt(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
     for frame in frames:
         yield BlockFrame(
             block=frame.block,
@@ -181,81 +184,91 @@ def end_early(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
 
 
 TROUBLES = {
-    "it does not know the model yet": refuse(Reason.NOT_FOUND),
-    "it is behind": refuse(Reason.NOT_READY),
-    "it is full": refuse(Reason.BUSY, retry_after_ms=50),
-    "it has passed the version": refuse(Reason.GONE),
-    "it is being rebuilt": refuse(Reason.DAMAGED),
-    "it does not get there in time": refuse(Reason.DEADLINE),
+    "it does not know the model yet": reject(Reason.NOT_FOUND),
+    "it is behind": reject(Reason.NOT_READY),
+    "it is full": reject(Reason.BUSY, retry_after_ms=50),
+    "it has passed the version": reject(Reason.GONE),
+    "it is being rebuilt": reject(Reason.DAMAGED),
+    "it does not get there in time": reject(Reason.DEADLINE),
     "it dies under way": break_off,
-    "its blocks are damaged": damage,
+    "its blocks are damaged": corrupt,
     "it ends early": end_early,
 }
 
 
 @pytest.mark.parametrize("trouble", TROUBLES)
 @pytest.mark.parametrize("policy", ["least_outstanding", "round_robin", "leader"])
-def test_a_replica_in_trouble_costs_a_retry_elsewhere(trouble: str, policy: str) -> None:
+def test_failed_pull_is_retried_on_another_replica(trouble: str, policy: str) -> None:
+    """Node 1 rejects, corrupts or truncates its responses. The pull succeeds and repeats only the blocks requested
+    from node 1.
+    """
     cluster = FakeCluster()
     does: dict[int, Any] = {}
     with client_of(cluster, does, pull_policy=policy) as client:
-        model = large(client)
+        model = large_model(client)
         does.update({1: TROUBLES[trouble]})
         cluster.pulls.clear()
-        check(model, model.pull())
-        assert served(cluster)[1], "it was asked"
-        assert sum(served(cluster).values()) <= 60 + served(cluster)[1], "others were asked for what it did not give"
+        assert_initial_weights(model, model.pull())
+        assert requested_blocks(cluster)[1], "node 1 must have received a request"
+        assert sum(requested_blocks(cluster).values()) <= 60 + requested_blocks(cluster)[1], (
+            "only node 1's blocks may be requested again"
+        )
         assert not model.why()
 
 
-def test_after_its_failure_a_replica_is_left_alone_for_a_while() -> None:
+def test_next_pull_avoids_a_replica_that_just_failed() -> None:
     cluster = FakeCluster()
     does: dict[int, Any] = {}
     with client_of(cluster, does) as client:
-        model = large(client)
-        does.update({2: refuse(Reason.NOT_READY)})
+        model = large_model(client)
+        does.update({2: reject(Reason.NOT_READY)})
         model.pull()
         cluster.pulls.clear()
-        check(model, model.pull())
-        assert 2 not in served(cluster)
+        assert_initial_weights(model, model.pull())
+        assert 2 not in requested_blocks(cluster)
 
 
-def test_the_reason_told_is_that_of_a_replica_that_answers() -> None:
+def test_timeout_reports_the_error_from_a_reachable_replica() -> None:
+    """Nodes 1 and 3 are down, and node 2 rejects the pull. The timeout gives node 2's reason instead of a connection
+    error.
+    """
     cluster = FakeCluster()
     does: dict[int, Any] = {}
     with client_of(cluster, does) as client:
-        model = large(client)
-        does[2] = refuse(Reason.UNCONFIRMED)
+        model = large_model(client)
+        does[2] = reject(Reason.UNCONFIRMED)
         cluster.kill(1)
         cluster.kill(3)
         cluster.pulls.clear()
         with pytest.raises(errors.DeadlineExceeded, match="group 1: not here; group 2: not here; group 3: not here"):
             model.pull(timeout=0.3)
-        assert set(served(cluster)) == {2}
+        assert set(requested_blocks(cluster)) == {2}
 
 
-def test_replicas_that_are_all_in_trouble_are_not_asked_faster_than_the_budget_allows() -> None:
+def test_retry_budget_limits_requests_when_all_replicas_fail() -> None:
+    """Every replica rejects pulls for one second. The requests stay within the budget, and a later pull succeeds."""
     cluster = FakeCluster()
     does: dict[int, Any] = {}
     with client_of(cluster, does) as client:
-        model = large(client)
-        does.update(dict.fromkeys((1, 2, 3), refuse(Reason.NOT_READY)))
+        model = large_model(client)
+        does.update(dict.fromkeys((1, 2, 3), reject(Reason.NOT_READY)))
         cluster.pulls.clear()
         with pytest.raises(errors.DeadlineExceeded, match="not here"):
             model.pull(timeout=1.0)
         at_first = 3 * puller.PIECES_A_REPLICA * len(model.groups)
         assert at_first < len(cluster.pulls) <= at_first + RETRIES_AT_ONCE + RETRIES_PER_S + 10
         does.clear()
-        check(model, model.pull())
+        assert_initial_weights(model, model.pull())
 
 
 def test_a_version_is_gone_only_when_no_replica_has_it() -> None:
+    """The pull succeeds while node 3 has the version. It raises Gone once node 3 also lacks it or is down."""
     cluster = FakeCluster()
-    does: dict[int, Any] = {1: refuse(Reason.GONE), 2: refuse(Reason.GONE)}
+    does: dict[int, Any] = {1: reject(Reason.GONE), 2: reject(Reason.GONE)}
     with client_of(cluster, does) as client:
-        model = large(client)
-        check(model, model.pull(version=0))
-        does[3] = refuse(Reason.GONE)
+        model = large_model(client)
+        assert_initial_weights(model, model.pull(version=0))
+        does[3] = reject(Reason.GONE)
         with pytest.raises(errors.Gone):
             model.pull(version=0)
         cluster.kill(3)
@@ -264,10 +277,11 @@ def test_a_version_is_gone_only_when_no_replica_has_it() -> None:
             model.pull(version=0)
 
 
-def test_a_silent_replica_is_left_for_another() -> None:
+def test_unresponsive_replica_is_abandoned_for_another() -> None:
+    """Node 2 accepts requests but never responds. The pull finishes from the other replicas."""
     import asyncio
 
-    class Silent(Troubled):
+    class Silent(FaultyNetwork):
         async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
             if address == self.cluster.addresses[2]:
                 self.cluster.pulls.append((2, request))
@@ -278,14 +292,14 @@ def test_a_silent_replica_is_left_for_another() -> None:
     cluster = FakeCluster()
     network: Any = lambda: Silent(cluster, {})  # noqa: E731
     with connect(list(cluster.addresses.values()), network=network, timeout=5.0) as client:
-        model = large(client)
+        model = large_model(client)
         cluster.pulls.clear()
-        check(model, model.pull(timeout=4 * SILENCE_FIRST_S))
-        assert served(cluster)[2]
+        assert_initial_weights(model, model.pull(timeout=4 * SILENCE_FIRST_S))
+        assert requested_blocks(cluster)[2]
 
 
-def test_a_version_that_one_has_dropped_may_be_on_its_way_at_another() -> None:
-    """Gone here and not there yet elsewhere: the rank that is a step behind goes on asking."""
+def test_pull_waits_for_a_lagging_replica_if_others_dropped_the_version() -> None:
+    """Two replicas report GONE, and the third is not ready for 40 requests. The pull retries until it succeeds."""
     cluster = FakeCluster()
     behind = {"left": 40}
 
@@ -297,18 +311,19 @@ def test_a_version_that_one_has_dropped_may_be_on_its_way_at_another() -> None:
 
     does: dict[int, Any] = {}
     with client_of(cluster, does) as client:
-        model = large(client)
-        does.update({1: refuse(Reason.GONE), 2: refuse(Reason.GONE), 3: catches_up})
-        check(model, model.pull(version=0))
+        model = large_model(client)
+        does.update({1: reject(Reason.GONE), 2: reject(Reason.GONE), 3: catches_up})
+        assert_initial_weights(model, model.pull(version=0))
     assert behind["left"] == 0
 
 
 @pytest.mark.parametrize("trouble", ["it dies under way", "it is full", "it ends early"])
-def test_what_is_on_its_way_counts_until_it_is_there_or_will_not_come(trouble: str) -> None:
+def test_outstanding_bytes_return_to_zero_after_success_or_failure(trouble: str) -> None:
+    """Requested bytes are counted during a pull. Afterwards, all counters are zero, including the failed replica's."""
     cluster = FakeCluster()
     most: Counter[str] = Counter()
     with client_of(cluster, does := {}) as client:
-        model = large(client)
+        model = large_model(client)
         replicas = client._replicas
 
         def noted(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
@@ -317,16 +332,17 @@ def test_what_is_on_its_way_counts_until_it_is_there_or_will_not_come(trouble: s
             yield from frames
 
         does.update({1: noted, 2: TROUBLES[trouble], 3: noted})
-        check(model, model.pull())
+        assert_initial_weights(model, model.pull())
         assert most[cluster.addresses[1]] >= PIECE_BLOCKS * 4096, "one piece at least"
         assert [replicas.outstanding(address) for address in cluster.addresses.values()] == [0, 0, 0]
 
 
-def test_servers_at_a_bound_are_left_alone_by_the_next_pull_too() -> None:
+def test_retry_after_from_busy_servers_applies_to_the_next_pull() -> None:
+    """All servers respond with BUSY and a long retry delay. A second pull sends no request."""
     cluster = FakeCluster()
-    does: dict[int, Any] = dict.fromkeys((1, 2, 3), refuse(Reason.BUSY, retry_after_ms=60_000))
+    does: dict[int, Any] = dict.fromkeys((1, 2, 3), reject(Reason.BUSY, retry_after_ms=60_000))
     with client_of(cluster) as client:
-        model = large(client)
+        model = large_model(client)
     with client_of(cluster, does) as client:
         model = client.model("large")
         for asked in (True, False):
@@ -337,13 +353,14 @@ def test_servers_at_a_bound_are_left_alone_by_the_next_pull_too() -> None:
 
 
 @pytest.mark.parametrize("most", [3, 6, 64])
-def test_pieces_are_on_their_way_side_by_side_and_no_more_than_may_be(most: int, monkeypatch: Any) -> None:
+def test_pieces_are_pulled_concurrently_up_to_the_limit(most: int, monkeypatch: Any) -> None:
+    """A pull has 15 pieces. The peak number of concurrent requests is 15 or PIECES_MAX, whichever is smaller."""
     import asyncio
 
     monkeypatch.setattr(puller, "PIECES_MAX", most)
     now, seen = Counter[int](), Counter[int]()
 
-    class Counting(Troubled):
+    class Counting(FaultyNetwork):
         async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
             now[0] += 1
             seen[0] = max(seen[0], now[0])
@@ -357,9 +374,9 @@ def test_pieces_are_on_their_way_side_by_side_and_no_more_than_may_be(most: int,
     cluster = FakeCluster()
     network: Any = lambda: Counting(cluster, {})  # noqa: E731
     with connect(list(cluster.addresses.values()), network=network, timeout=5.0) as client:
-        model = large(client)
+        model = large_model(client)
         seen.clear()
-        check(model, model.pull())
+        assert_initial_weights(model, model.pull())
     pieces = 60 // PIECE_BLOCKS
     assert seen[0] == min(most, pieces)
 
@@ -368,7 +385,8 @@ def test_pieces_are_on_their_way_side_by_side_and_no_more_than_may_be(most: int,
     ("wrong", "words"),
     [({"version": 7}, "block 0 at version 7"), ({"block": 59}, "block 59, which was not asked for")],
 )
-def test_a_server_that_sends_something_else_is_noticed(wrong: dict[str, int], words: str) -> None:
+def test_wrong_block_or_version_raises_protocol_error(wrong: dict[str, int], words: str) -> None:
+    """Every replica mislabels block 0. The error names the unexpected block or version."""
     cluster = FakeCluster()
     does: dict[int, Any] = {}
 
@@ -377,13 +395,13 @@ def test_a_server_that_sends_something_else_is_noticed(wrong: dict[str, int], wo
             yield replace(frame, **wrong) if frame.block == 0 else frame  # type: ignore[arg-type]
 
     with client_of(cluster, does) as client:
-        model = large(client)
+        model = large_model(client)
         does.update(dict.fromkeys((1, 2, 3), sends))
         with pytest.raises(errors.ProtocolError, match=words):
             model.pull(version=0)
 
 
-def test_what_a_push_returns_stays_on_its_stream() -> None:
+def test_push_pull_needs_no_separate_pull_request() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -392,7 +410,10 @@ def test_what_a_push_returns_stays_on_its_stream() -> None:
         assert not cluster.pulls
 
 
-def test_a_server_says_its_zone_in_the_description_and_in_its_announcements() -> None:
+def test_zones_are_learned_and_cleared_with_cluster_descriptions() -> None:
+    """A description sets the responding node's zone. A zone is cleared when the node changes its address or stops
+    reporting one.
+    """
     from paramserver.worker.cluster.discovery import Cluster
 
     described = pb.ClusterDescription(cluster=CLUSTER, node=2, zone="west")
@@ -405,14 +426,16 @@ def test_a_server_says_its_zone_in_the_description_and_in_its_announcements() ->
     described.nodes[0].address = "h:9"
     described.zone = ""
     assert cluster.learn(described)
-    assert cluster.zones == {}, "another server at another address; and node 2 has none any more"
+    assert cluster.zones == {}, "node 1 moved, and node 2 no longer has a zone"
 
 
 # --- versions that are kept for a save
 
 
-def test_a_replica_that_has_not_heard_of_the_pin_is_asked_again() -> None:
-    """It has the version as any other, without the optimizer's numbers."""
+def test_pinned_pull_retries_until_a_replica_has_the_optimizer_state() -> None:
+    """A pin keeps a version for saving. Replicas that have not seen it omit the optimizer's scalars, so the pull
+    retries.
+    """
     cluster = FakeCluster()
     asked: Counter[int] = Counter()
 
@@ -422,7 +445,7 @@ def test_a_replica_that_has_not_heard_of_the_pin_is_asked_again() -> None:
         return iter(frames if late else [replace(frame, scalars=(0.9, 0.999)) for frame in frames])
 
     with client_of(cluster, {node: partial(pinned, node) for node in (1, 2, 3)}) as client:
-        engine = large(client)._engine
+        engine = large_model(client)._engine
         target = np.zeros(ELEMENTS, np.float32)
         want = puller.PullTarget(version=0, pinned=True, numbers=2)
         got = client._calls.result(client._calls.start(engine._puller.pull(want, target), 20, "pull"))

@@ -1,4 +1,4 @@
-"""push without weights, what is told of it, accumulation, norms, and arrays of the caller's to be filled."""
+"""Tests `push`, gradient accumulation, norm limits, output arrays and callbacks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until
 
 
-def test_a_push_brings_no_weights_back() -> None:
+def test_push_does_not_request_weights() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -26,8 +26,8 @@ def test_a_push_brings_no_weights_back() -> None:
     assert applied_once(cluster, 2)
 
 
-def test_a_push_of_a_step_that_is_done_is_a_duplicate() -> None:
-    """bad input: steps behind and far ahead: a step behind."""
+def test_push_of_a_completed_step_is_a_duplicate() -> None:
+    """bad input: step 0 is pushed again at version 2. The result is marked as a duplicate, and nothing is sent."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -38,7 +38,8 @@ def test_a_push_of_a_step_that_is_done_is_a_duplicate() -> None:
         assert len(cluster.frames) == sent
 
 
-def test_a_push_says_what_an_earlier_life_had_brought() -> None:
+def test_push_counts_blocks_that_were_already_applied() -> None:
+    """Two blocks already have the step, as after a worker restart. The result reports two duplicates."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -49,7 +50,8 @@ def test_a_push_says_what_an_earlier_life_had_brought() -> None:
 
 
 @pytest.mark.usefixtures("client_time")
-def test_a_push_that_ran_out_of_time_goes_on_with_wait() -> None:
+def test_wait_resumes_a_push_that_timed_out() -> None:
+    """After the timeout, another push is rejected. `wait` completes the step once and returns the new weights."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -70,7 +72,10 @@ def test_a_push_that_ran_out_of_time_goes_on_with_wait() -> None:
 # --- accumulation
 
 
-def test_what_is_accumulated_is_summed_in_float32_in_the_order_of_the_calls() -> None:
+def test_gradients_accumulate_in_float32_in_call_order() -> None:
+    """The payload is bit-identical to the weighted left-to-right sum. A push resets the sum, and inputs are not
+    modified.
+    """
     draw = np.random.default_rng(5)
     pieces = [{name: draw.standard_normal(shape, np.float32) for name, shape in SHAPES.items()} for _ in range(3)]
     third = np.float32(1 / 3)
@@ -86,13 +91,16 @@ def test_what_is_accumulated_is_summed_in_float32_in_the_order_of_the_calls() ->
         buffer = model.buffer()
         buffer.flat[:] = 3
         model.accumulate(buffer)
-        assert model.accumulate(buffer) == 2, "the sum begins anew after a push"
-        assert (buffer.flat == 3).all(), "what a caller gives is only read"
+        assert model.accumulate(buffer) == 2, "a push must reset the sum"
+        assert (buffer.flat == 3).all(), "the caller's buffer must not change"
         before = model.pull()
         assert np.array_equal(model.push_pull().result()["b"], before["b"] - LEARNING_RATE * 6)
 
 
-def test_what_accumulation_refuses() -> None:
+def test_invalid_accumulation_calls_are_rejected() -> None:
+    """It is an error to push an empty sum, use a NaN weight, pass a gradient while a sum is pending, or accumulate
+    during a step.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -110,7 +118,7 @@ def test_what_accumulation_refuses() -> None:
             model.accumulate(gradients(0))
 
 
-def test_a_sum_that_overflows_names_its_tensor() -> None:
+def test_overflow_during_accumulation_names_the_tensor() -> None:
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         huge = {name: np.full(shape, 3e38, np.float32) for name, shape in SHAPES.items()}
@@ -118,15 +126,16 @@ def test_a_sum_that_overflows_names_its_tensor() -> None:
         model.accumulate(huge)
         with pytest.raises(errors.NonFinite, match="inf in tensor 'a' at element 0"):
             model.push_pull()
-        assert model.accumulate(gradients(0)) == 1, "it begins anew"
+        assert model.accumulate(gradients(0)) == 1, "a rejected push must reset the sum"
 
 
 # --- norms
 
 
-def test_a_gradient_of_an_absurd_norm_is_clipped_or_rejected() -> None:
-    """bad input: gradients with an absurd norm, S10 whole-gradient-decisions: judged as a whole, before its first
-    frame."""
+def test_gradient_with_a_large_norm_is_clipped_or_rejected() -> None:
+    """bad input: a norm above `clip_norm` is scaled down, and one above `reject_norm` raises before any frame is
+    sent (S10 whole-gradient-decisions). Invalid limits are rejected.
+    """
     elements = 5001
     cluster = FakeCluster()
     with client_of(cluster) as client:
@@ -151,14 +160,15 @@ def test_a_gradient_of_an_absurd_norm_is_clipped_or_rejected() -> None:
                 model_of(client, clip_norm=bad)
 
 
-# --- where weights go
+# --- output arrays
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_arrays_of_the_caller_are_filled(dtype: Any) -> None:
+def test_pull_and_push_pull_fill_strided_out_arrays(dtype: Any) -> None:
+    """Non-contiguous float32 and float64 arrays receive the returned weights. A partial pull fills its own subset."""
     with client_of(FakeCluster()) as client:
         model = model_of(client)
-        # Any strides: a transposed one, and every other element of a longer one.
+        # One array is transposed, and another has a stride of two elements.
         mine = {"a": np.zeros((50, 40), dtype).T, "b": np.zeros(6000, dtype)[::2], "c": np.zeros(1, dtype)}
         pulled = model.pull(out=mine)
         assert all(np.array_equal(mine[name], pulled[name]) for name in SHAPES)
@@ -184,7 +194,8 @@ def read_only(array: np.ndarray) -> np.ndarray:
         (lambda out: out.update(b=[0.0] * 3000), "tensor 'b': expected a NumPy or CuPy array, received list"),
     ],
 )
-def test_arrays_that_cannot_be_filled(change: Callable[[dict[str, Any]], Any], words: str) -> None:
+def test_invalid_out_arrays_are_rejected(change: Callable[[dict[str, Any]], Any], words: str) -> None:
+    """`pull` and `push_pull` both name the unusable tensor, and no pull request is sent."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -201,13 +212,16 @@ def test_arrays_that_cannot_be_filled(change: Callable[[dict[str, Any]], Any], w
 # --- callbacks
 
 
-def test_who_calls_back_may_push_but_not_wait() -> None:
+def test_callback_may_push_but_not_block() -> None:
+    """Inside a callback, a blocking pull raises but a new push works. A callback added to a finished future runs
+    immediately.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
         found: list[Any] = []
 
-        def goes_on(future: Any) -> None:
+        def on_done(future: Any) -> None:
             found.append(future.result().version)
             try:
                 model.pull()
@@ -215,9 +229,9 @@ def test_who_calls_back_may_push_but_not_wait() -> None:
                 found.append(error)
             found.append(model.push_pull(gradients(1)))
 
-        with cluster.lock:  # nothing is answered before the callback is there
+        with cluster.lock:  # Hold the responses until the callback is registered.
             first = model.push_pull(gradients(0))
-            first.add_done_callback(goes_on)
+            first.add_done_callback(on_done)
         until(lambda: len(found) == 3)
         assert found[0] == 1
         assert "in a callback" in str(found[1])
@@ -227,7 +241,7 @@ def test_who_calls_back_may_push_but_not_wait() -> None:
         assert here == [True]
 
 
-def test_a_pull_may_be_a_future() -> None:
+def test_pull_later_returns_a_future_and_validates_immediately() -> None:
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         assert model.pull_later(["c"]).result().version == 0

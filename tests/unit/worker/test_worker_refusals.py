@@ -1,4 +1,4 @@
-"""What can never succeed ends a call at once; what may pass is tried again until the deadline."""
+"""Tests that permanent errors fail a call immediately and that transient errors are retryable."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ FINAL = {
     "DATA_LOSS": errors.ProtocolError,
     "ALREADY_EXISTS": errors.ProtocolError,
 }
-"""Of a status without a word of ours."""
+"""The exception for each permanent gRPC status that carries no paramserver error details."""
 TOO_LONG = "CLIENT: Sent message larger than max (9495069 vs. 8388608)"
 
 
-class Refusing(FakeNetwork):
-    """Answers the calls in `statuses` with a status of gRPC's own."""
+class RejectingNetwork(FakeNetwork):
+    """Fails the calls in `statuses` with a plain gRPC status."""
 
     def __init__(self, cluster: FakeCluster, statuses: dict[str, tuple[str, str]]) -> None:
         super().__init__(cluster)
@@ -53,7 +53,7 @@ class Refusing(FakeNetwork):
 
 
 @pytest.mark.parametrize("code", FINAL)
-def test_a_status_that_stays_is_final(code: str) -> None:
+def test_permanent_grpc_status_maps_to_its_exception(code: str) -> None:
     refusal = Refusal.from_detail(code, "no", None)
     assert not transient(refusal)
     assert type(to_error(refusal)) is FINAL[code]
@@ -63,11 +63,11 @@ def test_a_status_that_stays_is_final(code: str) -> None:
     "code",
     ["UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED", "INTERNAL", "UNKNOWN", "ABORTED", "RESOURCE_EXHAUSTED"],
 )
-def test_a_status_that_may_pass_is_tried_again(code: str) -> None:
+def test_transient_grpc_status_is_retryable(code: str) -> None:
     assert transient(Refusal.from_detail(code, "Socket closed", None))
 
 
-def test_a_message_that_is_too_long_stays_so() -> None:
+def test_oversized_message_error_is_not_retryable() -> None:
     refusal = Refusal.from_detail("RESOURCE_EXHAUSTED", TOO_LONG, None)
     assert not transient(refusal)
     error = to_error(refusal)
@@ -89,22 +89,28 @@ def test_a_message_that_is_too_long_stays_so() -> None:
     ],
 )
 @pytest.mark.parametrize("status", [("UNIMPLEMENTED", "Method not found!"), ("RESOURCE_EXHAUSTED", TOO_LONG)])
-def test_every_call_ends_at_once(refused: str, call: Callable[[Client], Any], status: tuple[str, str]) -> None:
+def test_permanent_error_fails_each_call_immediately(
+    refused: str, call: Callable[[Client], Any], status: tuple[str, str]
+) -> None:
+    """One RPC returns a permanent status. The call raises it instead of retrying for its one-hour timeout."""
     cluster = FakeCluster()
-    network: Any = partial(Refusing, cluster, {refused: status})
+    network: Any = partial(RejectingNetwork, cluster, {refused: status})
     with connect(list(cluster.addresses.values()), network=network, timeout=3600.0) as client:
         with pytest.raises(errors.ParameterServerError, match=status[1].split("(")[0]):
             call(client)
 
 
-def test_servers_of_another_kind_are_said_to_be_so_at_once() -> None:
+def test_connect_to_another_grpc_service_fails_immediately() -> None:
     cluster = FakeCluster()
-    network: Any = partial(Refusing, cluster, {Method.DESCRIBE_CLUSTER: ("UNIMPLEMENTED", "Method not found!")})
+    network: Any = partial(RejectingNetwork, cluster, {Method.DESCRIBE_CLUSTER: ("UNIMPLEMENTED", "Method not found!")})
     with pytest.raises(errors.Unavailable, match=r"Method not found!.*addresses of paramserver"):
         connect(list(cluster.addresses.values()), network=network, timeout=3600.0)
 
 
-def test_a_description_that_no_server_takes_is_refused_before_it_is_sent() -> None:
+def test_oversized_spec_is_rejected_before_sending() -> None:
+    """A spec has 9,000 long tensor names. It raises ResourceExhausted without a request, and the client remains
+    usable.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         names = [f"{number:06d}" + "n" * 194 for number in range(9000)]
@@ -112,4 +118,4 @@ def test_a_description_that_no_server_takes_is_refused_before_it_is_sent() -> No
             client.model("long", dict.fromkeys(names, (1,)), optimizer=sgd(0.1))
         assert not raised.value.retryable
         assert Method.CREATE_MODEL not in {method for _, method in cluster.calls}
-        assert np.isfinite(model_of(client).push_pull(gradients(0)).result()["a"]).all(), "the client works on"
+        assert np.isfinite(model_of(client).push_pull(gradients(0)).result()["a"]).all(), "the client must still work"

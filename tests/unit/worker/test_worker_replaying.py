@@ -1,5 +1,7 @@
-"""The weights of a run in rounds, made again from its list (E7 listed-rounds). That they have the servers' bits is
-checked in tests/process/test_process_rounds.py."""
+"""Tests `paramserver.replay`, which recomputes weights from a model's list of rounds (E7 listed-rounds).
+
+tests/process/test_process_rounds.py checks that the result is bit-identical to the servers' weights.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +18,7 @@ SPEC = paramserver.Spec(ZEROS, paramserver.sgd(1.0), mode=paramserver.rounds(), 
 
 
 def listed(number: int, weights: dict[int, int], blocks: Any = None) -> dict[str, Any]:
+    """Return one entry of `model rounds --json`. `weights` maps each member to its weight in the mean."""
     members = [{"member": member, "weight": weight, "size_bytes": 1} for member, weight in weights.items()]
     return {"round": number, "view": 2 + number, "members": members, "late": [], "blocks": blocks}
 
@@ -24,7 +27,10 @@ def delta(base: paramserver.Tensors, member: int) -> dict[str, np.ndarray]:
     return {"w": np.full(2000, -member - base.version, np.float32)}
 
 
-def test_each_block_has_the_mean_of_those_that_it_is_listed_with() -> None:
+def test_each_block_averages_the_members_listed_for_it() -> None:
+    """Round 0 lists different members for the two blocks. Each block gets its own weighted mean, and the initial
+    values are not modified.
+    """
     rounds = [
         listed(0, {1: 1, 4: 2}, [[0, 1]]),
         listed(0, {1: 1}, [[1, 1]]),
@@ -54,14 +60,16 @@ def test_each_block_has_the_mean_of_those_that_it_is_listed_with() -> None:
         ({"contribution": lambda *_: {"w": np.zeros(3, np.float32)}}, r"tensor 'w': expected shape \(2000,\)"),
     ],
 )
-def test_what_cannot_be_made_again(change: dict[str, Any], words: str) -> None:
+def test_invalid_replay_input_is_rejected(change: dict[str, Any], words: str) -> None:
     given = {"spec": SPEC, "initial": ZEROS, "rounds": [listed(0, {0: 1})], "contribution": delta, **change}
     with pytest.raises(errors.InvalidArgument, match=words):
         paramserver.replay(**given)
 
 
 def test_an_excluded_member_keeps_its_place_in_the_sum() -> None:
-    """The servers compute (nothing + 3) + (2^30 - 2^30). Without the empty leaf, rounding would lose the 3."""
+    """Member 0 has weight 0, so the servers compute (0 + 3) + (2^30 - 2^30). If replay dropped it from the summation
+    tree, rounding would lose the 3.
+    """
     values = {1: 3.0, 2: 2.0**30, 3: -(2.0**30)}
     rounds = [listed(0, {0: 0, 1: 1, 2: 1, 3: 1})]
     weights = paramserver.replay(SPEC, ZEROS, rounds, lambda _, member: {"w": ZEROS["w"] + values[member]})

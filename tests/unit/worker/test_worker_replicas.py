@@ -1,4 +1,4 @@
-"""Which replica a pull asks."""
+"""Tests the policies and backoff with which a pull chooses a replica."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from paramserver.worker.pull.replicas import (
 NODES = ("a:1", "b:2", "c:3")
 
 
-class Now:
+class FakeClock:
     def __init__(self) -> None:
         self.s = 50.0
 
@@ -28,13 +28,14 @@ class Now:
         return self.s
 
 
-def of(policy: PullPolicy, **options: Any) -> tuple[ReplicaChooser, Now]:
-    now = Now()
+def chooser(policy: PullPolicy, **options: Any) -> tuple[ReplicaChooser, FakeClock]:
+    now = FakeClock()
     return ReplicaChooser(policy, now_s=now, **options), now
 
 
-def test_least_outstanding_asks_who_has_least_to_send() -> None:
-    replicas, _ = of(PullPolicy.LEAST_OUTSTANDING)
+def test_least_outstanding_picks_the_replica_with_fewest_pending_bytes() -> None:
+    """The choice changes as requests add pending bytes and arrivals remove them."""
+    replicas, _ = chooser(PullPolicy.LEAST_OUTSTANDING)
     replicas.count_requested("a:1", 300)
     replicas.count_requested("b:2", 100)
     replicas.count_requested("c:3", 200)
@@ -47,8 +48,10 @@ def test_least_outstanding_asks_who_has_least_to_send() -> None:
 
 
 def test_a_fast_replica_gets_more_than_a_slow_one() -> None:
-    """Two pieces on their way a replica; each turn the fast ones send a whole piece, the slow one a tenth."""
-    replicas, _ = of(PullPolicy.LEAST_OUTSTANDING)
+    """One replica delivers at a tenth of the others' speed. It gets less than a third as many requests as a fast
+    one.
+    """
+    replicas, _ = chooser(PullPolicy.LEAST_OUTSTANDING)
     left = dict.fromkeys(NODES, 0)
     asked = dict.fromkeys(NODES, 0)
     for _ in range(200):
@@ -65,48 +68,52 @@ def test_a_fast_replica_gets_more_than_a_slow_one() -> None:
     assert abs(asked["a:1"] - asked["b:2"]) <= 5
 
 
-def test_equals_take_turns_from_where_the_client_begins() -> None:
+def test_ties_rotate_from_a_per_client_offset() -> None:
     for first in range(3):
-        replicas, _ = of(PullPolicy.LEAST_OUTSTANDING, first=first)
+        replicas, _ = chooser(PullPolicy.LEAST_OUTSTANDING, first=first)
         chosen = [replicas.choose(NODES) for _ in range(6)]
         assert sorted(chosen) == sorted(NODES * 2)
         assert chosen[0] == NODES[-first % 3]
 
 
-def test_round_robin_looks_at_turns_alone() -> None:
-    replicas, _ = of(PullPolicy.ROUND_ROBIN)
+def test_round_robin_ignores_pending_bytes() -> None:
+    replicas, _ = chooser(PullPolicy.ROUND_ROBIN)
     replicas.count_requested("b:2", 10**9)
     assert [replicas.choose(NODES) for _ in range(5)] == ["a:1", "b:2", "c:3", "a:1", "b:2"]
     assert replicas.choose(("b:2", "c:3")) == "c:3"
 
 
-def test_nearest_stays_in_its_zone_while_somebody_there_is_well() -> None:
+def test_nearest_stays_in_its_zone_while_a_replica_there_is_healthy() -> None:
+    """The policy leaves its zone only after both local replicas fail, and returns when their backoff ends."""
     zones = {"a:1": "east", "b:2": "west", "c:3": "west"}
-    replicas, now = of(PullPolicy.NEAREST, zone="west", zones=lambda: zones)
+    replicas, now = chooser(PullPolicy.NEAREST, zone="west", zones=lambda: zones)
     replicas.count_requested("b:2", 10**9)
     assert [replicas.choose(NODES) for _ in range(3)] == ["c:3"] * 3
     replicas.note_failure("c:3")
     assert replicas.choose(NODES) == "b:2"
     replicas.note_failure("b:2")
-    assert replicas.choose(NODES) == "a:1", "nobody near is well"
+    assert replicas.choose(NODES) == "a:1", "no replica in the zone is healthy"
     now.s += REST_MOST_S
     assert replicas.choose(NODES) == "c:3"
     zones.clear()
     replicas.count_requested("a:1", 5)
-    assert replicas.choose(NODES) == "c:3", "without labels: by bytes"
+    assert replicas.choose(NODES) == "c:3", "without zones, the fewest pending bytes win"
 
 
-def test_the_leader_is_asked_while_it_is_well() -> None:
-    replicas, _ = of(PullPolicy.LEADER)
+def test_leader_policy_picks_the_leader_until_it_fails() -> None:
+    replicas, _ = chooser(PullPolicy.LEADER)
     replicas.count_requested("c:3", 10**9)
     assert [replicas.choose(NODES, leader="c:3") for _ in range(2)] == ["c:3", "c:3"]
-    assert replicas.choose(("a:1", "b:2"), leader="c:3") == "a:1", "asked already"
+    assert replicas.choose(("a:1", "b:2"), leader="c:3") == "a:1", "the leader was already tried"
     replicas.note_failure("c:3")
     assert replicas.choose(NODES, leader="c:3") == "b:2"
 
 
-def test_who_failed_rests_longer_each_time_and_is_back_when_something_works() -> None:
-    replicas, now = of(PullPolicy.ROUND_ROBIN)
+def test_backoff_grows_with_failures_and_resets_on_success() -> None:
+    """Over eight failures, the backoff grows from its initial value to its maximum. One success makes the replica
+    eligible again.
+    """
+    replicas, now = chooser(PullPolicy.ROUND_ROBIN)
     rests = []
     for _ in range(8):
         replicas.note_failure("a:1")
@@ -123,8 +130,9 @@ def test_who_failed_rests_longer_each_time_and_is_back_when_something_works() ->
     assert {replicas.choose(("a:1", "b:2")) for _ in range(2)} == {"a:1", "b:2"}
 
 
-def test_a_server_rests_as_long_as_it_asked_for_and_not_longer_than_the_bound() -> None:
-    replicas, now = of(PullPolicy.ROUND_ROBIN)
+def test_server_retry_delay_is_honored_up_to_the_maximum() -> None:
+    """A replica that asks for 1 s is avoided for that long. A huge delay is capped at REST_MOST_S."""
+    replicas, now = chooser(PullPolicy.ROUND_ROBIN)
     replicas.note_failure("a:1", at_least_s=1.0)
     replicas.choose(("b:2",))
     now.s += 0.9
@@ -137,8 +145,11 @@ def test_a_server_rests_as_long_as_it_asked_for_and_not_longer_than_the_bound() 
     assert replicas.choose(("a:1", "b:2")) == "a:1"
 
 
-def test_patience_grows_while_servers_are_slow_and_shrinks_when_they_are_not() -> None:
-    replicas, _ = of(PullPolicy.LEAST_OUTSTANDING)
+def test_silence_timeout_grows_on_timeouts_and_shrinks_on_success() -> None:
+    """Timeouts raise the limit to its maximum, and successes lower it gradually. A replica that timed out is also
+    avoided.
+    """
+    replicas, _ = chooser(PullPolicy.LEAST_OUTSTANDING)
     assert replicas.silence_s == SILENCE_FIRST_S
     for node in NODES * 3:
         replicas.note_silence(node)
@@ -149,11 +160,11 @@ def test_patience_grows_while_servers_are_slow_and_shrinks_when_they_are_not() -
         replicas.note_success("a:1")
     assert replicas.silence_s == SILENCE_FIRST_S
     replicas.note_silence("b:2")
-    assert replicas.choose(("b:2", "c:3")) == "c:3", "it rests as after any failure"
+    assert replicas.choose(("b:2", "c:3")) == "c:3", "a timeout must also start a backoff"
 
 
-def test_if_all_rest_the_one_that_is_back_first_is_asked() -> None:
-    replicas, now = of(PullPolicy.LEAST_OUTSTANDING)
+def test_earliest_backoff_expiry_wins_when_all_replicas_failed() -> None:
+    replicas, now = chooser(PullPolicy.LEAST_OUTSTANDING)
     for node in ("c:3", "a:1", "b:2"):
         replicas.note_failure(node)
         now.s += 0.01
@@ -174,11 +185,11 @@ def test_if_all_rest_the_one_that_is_back_first_is_asked() -> None:
         ("nearest", 5, "zone.*5"),
     ],
 )
-def test_what_no_policy_can_be(policy: Any, zone: Any, words: str) -> None:
+def test_invalid_policy_or_zone_is_rejected(policy: Any, zone: Any, words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
         checked_policy(policy, zone)
 
 
-def test_policies_by_name() -> None:
+def test_every_policy_can_be_selected_by_name() -> None:
     assert [checked_policy(policy.value, "east.1") for policy in PullPolicy] == list(PullPolicy)
     assert checked_policy("least_outstanding", "") is PullPolicy.LEAST_OUTSTANDING

@@ -1,5 +1,7 @@
-"""A member of a model in rounds whose calls end too early, or which loses its place while it contributes (E6
-late-members). Group 0 and the data groups say what each test has them say."""
+"""Tests a member of a round that times out or loses its rank while contributing (E6 late-members).
+
+The metadata group and the data groups are scripted mocks.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +36,12 @@ MODEL = Description(1, 1, SPEC, (ShardLocation(1, 0, 1),), 1, RankView(1, 0, (0,
 
 @dataclass
 class Group0:
-    """`epochs`: of the leases, by place. A member that has none of them is told so."""
+    """A mock metadata group. `epochs` holds each rank's lease epoch, and any other epoch raises LeaseGone."""
 
     view: RankView = MODEL.view
     epochs: list[int] = field(default_factory=lambda: [0, 0])
     taken: set[int] = field(default_factory=set)
-    """Places of others."""
+    """Ranks that other workers hold."""
     listed: list[Round] = field(default_factory=list)
     answers: bool = True
     problem: str = ""
@@ -66,7 +68,7 @@ class Group0:
 
 
 class Pusher:
-    """Of a group that takes what is pushed, and does not answer."""
+    """A mock pusher whose group accepts pushes and never responds."""
 
     answering = "a leader"
 
@@ -107,8 +109,10 @@ def roster(round_: int, number: int, *epochs: int) -> RankView:
     return RankView(number, round_, epochs, tuple(5 * (epoch > 0) for epoch in epochs))
 
 
-def test_a_contribution_that_is_made_again_is_known_to_have_counted(group0: Group0) -> None:
-    """Who is told that it did not would contribute the same steps to the next round."""
+def test_retried_contribution_learns_that_the_first_attempt_counted(group0: Group0) -> None:
+    """The first attempt times out but is included in round 0. The retry must report that, or the worker would
+    contribute the same steps twice.
+    """
 
     async def run() -> RoundOutcome:
         member = member_of(group0)
@@ -123,8 +127,10 @@ def test_a_contribution_that_is_made_again_is_known_to_have_counted(group0: Grou
     assert asyncio.run(run()) == RoundOutcome(9, True, {0: 5})
 
 
-def test_a_contribution_that_is_made_again_is_for_the_same_round(group0: Group0) -> None:
-    """Its caller never saw the weights that had arrived, and has contributed nothing that started from them."""
+def test_timed_out_contribution_stays_in_its_round(group0: Group0) -> None:
+    """Newer weights arrive before the call times out. The member stays at round 0, because its caller never saw
+    them.
+    """
 
     async def run() -> int:
         member = member_of(group0)
@@ -134,22 +140,26 @@ def test_a_contribution_that_is_made_again_is_for_the_same_round(group0: Group0)
             await contribute(member, 0.05)
         return member.step
 
-    assert asyncio.run(run()) == 0, "not that of the weights which arrived"
+    assert asyncio.run(run()) == 0, "the round must not advance"
 
 
-def test_who_loses_its_place_while_it_pushes_goes_on_in_another(
+def test_member_that_loses_its_rank_while_pushing_takes_another(
     group0: Group0, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Another worker takes rank 0 during the push. The contribution does not count, and the member continues as rank
+    1.
+    """
+
     async def run() -> tuple[RoundOutcome, int | None]:
         member = member_of(group0)
         await member.join()
         group0.view = roster(0, 2, 1, 0)
 
-        def stand_still(*_: Any) -> None:
-            """For longer than its lease."""
+        def stall(*_: Any) -> None:
+            """Simulate a stall that outlasts the lease."""
             group0.epochs[0], group0.taken, member.newest = 2, {0}, 1
 
-        monkeypatch.setattr(Pusher, "submit", stand_still)
+        monkeypatch.setattr(Pusher, "submit", stall)
         return await contribute(member, 10), member.rank
 
     assert asyncio.run(run()) == (RoundOutcome(1, False, {}), 1)

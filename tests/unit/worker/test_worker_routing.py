@@ -1,4 +1,4 @@
-"""Routes (C7 announced-leaders), back-off and budgets."""
+"""Tests leader routing (C7 announced-leaders), backoff, deadlines and retry budgets."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paramserver.worker.errors import DeadlineExceeded, InvalidArgument
 from paramserver.worker.transport.retry import Backoff, BackoffOptions, Budget, RetryBudget
 
 
-def test_the_highest_term_is_followed_and_older_news_changes_nothing() -> None:
+def test_route_follows_the_highest_term() -> None:
     routes = Routes()
     assert routes.learn(group=1, term=3, address="a:1", node=1)
     assert not routes.learn(group=1, term=2, address="b:1", node=2)
@@ -21,7 +21,9 @@ def test_the_highest_term_is_followed_and_older_news_changes_nothing() -> None:
 
 
 def test_an_announcement_of_the_same_term_clears_suspicion() -> None:
-    """The leader's connection broke and stands again; it still leads."""
+    """A route is marked suspect, as after a broken connection. The same leader announces itself again, which clears
+    the mark.
+    """
     routes = Routes()
     routes.learn(group=1, term=3, address="a:1", node=1)
     route = routes.get(1)
@@ -42,8 +44,10 @@ def test_suspicion_of_an_older_route_does_not_touch_a_newer_one() -> None:
     assert routes.get(1) == Route(1, 4, "b:1")
 
 
-def test_hearsay_of_the_term_already_known_changes_nothing() -> None:
-    """Two nodes that name each other must not send a worker in circles."""
+def test_redirect_for_the_known_term_is_ignored() -> None:
+    """Only a higher term with an address changes the route. Otherwise, two nodes could redirect a worker to each
+    other forever.
+    """
     routes = Routes()
     routes.learn(group=1, term=3, address="a:1")
     assert not routes.hint(group=1, term=3, address="b:1")
@@ -51,14 +55,16 @@ def test_hearsay_of_the_term_already_known_changes_nothing() -> None:
     assert not routes.hint(group=1, term=5, address="")
 
 
-def test_an_announcement_corrects_hearsay_of_its_term() -> None:
+def test_announcement_overrides_a_redirect_of_the_same_term() -> None:
     routes = Routes()
     routes.hint(group=1, term=3, address="wrong:1")
     assert routes.learn(group=1, term=3, address="right:1", node=2)
     assert routes.get(1) == Route(1, 3, "right:1", 2)
 
 
-def test_waiting_ends_with_the_news() -> None:
+def test_waiters_wake_when_a_new_leader_is_announced() -> None:
+    """Both kinds of wait return when group 1 gets a new leader. Without an announcement, the wait times out."""
+
     async def scenario() -> None:
         routes = Routes()
         routes.learn(group=1, term=3, address="a:1")
@@ -77,7 +83,7 @@ def test_waiting_ends_with_the_news() -> None:
     asyncio.run(scenario())
 
 
-def test_backoff_doubles_up_to_its_bound_and_is_jittered() -> None:
+def test_backoff_doubles_up_to_its_limit_with_jitter() -> None:
     low = Backoff(BackoffOptions(first_ms=10, most_ms=40), draw=lambda: 0.0)
     assert [low.next_s() for _ in range(4)] == [0.005, 0.010, 0.020, 0.020]
     high = Backoff(BackoffOptions(first_ms=10, most_ms=40), draw=lambda: 1.0)
@@ -92,7 +98,8 @@ def test_backoff_options_report_all_problems() -> None:
     assert BackoffOptions().validate() == []
 
 
-def test_a_budget_counts_down_and_bounds_every_attempt() -> None:
+def test_time_budget_limits_each_attempt_and_then_expires() -> None:
+    """A 2 s budget shortens a 5 s attempt to the remaining time. After expiry, `check` raises with the reason."""
     now = [10.0]
     budget = Budget(2.0, "a call", clock=lambda: now[0])
     assert budget.part(5.0) == 2.0
@@ -106,24 +113,26 @@ def test_a_budget_counts_down_and_bounds_every_attempt() -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), 10 * 365 * 86_400])
-def test_a_timeout_that_is_none_is_refused(timeout: float) -> None:
-    """bad input: versions that never come: no deadline, or one of ten years."""
+def test_non_positive_or_excessive_timeout_is_rejected(timeout: float) -> None:
+    """bad input: zero, negative, NaN, infinite and ten-year timeouts raise InvalidArgument."""
     with pytest.raises(InvalidArgument, match="timeout"):
         Budget(timeout, "a call")
 
 
-def test_all_attempts_of_a_client_share_one_budget() -> None:
-    """Fault: a storm of retries after an outage: many groups that fail at once are not many times the storm."""
+def test_retry_budget_allows_a_burst_and_then_limits_the_rate() -> None:
+    """Fault: a storm of retries after an outage. The client's shared budget allows three immediate retries and then
+    ten per second.
+    """
     now = [0.0]
     budget = RetryBudget(per_s=10, at_once=3, clock=lambda: now[0])
     assert [budget.wait_s() for _ in range(5)] == [0, 0, 0, 0.1, 0.2]
     now[0] += 0.2
     assert budget.wait_s() == pytest.approx(0.1)
     now[0] += 3600
-    assert [budget.wait_s() for _ in range(4)] == [0, 0, 0, 0.1], "a quiet hour saves up no more than a few"
+    assert [budget.wait_s() for _ in range(4)] == [0, 0, 0, 0.1], "idle time must not increase the burst size"
 
 
-def test_a_wait_is_the_longest_of_back_off_the_servers_wish_and_the_budget() -> None:
+def test_retry_delay_is_the_maximum_of_backoff_server_hint_and_budget() -> None:
     budget = RetryBudget(per_s=1, at_once=1, clock=lambda: 0.0)
     options = BackoffOptions(first_ms=10, most_ms=10)
     one, other = (Backoff(options, draw=lambda: 1.0, budget=budget) for _ in range(2))

@@ -1,4 +1,4 @@
-"""The session file: mode, lock, counter of starts, and what it refuses."""
+"""Tests the session file's permissions, locking, start counter and validation."""
 
 from __future__ import annotations
 
@@ -18,6 +18,9 @@ CLUSTER = "ab" * 16
 
 
 def test_a_new_file_is_private_and_a_second_start_keeps_the_identity(tmp_path: Path) -> None:
+    """A new file has mode 0600. Reopening it keeps the client ID, secret and rank, and starts a higher range of
+    sequence numbers.
+    """
     path = tmp_path / "folder" / "a.session"
     first = SessionFile.open(path, CLUSTER)
     first.note("digits", 1)
@@ -32,13 +35,14 @@ def test_a_new_file_is_private_and_a_second_start_keeps_the_identity(tmp_path: P
     second.close()
 
 
-def test_ranks_that_are_noted_at_once_are_all_stored(tmp_path: Path) -> None:
+def test_concurrently_recorded_ranks_are_all_stored(tmp_path: Path) -> None:
+    """Eight threads record ranks for 16 models, and all are saved. A write through a closed handle is ignored."""
     first, models = SessionFile.open(tmp_path / "a.session", CLUSTER), [f"model {number}" for number in range(16)]
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(first.note, models, range(16)))
     first.close()
     second = SessionFile.open(first.path, CLUSTER)
-    first.note("too late", 0)  # It would set the counter of starts back.
+    first.note("too late", 0)  # This write would roll back the start counter.
     second.close()
     third = SessionFile.open(first.path, CLUSTER)
     assert [third.rank_in(model) for model in (*models, "too late")] == [*range(16), None]
@@ -46,7 +50,10 @@ def test_ranks_that_are_noted_at_once_are_all_stored(tmp_path: Path) -> None:
     third.close()
 
 
-def test_a_file_of_an_earlier_release_has_one_rank_and_a_file_stays_short(tmp_path: Path) -> None:
+def test_old_single_rank_file_loads_and_stays_within_the_size_limit(tmp_path: Path) -> None:
+    """An earlier release's file provides its one rank. It can still be opened after 40 long model names are
+    recorded.
+    """
     path = tmp_path / "a.session"
     SessionFile.open(path, CLUSTER).close()
     earlier = {key: value for key, value in json.loads(path.read_text()).items() if key != "ranks"}
@@ -59,7 +66,7 @@ def test_a_file_of_an_earlier_release_has_one_rank_and_a_file_stays_short(tmp_pa
     SessionFile.open(path, CLUSTER).close()
 
 
-def test_a_place_in_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_path_expands_a_tilde_but_rejects_a_symlink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     SessionFile.open("~/a.session", CLUSTER).close()
     assert (tmp_path / "a.session").is_file()
@@ -78,20 +85,23 @@ def test_the_mode_does_not_depend_on_the_umask(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "a.session.lock").stat().st_mode) == 0o600
 
 
-def test_two_processes_cannot_have_it_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_file_can_be_open_in_only_one_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A second open fails until the first closes. The error shows whether this process or another one holds the
+    file.
+    """
     path = tmp_path / "a.session"
     first = SessionFile.open(path, CLUSTER)
     with pytest.raises(SessionFileError, match=r"in use by another client of this process.*servers="):
         SessionFile.open(path, CLUSTER)
     monkeypatch.setattr("paramserver.worker.cluster.session._open", weakref.WeakSet())  # as in another process
-    first.note("digits", 0)  # the file is replaced; the lock still holds others off
+    first.note("digits", 0)  # This replaces the file, and the lock must survive that.
     with pytest.raises(SessionFileError, match="in use by another process"):
         SessionFile.open(path, CLUSTER)
     first.close()
     SessionFile.open(path, CLUSTER).close()
 
 
-def test_a_file_that_others_may_read_is_refused(tmp_path: Path) -> None:
+def test_group_readable_session_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "a.session"
     SessionFile.open(path, CLUSTER).close()
     path.chmod(0o640)
@@ -100,7 +110,7 @@ def test_a_file_that_others_may_read_is_refused(tmp_path: Path) -> None:
     assert "chmod 600" in caught.value.hint
 
 
-def test_a_file_of_another_cluster_is_refused(tmp_path: Path) -> None:
+def test_session_file_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "a.session"
     SessionFile.open(path, CLUSTER).close()
     with pytest.raises(SessionFileError, match="belongs to cluster abababababab"):
@@ -108,7 +118,7 @@ def test_a_file_of_another_cluster_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("change", [{"client": "zz"}, {"secret": "00"}, {"starts": 0}, {"starts": "x"}, {"rank": []}])
-def test_a_damaged_file_is_refused_and_says_what_to_do(tmp_path: Path, change: dict[str, object]) -> None:
+def test_session_file_with_an_invalid_field_is_rejected(tmp_path: Path, change: dict[str, object]) -> None:
     path = tmp_path / "a.session"
     SessionFile.open(path, CLUSTER).close()
     path.write_text(json.dumps(json.loads(path.read_text()) | change))
@@ -117,7 +127,7 @@ def test_a_damaged_file_is_refused_and_says_what_to_do(tmp_path: Path, change: d
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b"\xff\xfe", b"x" * 10_000])
-def test_bytes_that_are_no_session_are_refused(tmp_path: Path, content: bytes) -> None:
+def test_unparsable_session_file_is_rejected(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "a.session"
     path.write_bytes(content)
     path.chmod(0o600)
@@ -125,7 +135,7 @@ def test_bytes_that_are_no_session_are_refused(tmp_path: Path, content: bytes) -
         SessionFile.open(path, CLUSTER)
 
 
-def test_a_newer_format_is_refused(tmp_path: Path) -> None:
+def test_newer_session_format_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "a.session"
     SessionFile.open(path, CLUSTER).close()
     path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 2}))
@@ -133,26 +143,26 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
         SessionFile.open(path, CLUSTER)
 
 
-def test_a_link_is_not_followed(tmp_path: Path) -> None:
+def test_symlink_is_not_followed(tmp_path: Path) -> None:
     (tmp_path / "target").write_text("{}")
     (tmp_path / "a.session").symlink_to(tmp_path / "target")
     with pytest.raises(SessionFileError):
         SessionFile.open(tmp_path / "a.session", CLUSTER)
 
 
-def test_a_place_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
+def test_unwritable_path_raises_session_file_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(SessionFileError, match="session file"):
         SessionFile.open(tmp_path / "file" / "a.session", CLUSTER)
 
 
-def test_the_secret_is_not_shown() -> None:
+def test_repr_hides_the_secret() -> None:
     session = new(CLUSTER)
     assert session.secret.hex() not in repr(session)
     assert repr(session.secret)[2:-1] not in repr(session)
 
 
-def test_the_default_place_is_by_cluster_model_and_rank(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_default_path_is_unique_per_cluster_model_and_rank(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     paths = {
         default_path(cluster, model, rank)
@@ -164,8 +174,10 @@ def test_the_default_place_is_by_cluster_model_and_rank(monkeypatch: pytest.Monk
     assert all(path.parent == tmp_path / "paramserver" and len(path.name) < 100 for path in paths)
 
 
-def test_a_cluster_begun_anew_is_noticed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """It has the same id, and none of the data folders."""
+def test_session_file_detects_a_recreated_cluster(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """The cluster has the same ID but none of the recorded data directories. Opening fails, unless `renew` starts a
+    new session.
+    """
     path, (one, two, three) = tmp_path / "a.session", (bytes([number]) * 16 for number in range(3))
     first = SessionFile.open(path, CLUSTER, {one, two})
     first.close()
@@ -175,7 +187,7 @@ def test_a_cluster_begun_anew_is_noticed(tmp_path: Path, caplog: pytest.LogCaptu
     with pytest.raises(SessionFileError, match=f"cluster {CLUSTER[:12]} was recreated since session file") as raised:
         SessionFile.open(path, CLUSTER, {one})
     assert "remove the file" in raised.value.hint
-    SessionFile.open(path, CLUSTER).close()  # servers of the release before tell of no folders
+    SessionFile.open(path, CLUSTER).close()  # Older servers report no directory IDs.
 
     renewed = SessionFile.open(path, CLUSTER, {one}, renew=True)
     assert (renewed.session.starts, renewed.session.folders) == (1, (one.hex(),))
@@ -193,7 +205,7 @@ def test_a_cluster_begun_anew_is_noticed(tmp_path: Path, caplog: pytest.LogCaptu
         ("/dev/null", "not a regular file"),
     ],
 )
-def test_what_can_be_no_session_file_is_named(
+def test_path_that_is_not_a_regular_file_is_rejected_with_the_cause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, told: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -206,6 +218,7 @@ def test_what_can_be_no_session_file_is_named(
 
 
 def test_a_session_file_that_an_editor_saved_is_read(tmp_path: Path) -> None:
+    """A byte order mark and CRLF line endings are accepted. Invalid UTF-8 is reported with its line and column."""
     path = tmp_path / "a.session"
     SessionFile.open(path, CLUSTER).close()
     path.write_bytes(path.read_text().replace("\n", "\r\n").encode("utf-8-sig"))

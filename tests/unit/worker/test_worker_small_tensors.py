@@ -1,4 +1,4 @@
-"""Many small tensors share blocks: the same frames and the same bits as one tensor of their bytes."""
+"""Tests models with thousands of small tensors that share blocks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def cut(flat: np.ndarray, into: dict[str, tuple[int, ...]]) -> dict[str, np.ndar
     return {name: part.reshape(into[name]) for name, part in zip(into, np.split(flat, ends), strict=True)}
 
 
-def test_the_same_frames_and_bits_as_one_tensor_of_the_same_bytes() -> None:
+def test_many_small_tensors_train_identically_to_one_flat_tensor() -> None:
+    """The same data is trained as 3,000 tensors and as one. The frames, payloads and digests match."""
     small = shapes()
     elements = sum(int(np.prod(shape)) for shape in small.values())
     random = np.random.default_rng(9)
@@ -57,8 +58,10 @@ def test_the_same_frames_and_bits_as_one_tensor_of_the_same_bytes() -> None:
     assert len(set(digests[0])) == STEPS + 1
 
 
-def test_a_step_sets_no_cycle_collector_to_work() -> None:
-    """What a step makes for each tensor is counted, not collected: walking it would cost more than the step."""
+def test_flattening_many_tensors_rarely_triggers_garbage_collection() -> None:
+    """Flattening and unflattening 10,000 tensors three times causes at most two collections, which can cost more
+    than the step.
+    """
     place = Layout(ModelSpec("m", tuple(TensorSpec(f"t{i}", (2, 2)) for i in range(10_000)), sgd(0.1), 1))
     tensors = {f"t{i}": np.zeros((2, 2), np.float32) for i in range(10_000)}
     out = place.flatten(tensors)
@@ -78,7 +81,10 @@ def test_a_step_sets_no_cycle_collector_to_work() -> None:
     assert len(collections) <= 4
 
 
-def test_a_spec_is_turned_into_a_message_and_back_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spec_conversion_to_and_from_protobuf_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Opening a model parses its spec once despite several RPCs. Serialization stays correct with more specs than
+    the cache holds.
+    """
     read: list[str] = []
 
     def counted(message: object) -> ModelSpec:

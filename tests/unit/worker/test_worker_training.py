@@ -1,4 +1,4 @@
-"""push_pull and pull against a fake cluster: the plain path, and every fault that a worker must live through."""
+"""Tests `push_pull` and `pull` on the fake cluster, with and without faults."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from tests.unit.worker.fake import LEARNING_RATE, FakeCluster, unavailable
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until
 
 
-def test_a_step_gives_the_weights_after_it() -> None:
+def test_push_pull_returns_the_updated_weights() -> None:
+    """One SGD step advances every block to version 1, and a later pull returns the same weights."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -43,7 +44,8 @@ def test_blocks_of_a_group_go_out_in_ascending_order() -> None:
             assert sent == [(block, step) for step in range(3) for block in range(first, first + count)]
 
 
-def test_two_ranks_wait_for_each_other_and_see_the_same_bits() -> None:
+def test_two_ranks_wait_for_each_other_and_get_identical_weights() -> None:
+    """In each of five steps, rank 0's future stays pending until rank 1 pushes. Both get the same digest."""
     cluster = FakeCluster()
     with client_of(cluster) as one, client_of(cluster) as other:
         first = model_of(one, rank=0, ranks=2)
@@ -56,22 +58,25 @@ def test_two_ranks_wait_for_each_other_and_see_the_same_bits() -> None:
         assert applied_once(cluster, 5)
 
 
-def test_the_claim_of_another_rank_changes_the_view_and_nothing_is_lost() -> None:
+def test_step_survives_a_view_change_when_another_rank_joins() -> None:
+    """Rank 1 joins after rank 0 has sent its gradient. Rank 0 resends it, and the step is applied once."""
     cluster = FakeCluster()
     with client_of(cluster) as one, client_of(cluster) as other:
         first = model_of(one, rank=0, ranks=2)
         future = first.push_pull(gradients(0, 0))
         until(lambda: len([frame for frame in cluster.frames if frame[0] == 0 and frame[1] >= 0]) >= 2 * BLOCKS)
-        # The view of the claim drops the open sums and ends the streams (S8 views): all of it is sent again.
+        # The claim starts a new view, which drops the partial sums and closes the streams (S8 views).
         second = model_of(other, rank=1, ranks=2)
         second.push_pull(gradients(0, 1)).result()
         assert future.result().version == 1
         assert applied_once(cluster, 1)
 
 
-def test_a_leader_that_dies_before_it_answers_costs_neither_an_update_nor_a_second_one() -> None:
-    """bug: retry_applies_twice: applied, but the answer is lost; what is sent again is a duplicate and carries the
-    weights."""
+def test_step_is_applied_once_when_the_leader_dies_before_responding() -> None:
+    """The step is applied, but its responses are lost. The resent blocks count as duplicates and return the weights.
+
+    bug: retry_applies_twice
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -91,7 +96,8 @@ def test_a_leader_that_dies_before_it_answers_costs_neither_an_update_nor_a_seco
         assert np.array_equal(after["b"], expected)
 
 
-def test_only_what_was_not_acknowledged_is_sent_again() -> None:
+def test_only_unacknowledged_blocks_are_resent() -> None:
+    """One block's response is lost. After a leader change, the client resends only that block."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -99,8 +105,8 @@ def test_only_what_was_not_acknowledged_is_sent_again() -> None:
         cluster.swallow_replies = 1
         future = model.push_pull(gradients(0))
         until(lambda: len(cluster.applied) == BLOCKS)
-        until(lambda: len(_left(model)) == 1)
-        silent = _left(model)
+        until(lambda: len(_unacknowledged(model)) == 1)
+        silent = _unacknowledged(model)
         cluster.frames.clear()
         group = cluster.models[1].group_of(silent[0])
         cluster.elect(group, group % 3 + 1)
@@ -112,12 +118,14 @@ def _parts(model: object) -> list:
     return list(model._engine._flight.parts.values())
 
 
-def _left(model: object) -> list[int]:
+def _unacknowledged(model: object) -> list[int]:
     return [block for part in _parts(model) for block in part.unacknowledged]
 
 
-def test_the_same_bytes_are_sent_again_whatever_the_caller_does_with_its_arrays() -> None:
-    """S12 encode-once: the caller may overwrite its gradient at once."""
+def test_resent_bytes_are_unaffected_by_changes_to_the_callers_arrays() -> None:
+    """The caller overwrites its gradient with NaN during the step. After a leader change, the original bytes are
+    resent (S12 encode-once).
+    """
     cluster = FakeCluster()
     cluster.hold = True
     with client_of(cluster) as client:
@@ -139,8 +147,10 @@ def test_the_same_bytes_are_sent_again_whatever_the_caller_does_with_its_arrays(
 
 
 @pytest.mark.usefixtures("client_time")
-def test_a_silent_leader_is_left_as_soon_as_another_announces_itself() -> None:
-    """C7 announced-leaders: its stream does not break, and nobody waits for it."""
+def test_client_leaves_a_silent_leader_when_a_new_one_is_announced() -> None:
+    """The old streams stay open but never respond. The step completes through the new leaders
+    (C7 announced-leaders).
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -153,8 +163,8 @@ def test_a_silent_leader_is_left_as_soon_as_another_announces_itself() -> None:
         assert future.result(timeout=2).version == 1
 
 
-def test_a_refusal_that_names_the_leader_is_followed() -> None:
-    """No announcement: only the redirect says where to go."""
+def test_client_follows_a_not_leader_redirect() -> None:
+    """The leaders change without an announcement. The step completes using only the redirects."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -163,7 +173,8 @@ def test_a_refusal_that_names_the_leader_is_followed() -> None:
         assert model.push_pull(gradients(0)).result().version == 1
 
 
-def test_a_failover_costs_milliseconds_not_a_poll(client_time: Clock) -> None:
+def test_failover_waits_for_no_timer(client_time: Clock) -> None:
+    """The leader is killed six times. Each step completes after the election without any virtual time passing."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -184,6 +195,9 @@ def test_a_failover_costs_milliseconds_not_a_poll(client_time: Clock) -> None:
 
 
 def test_a_node_that_has_just_restarted_is_followed_without_a_backoff(client_time: Clock) -> None:
+    """Node 2 is down for 2 s, restarts and becomes the leader. The next step completes without any virtual time
+    passing.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -202,7 +216,10 @@ def test_a_node_that_has_just_restarted_is_followed_without_a_backoff(client_tim
 
 
 @pytest.mark.usefixtures("client_time")
-def test_without_a_quorum_it_says_why_it_waits_and_goes_on_by_itself() -> None:
+def test_step_reports_a_lost_quorum_and_resumes_automatically() -> None:
+    """Two nodes die. The timeout names them and their groups, and the same future completes after new leaders are
+    elected.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -222,9 +239,12 @@ def test_without_a_quorum_it_says_why_it_waits_and_goes_on_by_itself() -> None:
 
 
 @pytest.mark.usefixtures("client_time")
-def test_a_step_whose_budget_ended_rests_until_wait_takes_it_up() -> None:
-    """bug: retry_for_ever: nothing is retried for a caller that has gone; bad input: versions that never come: the
-    deadline ends the call."""
+def test_timed_out_step_is_not_retried_until_wait_is_called() -> None:
+    """A step times out while group 3 has no leader. Even after an election, nothing is resent until the caller calls
+    `wait`.
+
+    bug: retry_for_ever; bad input: versions that never come.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -246,18 +266,18 @@ def test_a_step_whose_budget_ended_rests_until_wait_takes_it_up() -> None:
         assert applied_once(cluster, 2)
 
 
-def test_nothing_of_the_next_step_is_sent_before_every_block_of_this_one_is_seen() -> None:
-    """S6 two-versions."""
+def test_next_step_is_rejected_until_every_block_is_acknowledged() -> None:
+    """One response of step 0 is missing. Pushing step 1 raises and sends no frame (S6 two-versions)."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
         cluster.swallow_replies = 1
         future = model.push_pull(gradients(0))
-        until(lambda: len(cluster.applied) == BLOCKS and len(_left(model)) == 1)
+        until(lambda: len(cluster.applied) == BLOCKS and len(_unacknowledged(model)) == 1)
         with pytest.raises(errors.FailedPrecondition, match="still in flight"):
             model.push_pull(gradients(1))
         assert all(step == 0 for _, _, step in cluster.frames)
-        cluster.elect(cluster.models[1].group_of(_left(model)[0]), 2)
+        cluster.elect(cluster.models[1].group_of(_unacknowledged(model)[0]), 2)
         future.result()
 
 
@@ -270,7 +290,8 @@ def test_acknowledgements_without_weights_are_followed_by_a_pull() -> None:
         assert np.array_equal(after["a"], initial()["a"] - LEARNING_RATE * gradients(0)["a"])
 
 
-def test_a_damaged_answer_is_asked_for_again() -> None:
+def test_corrupt_response_is_requested_again() -> None:
+    """Two responses have wrong checksums. The step still returns the correct weights and is applied once."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -292,7 +313,8 @@ def test_a_damaged_answer_is_asked_for_again() -> None:
         Refusal(Reason.INTERNAL, "stream reset"),
     ],
 )
-def test_a_refusal_that_may_pass_is_tried_again(refusal: Refusal) -> None:
+def test_transient_rejection_is_retried(refusal: Refusal) -> None:
+    """The server rejects three attempts to open a stream, and the step then succeeds."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -304,8 +326,10 @@ def test_a_refusal_that_may_pass_is_tried_again(refusal: Refusal) -> None:
 
 
 @pytest.mark.usefixtures("client_time")
-def test_a_leader_with_a_full_disk_is_no_missing_leader() -> None:
-    """Seen with a full disk: the reason changed to and fro between the refusal and "has no leader"."""
+def test_full_disk_is_not_reported_as_a_missing_leader() -> None:
+    """The leader keeps responding with DISK_FULL. The timeout reports that cause, and the step completes once there
+    is space.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -321,7 +345,7 @@ def test_a_leader_with_a_full_disk_is_no_missing_leader() -> None:
         assert future.result().version == 2
 
 
-def test_a_final_refusal_ends_the_step_with_its_reason() -> None:
+def test_permanent_rejection_fails_the_step_with_its_reason() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -331,7 +355,8 @@ def test_a_final_refusal_ends_the_step_with_its_reason() -> None:
             model.push_pull(gradients(0)).result()
 
 
-def test_a_rank_that_another_process_took_over_ends_with_rank_taken() -> None:
+def test_rank_takeover_raises_rank_taken() -> None:
+    """Another session takes the rank during a step. Both the step and a later pull raise RankTaken."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client, ranks=2)
@@ -347,8 +372,8 @@ def test_a_rank_that_another_process_took_over_ends_with_rank_taken() -> None:
             model.pull()
 
 
-def test_a_lease_that_ended_is_taken_again_in_the_middle_of_a_step() -> None:
-    """The process stood still too long; nobody else took the rank."""
+def test_expired_lease_is_reclaimed_during_a_step() -> None:
+    """The lease expires and the rank stays free. The client claims it again, and the step is applied once."""
     cluster = FakeCluster()
     cluster.lease_ms = 100
     with client_of(cluster) as client:
@@ -374,7 +399,8 @@ def test_a_block_far_beyond_the_step_is_an_error_not_an_acknowledgement() -> Non
             model.push_pull(gradients(0)).result()
 
 
-def test_futures_may_be_waited_for_elsewhere() -> None:
+def test_future_runs_its_callback_without_a_call_to_result() -> None:
+    """The caller waits only for a done callback. The step completes, and `wait` returns version 1."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -388,7 +414,8 @@ def test_futures_may_be_waited_for_elsewhere() -> None:
 
 
 @pytest.mark.usefixtures("client_time")
-def test_pulls_by_version() -> None:
+def test_pull_by_version_serves_only_the_last_two_versions() -> None:
+    """At version 3, versions 2 and 3 are available. Version 1 raises Gone, and a pull of version 4 times out."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -414,6 +441,9 @@ def test_a_pull_goes_to_another_replica_when_the_leader_is_gone() -> None:
 
 
 def test_a_handle_without_a_rank_pulls_one_version_of_all_blocks() -> None:
+    """One block lags, so a default pull times out while `min_version=0` returns mixed versions. A handle without a
+    rank cannot push.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client, client_of(cluster) as reader:
         model = model_of(client)
@@ -429,7 +459,8 @@ def test_a_handle_without_a_rank_pulls_one_version_of_all_blocks() -> None:
             watching.push_pull(gradients(1))
 
 
-def test_an_own_buffer_is_sent_without_a_copy_and_out_is_filled() -> None:
+def test_model_buffers_work_as_gradient_and_out() -> None:
+    """Two buffers from `Model.buffer` serve as input and output. Using the same buffer for both is rejected."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -442,7 +473,7 @@ def test_an_own_buffer_is_sent_without_a_copy_and_out_is_filled() -> None:
             model.push_pull(mine, out=mine)
 
 
-def test_group_0_may_move_while_a_model_is_opened() -> None:
+def test_opening_a_model_survives_a_metadata_leader_change() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         cluster.elect(0, 2, announce=False)

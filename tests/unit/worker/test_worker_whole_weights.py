@@ -1,4 +1,4 @@
-"""What reaches arrays of the caller's is of one version, or they were not touched."""
+"""Tests that the caller's output arrays are either updated completely or left untouched."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.unit.worker.helpers import SHAPES, client_of, gradients, model_of, un
 
 
 class Stuck(FakeNetwork):
-    """While `stuck` is set one block comes, which sets `began`, and then nothing more."""
+    """While `stuck` is true, delivers one block, sets `began` and then hangs."""
 
     stuck = False
     began = threading.Event()
@@ -46,8 +46,8 @@ def client(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> I
     monkeypatch.setattr(Stuck, "began", threading.Event())
     cluster = FakeCluster()
     network: Any = partial(Stuck, cluster)
-    with connect(list(cluster.addresses.values()), network=network, timeout=20.0) as made:
-        yield made
+    with connect(list(cluster.addresses.values()), network=network, timeout=20.0) as connected:
+        yield connected
 
 
 def own_arrays(dtype: Any = np.float32) -> dict[str, np.ndarray]:
@@ -61,7 +61,8 @@ def bits(arrays: Any) -> dict[str, bytes]:
 @pytest.mark.parametrize("kind", ["Tensors", "arrays"])
 @pytest.mark.parametrize("want", [{}, {"min_version": 0}, {"version": 1}], ids=["newest", "min_version", "version"])
 @pytest.mark.usefixtures("client_time")
-def test_a_pull_that_ran_out_of_time_has_touched_nothing(client: Client, kind: str, want: dict[str, int]) -> None:
+def test_timed_out_pull_leaves_out_untouched(client: Client, kind: str, want: dict[str, int]) -> None:
+    """The pull hangs after its first block. `out` keeps its old values, and a later pull fills it."""
     model = model_of(client)
     out: Any = model.pull() if kind == "Tensors" else own_arrays()
     before = bits(out)
@@ -69,7 +70,7 @@ def test_a_pull_that_ran_out_of_time_has_touched_nothing(client: Client, kind: s
     Stuck.stuck = True
     with pytest.raises(errors.DeadlineExceeded):
         model.pull(out=out, timeout=0.3, **want)
-    assert Stuck.began.is_set(), "some of it had come"
+    assert Stuck.began.is_set(), "one block must have arrived"
     assert bits(out) == before
     if isinstance(out, Tensors):
         assert (out.version, set(out.versions)) == (0, {0})
@@ -80,7 +81,8 @@ def test_a_pull_that_ran_out_of_time_has_touched_nothing(client: Client, kind: s
 
 
 @pytest.mark.usefixtures("interruptible")
-def test_ctrl_c_in_a_pull_has_touched_nothing(client: Client) -> None:
+def test_ctrl_c_during_a_download_leaves_out_untouched(client: Client) -> None:
+    """Ctrl-C arrives after the first block of version 1. `out` still holds version 0."""
     model = model_of(client)
     weights = model.pull()
     before = bits(weights)
@@ -96,7 +98,10 @@ def test_ctrl_c_in_a_pull_has_touched_nothing(client: Client) -> None:
 
 
 @pytest.mark.usefixtures("interruptible")
-def test_ctrl_c_while_it_is_copied_waits_for_the_rest(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_during_the_final_copy_waits_for_it_to_finish(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ctrl-C arrives while weights are copied into `out`. KeyboardInterrupt is raised only after `out` holds the
+    complete new version.
+    """
     monkeypatch.setattr("paramserver.worker.api.model_pull.BRIEF_ELEMENTS", 0)
     floats, copying = destination.floats, threading.Event()
 
@@ -120,7 +125,8 @@ def test_ctrl_c_while_it_is_copied_waits_for_the_rest(client: Client, monkeypatc
 
 @pytest.mark.parametrize("kind", ["Tensors", "arrays"])
 @pytest.mark.usefixtures("client_time")
-def test_a_step_that_ran_out_of_time_has_touched_nothing(kind: str) -> None:
+def test_timed_out_step_leaves_out_untouched(kind: str) -> None:
+    """One block's response is lost. `out` keeps its old values until `wait` completes the step."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -129,10 +135,10 @@ def test_a_step_that_ran_out_of_time_has_touched_nothing(kind: str) -> None:
         cluster.swallow_replies = 1
         with pytest.raises(errors.DeadlineExceeded):
             model.push_pull(gradients(0), out=out, timeout=0.4).result()
-        assert len(cluster.applied) == 5, "the other blocks were answered"
+        assert len(cluster.applied) == 5, "all blocks must have been applied"
         assert bits(out) == before
         for group in (1, 2, 3):
-            cluster.elect(group, 1 + group % 3)  # whose streams answer again
+            cluster.elect(group, 1 + group % 3)  # The new leaders respond to the resent block.
         after = model.wait()
         assert after.version == 1
         assert bits(out) != before
@@ -141,8 +147,8 @@ def test_a_step_that_ran_out_of_time_has_touched_nothing(kind: str) -> None:
 
 
 @pytest.mark.usefixtures("client_time")
-def test_a_deadline_leaves_no_one_who_writes_later() -> None:
-    """What comes when nobody waits is kept, and copied for who waits next."""
+def test_responses_after_a_timeout_do_not_modify_out() -> None:
+    """The responses arrive after the call has timed out. They are buffered and copied into `out` only by `wait`."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -168,7 +174,7 @@ def test_a_deadline_leaves_no_one_who_writes_later() -> None:
         assert bits(out) != before
 
 
-def test_a_step_by_pieces_fills_its_out_at_the_end() -> None:
+def test_streamed_step_fills_out_when_it_finishes() -> None:
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         out = model.pull()
@@ -181,7 +187,7 @@ def test_a_step_by_pieces_fills_its_out_at_the_end() -> None:
 
 
 class Ahead(FakeNetwork):
-    """Training goes on between one piece of a pull and the next."""
+    """Advances training between the pieces of a pull."""
 
     train: Callable[[], None] | None = None
 
@@ -193,8 +199,10 @@ class Ahead(FakeNetwork):
 
 
 @pytest.mark.parametrize("steps", [3, 1000])
-def test_blocks_that_were_left_behind_are_read_again(steps: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pull ends, too, where steps never do: then its label says how far apart they are."""
+def test_pull_rereads_blocks_that_training_has_overtaken(steps: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If training stops, the blocks end up at most one version apart. If it continues, the pull still returns and
+    reports its lowest version.
+    """
     cluster = FakeCluster()
     network: Any = partial(Ahead, cluster)
     with connect(list(cluster.addresses.values()), network=network, timeout=20.0) as client:
@@ -217,7 +225,8 @@ def test_blocks_that_were_left_behind_are_read_again(steps: int, monkeypatch: py
             assert max(found.versions) - min(found.versions) <= 1
 
 
-def test_numpy_that_raises_at_every_rounding_tears_nothing(client: Client) -> None:
+def test_strict_numpy_error_state_does_not_interrupt_the_copy(client: Client) -> None:
+    """Weights underflow in float16 under `np.errstate(all="raise")`. The pull still fills every output array."""
     tiny = {name: np.full(shape, 1e-30, np.float32) for name, shape in SHAPES.items()}
     model, out = client.model("tiny", SHAPES, optimizer=sgd(0.5), initial=tiny), own_arrays(np.float16)
     with np.errstate(all="raise"):

@@ -1,4 +1,4 @@
-"""Augmentation and batches: a function of (seed, data epoch, sample), and of nothing else."""
+"""Tests that augmentation and batching depend only on the seed, epoch and sample."""
 
 from __future__ import annotations
 
@@ -30,13 +30,18 @@ BATCH = "ee01d6a5343e2abf"
         ),
     ],
 )
-def test_known_answers_of_philox(counter: tuple[int, ...], key: tuple[int, int], expected: tuple[int, ...]) -> None:
-    """Those that come with the authors' library, Random123."""
-    made = philox(np.array(counter, np.uint32).reshape(4, 1), key)
-    assert tuple(int(word) for word in made[:, 0]) == expected
+def test_philox_matches_the_reference_vectors(
+    counter: tuple[int, ...], key: tuple[int, int], expected: tuple[int, ...]
+) -> None:
+    """The vectors come from Random123, the library of Philox's authors."""
+    result = philox(np.array(counter, np.uint32).reshape(4, 1), key)
+    assert tuple(int(word) for word in result[:, 0]) == expected
 
 
-def test_a_word_is_a_function_of_its_place() -> None:
+def test_random_words_depend_only_on_seed_stream_epoch_and_sample() -> None:
+    """A sample gets the same words alone as in a batch. Changing any input changes them, and their mean matches a
+    uniform distribution.
+    """
     epochs, samples = np.array([0, 0, 3, 1 << 33]), np.array([5, 6, 5, 5])
     many = words(7, 1, epochs, samples, 10)
     assert many.shape == (4, 10)
@@ -64,7 +69,8 @@ def some_images(count: int = 12, height: int = 9, width: int = 8) -> FloatArray:
         *(Augmentation(**{name: 1}) for name in ("flip", "rotate", "crop", "contrast", "brightness", "noise")),
     ],
 )
-def test_what_happens_to_a_sample_does_not_depend_on_its_batch(augmentation: Augmentation) -> None:
+def test_augmentation_of_a_sample_is_independent_of_its_batch(augmentation: Augmentation) -> None:
+    """An image is augmented identically alone, in a batch and in a reversed batch. The input array is not modified."""
     images = some_images()
     kept = images.copy()
     epochs, samples = np.arange(12) % 3, np.arange(12) * 7
@@ -83,7 +89,7 @@ def test_what_happens_to_a_sample_does_not_depend_on_its_batch(augmentation: Aug
     assert together.tobytes() != augmentation.apply(images, 5, epochs + 1, samples).tobytes() or augmentation.flip == 1
 
 
-def test_shifts() -> None:
+def test_shift_moves_pixels_and_drops_those_outside_the_image() -> None:
     image = np.zeros((3, 4, 5), np.float32)
     image[:, 1, 2] = 1
     moved = shifted(image, np.array([0, 1, -1]), np.array([0, -2, 1]))
@@ -91,8 +97,8 @@ def test_shifts() -> None:
     assert not shifted(image, np.array([3, 0, 0]), np.array([0, 3, -3])).any()
 
 
-def test_turns() -> None:
-    """Counter-clockwise, about the middle; a quarter turn of a square image is exact up to rounding."""
+def test_rotation_is_counterclockwise_around_the_center() -> None:
+    """Quarter turns match `np.rot90`. A 45-degree turn keeps the center and leaves the corner black."""
     images = some_images(4, 8, 8)
     quarter = np.float32(np.pi / 2)
     np.testing.assert_allclose(rotated(images, np.zeros(4, np.float32)), images, atol=1e-6)
@@ -104,7 +110,8 @@ def test_turns() -> None:
     assert eighth[4, 4] == pytest.approx(1)
 
 
-def test_amounts_are_kept() -> None:
+def test_augmentation_strength_matches_its_parameters() -> None:
+    """Over 2,000 images, brightness, noise, contrast and flips have the configured range or frequency."""
     images = np.full((2000, 4, 4), 0.5, np.float32)
     epochs, samples = np.zeros(2000, np.int64), np.arange(2000)
     brighter = Augmentation(brightness=0.2).apply(images, 1, epochs, samples)[:, 0, 0] - 0.5
@@ -119,12 +126,13 @@ def test_amounts_are_kept() -> None:
     assert 0.2 < mirrored.mean() < 0.3
 
 
-def test_augmentation_by_name() -> None:
+def test_augmentation_string_is_parsed_and_validated() -> None:
+    """Valid strings round-trip. Unknown names, invalid amounts and duplicates raise ValueError."""
     assert parse_augmentation("none") == Augmentation()
     assert parse_augmentation("rotate:10, crop:2,noise:0.05") == Augmentation(rotate=10, crop=2, noise=0.05)
     assert parse_augmentation(str(ALL)) == ALL
     assert (str(USUAL), str(Augmentation())) == ("crop:1", "none")
-    for wrong, told in (
+    for wrong, message in (
         ("rotat:10", "some of flip, rotate, crop"),
         ("crop:1.5", "whole number of pixels"),
         ("noise", "noise needs a number"),
@@ -133,7 +141,7 @@ def test_augmentation_by_name() -> None:
         ("crop:1,crop:2", "crop is given twice"),
         ("", "expected none"),
     ):
-        with pytest.raises(ValueError, match=told):
+        with pytest.raises(ValueError, match=message):
             parse_augmentation(wrong)
 
 
@@ -143,19 +151,22 @@ def batches(
     return Batches(digits.load(), seed=seed, rank=rank, ranks=ranks, size=size, augmentation=augmentation)
 
 
-def test_an_epoch_takes_every_sample_once_in_an_order_of_its_own() -> None:
-    made = batches(size=100)
-    places = [made.places(step) for step in range(30)]
+def test_each_epoch_visits_every_sample_once_in_a_new_order() -> None:
+    result = batches(size=100)
+    places = [result.places(step) for step in range(30)]
     epochs, samples = (np.concatenate(parts) for parts in zip(*places, strict=True))
     orders = [samples[epochs == epoch] for epoch in (0, 1)]
     for order in orders:
         assert sorted(order.tolist()) == list(range(1437))
     assert not np.array_equal(*orders)
-    # Another order, and every run would give other bits than the versions before.
+    # If the order changed, runs would no longer be bit-identical to those of earlier releases.
     assert hashlib.sha256(orders[0].astype("<i8").tobytes()).hexdigest()[:16] == ORDER
 
 
 def test_a_batch_is_a_function_of_seed_step_and_rank() -> None:
+    """The batch of step 30 is the same whether or not earlier batches were built. Another rank, seed or step changes
+    it.
+    """
     one = batches(rank=1, ranks=2).make(30)
     assert (one.images.shape, one.labels.shape) == ((64, 8, 8), (64,))
     later = batches(rank=1, ranks=2)
@@ -169,7 +180,7 @@ def test_a_batch_is_a_function_of_seed_step_and_rank() -> None:
 
 
 def test_more_ranks_take_the_same_samples_in_fewer_steps() -> None:
-    """And augment them alike: what a sample becomes depends on its epoch, not on who takes it."""
+    """One step of two ranks gets the same augmented images as two steps of one rank."""
     alone = batches(size=20, augmentation=ALL)
     both = [batches(rank=rank, ranks=2, size=20, augmentation=ALL) for rank in (0, 1)]
     for step in (0, 17, 36, 50):
@@ -179,15 +190,16 @@ def test_more_ranks_take_the_same_samples_in_fewer_steps() -> None:
 
 
 def test_a_batch_may_be_larger_than_the_data() -> None:
+    """A batch of ten from four images spans three epochs."""
     few = Images(np.arange(4 * 64, dtype=np.uint8).reshape(4, 8, 8), np.arange(4))
     data = dataset("few", few, few, classes=4, pixel_max=255)
-    made = Batches(data, seed=1, rank=0, ranks=1, size=10, augmentation=Augmentation())
-    epochs, samples = made.places(0)
+    result = Batches(data, seed=1, rank=0, ranks=1, size=10, augmentation=Augmentation())
+    epochs, samples = result.places(0)
     assert epochs.tolist() == [0, 0, 0, 0, 1, 1, 1, 1, 2, 2]
     assert sorted(samples[:4]) == sorted(samples[4:8]) == [0, 1, 2, 3]
 
 
-def test_data_of_one_colour_is_not_divided_by_its_deviation() -> None:
+def test_constant_images_are_normalized_without_dividing_by_zero() -> None:
     grey = Images(np.full((2, 8, 8), 51, np.uint8), np.arange(2))
     data = dataset("grey", grey, grey, classes=2, pixel_max=255)
     assert (data.mean, data.deviation) == (np.float32(0.2), 1.0)

@@ -1,4 +1,4 @@
-"""The CNN: its shapes, its gradient against finite differences, and that it is a function of its arguments."""
+"""Tests the shapes, gradients and determinism of the bundled CNN."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ SHAPES = {
 
 @pytest.mark.parametrize(("side", "padding", "sizes"), [(28, "valid", [26, 11, 3]), (8, "same", [8, 4, 2])])
 def test_both_image_sizes_have_the_same_tensors(side: int, padding: str, sizes: list[int]) -> None:
+    """The network chooses its padding so that 28 x 28 and 8 x 8 images both reduce to 1 x 1 x 128."""
     network = Cnn((side, side), 10)
     assert network.padding == padding
     assert network.shapes() == SHAPES
@@ -32,7 +33,7 @@ def test_both_image_sizes_have_the_same_tensors(side: int, padding: str, sizes: 
     assert [one.outputs.shape[1:] for one in tape][-1] == (1, 1, 128)
 
 
-def test_images_that_are_too_small_are_refused() -> None:
+def test_images_too_small_for_three_poolings_are_rejected() -> None:
     with pytest.raises(ValueError, match=r"7 x 9 are too small for 3 poolings with padding same; 8 x 8 is enough"):
         Cnn((7, 9), 10)
     with pytest.raises(ValueError, match="padding valid"):
@@ -41,11 +42,11 @@ def test_images_that_are_too_small_are_refused() -> None:
 
 
 @pytest.mark.parametrize(("image", "padding"), [((8, 8), "same"), ((9, 11), "same"), ((22, 23), "valid")])
-def test_the_gradient_of_every_weight_is_that_of_finite_differences(image: tuple[int, int], padding: str) -> None:
-    """A small network of the same make, in float64."""
+def test_small_cnn_gradient_matches_finite_differences(image: tuple[int, int], padding: str) -> None:
+    """Every weight of a reduced network is checked against central differences in float64."""
     network = Cnn(image, 3, filters=(2, 3, 2), units=4)
     assert network.padding == padding
-    random = np.random.default_rng(12)  # with 11 one rectifier turns within the step
+    random = np.random.default_rng(12)  # With seed 11, a perturbation crosses the kink of a ReLU.
     weights = {name: random.normal(size=shape) for name, shape in network.shapes().items()}
     images, labels = random.normal(size=(3, *image)), np.array([0, 2, 1])
     _, gradient = network.loss_and_gradient(weights, images, labels)
@@ -63,8 +64,8 @@ def test_the_gradient_of_every_weight_is_that_of_finite_differences(image: tuple
 
 
 @pytest.mark.parametrize("side", [8, 28])
-def test_the_gradient_of_the_whole_network_along_each_tensor(side: int) -> None:
-    """All filters: along a random direction within one tensor at a time, in float64."""
+def test_full_cnn_directional_derivatives_match_finite_differences(side: int) -> None:
+    """Each tensor of the full-size network is checked along one random direction in float64."""
     network = Cnn((side, side), 10)
     random = np.random.default_rng(12)
     weights = {name: array.astype(np.float64) for name, array in network.initial(5).items()}
@@ -78,7 +79,8 @@ def test_the_gradient_of_the_whole_network_along_each_tensor(side: int) -> None:
         assert (gradient[name] * direction).sum() == pytest.approx((above - below) / (2 * step), rel=1e-4), name
 
 
-def test_everything_is_float32_and_the_same_each_time() -> None:
+def test_weights_and_gradients_are_float32_and_deterministic() -> None:
+    """The same seed gives the same initial weights, and the same batch gives bit-identical gradients."""
     network = Cnn((8, 8), 10)
     weights = network.initial(3)
     assert all(array.dtype == np.float32 for array in weights.values())
@@ -94,8 +96,8 @@ def test_everything_is_float32_and_the_same_each_time() -> None:
     assert all(array.tobytes() == again[name].tobytes() for name, array in gradient.items())
 
 
-def test_its_loss_falls() -> None:
-    """Plain steps on one batch, which a network of this size learns by heart."""
+def test_cnn_overfits_one_batch() -> None:
+    """After 150 SGD steps on 20 images, the loss is below 0.1 and every prediction is correct."""
     network = Cnn((8, 8), 10)
     weights = network.initial(1)
     images = np.random.default_rng(7).random((20, 8, 8), np.float32)
@@ -110,7 +112,7 @@ def test_its_loss_falls() -> None:
     assert network.logits(weights, images).argmax(axis=1).tolist() == labels.tolist()
 
 
-def test_networks_by_name() -> None:
+def test_build_accepts_only_known_network_names() -> None:
     assert [len(build(name, (8, 8), 10, (16,)).shapes()) for name in NETWORKS] == [4, 10]
     with pytest.raises(ValueError, match="expected one of mlp, cnn, got 'rnn'"):
         build("rnn", (8, 8), 10, ())

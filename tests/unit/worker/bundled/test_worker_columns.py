@@ -1,4 +1,4 @@
-"""`read_columns` returns what a file says, or names the line and the cause."""
+"""Tests that `read_columns` parses common delimited files, and that its errors name the line and the cause."""
 
 import csv
 import gzip
@@ -40,11 +40,12 @@ def read(tmp_path):
 
 
 @pytest.mark.parametrize("content", FILES.values(), ids=FILES)
-def test_ordinary_files(read, content):
+def test_common_csv_dialects_give_the_same_rows(read, content):
     assert read(content) == EXPECTED
 
 
 def test_columns_are_chosen_by_name_or_position(read):
+    """Columns can be selected by alias, exact case or position, and are converted to int, str or float."""
     assert read("Product ID,amount\n7,1250\n8,3", names={"item": ["sku", "product_id"], "value": "amount"}) == EXPECTED
     assert read("item,value,Value\n7,0,1250\n8,0,3", names={"value": "Value"}) == EXPECTED
     assert read(",0,1\n0,7,1250\n1,8,3", names={"item": "0", "value": "1"}) == EXPECTED
@@ -83,13 +84,14 @@ def test_columns_are_chosen_by_name_or_position(read):
         (b"PK\x03\x04", {}, "Excel"),
     ],
 )
-def test_what_would_be_a_guess_is_rejected(read, content, options, cause):
+def test_ambiguous_or_malformed_file_is_rejected(read, content, options, cause):
     with pytest.raises(InvalidArgument, match=cause):
         read(content, **options)
 
 
 @pytest.mark.parametrize("separator", [",", "\t", " "])
-def test_rows_are_those_that_the_csv_module_wrote(tmp_path, separator):
+def test_reader_round_trips_output_of_the_csv_module(tmp_path, separator):
+    """500 random rows with quotes, separators and line breaks in their cells are read back unchanged."""
     draw = random.Random(1)
     table = [["x" + "".join(draw.choices('a,"\n \t', k=draw.randrange(5))) + "y" for _ in range(3)] for _ in range(500)]
     with (tmp_path / "a").open("w", newline="") as file:
@@ -98,7 +100,8 @@ def test_rows_are_those_that_the_csv_module_wrote(tmp_path, separator):
     assert [cells for _, cells in delimited.rows(tmp_path / "a", separator)] == table
 
 
-def test_the_statistics_example_uses_it(tmp_path):
+def test_statistics_example_reads_columns_by_name(tmp_path):
+    """The MapReduce example accepts a column alias, and exits with the reader's error if a column is missing."""
     example = runpy.run_path(str(Path(__file__).parents[4] / "examples" / "mapreduce_stats.py"))["read"]
     (path := tmp_path / "a.csv").write_text(";sku;value\n0;7;1250.0\n")
     assert example(path, {"item": "sku"}, None).tolist() == [[7, 1250]]

@@ -1,4 +1,4 @@
-"""Convolution, pooling, dense layers and the loss against plain loops and finite differences, in float64."""
+"""Tests convolution, pooling, dense layers and the loss against naive loops and finite differences."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ Float = npt.NDArray[np.float64]
 
 
 def plain_convolution(images: Float, weight: Float, margin: int) -> Float:
-    """As the definition says: a loop over every output and every weight."""
+    """Compute a convolution naively, with a loop over every output and weight."""
     count, height, width, channels = images.shape
     side, filters = weight.shape[0], weight.shape[-1]
     result = np.zeros((count, height + 2 * margin - side + 1, width + 2 * margin - side + 1, filters))
-    for image, row, column, made in np.ndindex(*result.shape):
+    for image, row, column, output in np.ndindex(*result.shape):
         for top, left, channel in np.ndindex(side, side, channels):
             y, x = row + top - margin, column + left - margin
             if 0 <= y < height and 0 <= x < width:
-                result[image, row, column, made] += images[image, y, x, channel] * weight[top, left, channel, made]
+                result[image, row, column, output] += images[image, y, x, channel] * weight[top, left, channel, output]
     return result
 
 
 def differences(function: Callable[[], float], values: Float, step: float = 1e-6) -> Float:
-    """Central differences of `function` by each of `values`, which it reads."""
+    """Return the central differences of `function`, perturbing each element of `values` in place."""
     result = np.empty_like(values)
     for place in np.ndindex(values.shape):
         kept = values[place]
@@ -50,7 +50,7 @@ def differences(function: Callable[[], float], values: Float, step: float = 1e-6
 
 @pytest.mark.parametrize("margin", [0, 1])
 @pytest.mark.parametrize("shape", [(2, 5, 4, 1), (1, 4, 6, 3)])
-def test_windows_times_weights_is_a_convolution(shape: tuple[int, int, int, int], margin: int) -> None:
+def test_im2col_convolution_matches_the_naive_loop(shape: tuple[int, int, int, int], margin: int) -> None:
     random = np.random.default_rng(1)
     images, weight = random.normal(size=shape), random.normal(size=(3, 3, shape[3], 2))
     expected = plain_convolution(images, weight, margin)
@@ -60,7 +60,7 @@ def test_windows_times_weights_is_a_convolution(shape: tuple[int, int, int, int]
 
 
 @pytest.mark.parametrize("margin", [0, 1])
-def test_the_gradient_of_a_convolution_by_its_input_is_that_of_finite_differences(margin: int) -> None:
+def test_convolution_input_gradient_matches_finite_differences(margin: int) -> None:
     random = np.random.default_rng(2)
     images, weight = random.normal(size=(2, 5, 4, 2)), random.normal(size=(18, 3))
     upstream = random.normal(size=(len(windows(np, images, 3, margin)), 3))
@@ -69,16 +69,16 @@ def test_the_gradient_of_a_convolution_by_its_input_is_that_of_finite_difference
     np.testing.assert_allclose(by_images, numeric, rtol=1e-5, atol=1e-7)
 
 
-def test_pools_take_the_largest_and_leave_out_an_odd_row() -> None:
+def test_max_pooling_drops_an_odd_last_row_and_column() -> None:
     images = np.random.default_rng(3).normal(size=(2, 5, 7, 3))
-    made = pooled(np, images)
-    assert made.shape == (2, 2, 3, 3)
-    for image, row, column, channel in np.ndindex(*made.shape):
+    output = pooled(np, images)
+    assert output.shape == (2, 2, 3, 3)
+    for image, row, column, channel in np.ndindex(*output.shape):
         pool = images[image, 2 * row : 2 * row + 2, 2 * column : 2 * column + 2, channel]
-        assert made[image, row, column, channel] == pool.max()
+        assert output[image, row, column, channel] == pool.max()
 
 
-def test_the_gradient_of_pools_is_that_of_finite_differences() -> None:
+def test_pooling_gradient_matches_finite_differences() -> None:
     random = np.random.default_rng(4)
     images = random.normal(size=(2, 5, 6, 2))
     upstream = random.normal(size=(2, 2, 3, 2))
@@ -86,13 +86,14 @@ def test_the_gradient_of_pools_is_that_of_finite_differences() -> None:
     np.testing.assert_allclose(unpooled(np, upstream, images, pooled(np, images)), numeric, rtol=1e-5, atol=1e-8)
 
 
-def test_of_equal_values_in_a_pool_the_first_gets_the_gradient() -> None:
+def test_pooling_gradient_goes_to_the_first_of_tied_values() -> None:
     images = np.ones((1, 2, 2, 1))
     by_images = unpooled(np, np.full((1, 1, 1, 1), 5.0), images, pooled(np, images))
     assert by_images.ravel().tolist() == [5, 0, 0, 0]
 
 
-def test_the_gradient_of_dense_layers_is_that_of_finite_differences() -> None:
+def test_dense_layer_gradients_match_finite_differences() -> None:
+    """For a dense layer with ReLU, the weight, input and bias gradients match central differences."""
     random = np.random.default_rng(5)
     inputs, weight, bias = random.normal(size=(4, 3)), random.normal(size=(3, 5)), random.normal(size=5)
     upstream = random.normal(size=(4, 5))
@@ -106,7 +107,8 @@ def test_the_gradient_of_dense_layers_is_that_of_finite_differences() -> None:
     np.testing.assert_allclose(total(opened), differences(loss, bias), rtol=1e-5, atol=1e-8)
 
 
-def test_the_gradient_of_the_loss_is_that_of_finite_differences() -> None:
+def test_cross_entropy_gradient_matches_finite_differences() -> None:
+    """The loss also matches its formula, and a loss scale of 8 multiplies the gradient by 8."""
     random = np.random.default_rng(6)
     logits, labels = random.normal(size=(5, 4)), np.array([0, 3, 1, 3, 2])
     loss, gradient = mean_cross_entropy(np, logits, labels)
@@ -117,7 +119,8 @@ def test_the_gradient_of_the_loss_is_that_of_finite_differences() -> None:
     np.testing.assert_allclose(mean_cross_entropy(np, logits, labels, 8.0)[1], 8 * gradient, rtol=1e-14)
 
 
-def test_in_float16_sums_are_float32_and_rounded_once() -> None:
+def test_float16_sums_accumulate_in_float32() -> None:
+    """4,096 ones add up exactly. A result beyond the float16 range still overflows, and the loss is float32."""
     ones = np.ones((4096, 1), np.float16)
     half = product(np, ones.T, ones)
     assert (half.dtype, half[0, 0]) == (np.float16, 4096)  # a sum in float16 stops at 2048

@@ -1,4 +1,4 @@
-"""CSV files, .npz files and image directories give the images that were written, or an error that names the cause."""
+"""Tests loading images from CSV files, .npz files and image directories."""
 
 from __future__ import annotations
 
@@ -71,14 +71,15 @@ CSV: dict[str, str | bytes] = {
 
 
 @pytest.mark.parametrize("content", CSV.values(), ids=CSV.keys())
-def test_csv_dialects(tmp_path: Path, content: str | bytes) -> None:
+def test_csv_dialects_load_the_original_images(tmp_path: Path, content: str | bytes) -> None:
     for name in ("mnist_train.csv", "mnist_test.csv"):
         (tmp_path / name).write_bytes(content.encode() if isinstance(content, str) else content)
     assert_original(load(tmp_path))
     assert_original(load(tmp_path / "mnist_train.csv"))
 
 
-def test_kaggle_test_file_has_no_labels(tmp_path: Path) -> None:
+def test_unlabeled_test_file_falls_back_to_splitting_the_training_data(tmp_path: Path) -> None:
+    """Kaggle's test.csv has no labels, so 4 of the 20 training images are held out instead."""
     (tmp_path / "train.csv").write_text(text())
     (tmp_path / "test.csv").write_text(text([["7" if place else "id", *row[1:]] for place, row in enumerate(TABLE)]))
     (tmp_path / "sample_submission.csv").write_text("ImageId,Label\n1,0\n")
@@ -94,6 +95,7 @@ def test_kaggle_test_file_has_no_labels(tmp_path: Path) -> None:
 
 
 def test_bad_csv_rows_are_reported_by_line(tmp_path: Path) -> None:
+    """Five rows are invalid. The error lists each line with its cause, and the `skip` policy loads the other rows."""
     table = [list(row) for row in TABLE]
     table[1].pop()
     table[2][5], table[3][5], table[4][0], table[5][0] = "", "300", "10", "n/a"
@@ -137,7 +139,7 @@ ARRAYS: dict[str, tuple[Any, Any]] = {
 
 
 @pytest.mark.parametrize(("images", "labels"), ARRAYS.values(), ids=ARRAYS.keys())
-def test_npz_shapes_and_dtypes(tmp_path: Path, images: Any, labels: Any) -> None:
+def test_npz_shapes_and_dtypes_load_the_original_images(tmp_path: Path, images: Any, labels: Any) -> None:
     np.savez(tmp_path / "a.npz", x_train=images, y_train=labels, x_test=images, y_test=labels)
     assert_original(load(tmp_path / "a.npz"))
 
@@ -152,12 +154,13 @@ def test_npz_shapes_and_dtypes(tmp_path: Path, images: Any, labels: Any) -> None
         "arr_0 arr_2 arr_1 arr_3",
     ],
 )
-def test_npz_array_names(tmp_path: Path, names: str) -> None:
+def test_common_npz_array_names_are_recognized(tmp_path: Path, names: str) -> None:
     np.savez(tmp_path / "a.npz", **dict(zip(names.split(), (PIXELS, LABELS) * 2, strict=True)))
     assert_original(load(tmp_path / "a.npz"))
 
 
-def test_npz_file_per_split(tmp_path: Path) -> None:
+def test_npz_splits_may_be_in_separate_files(tmp_path: Path) -> None:
+    """With only train.npz, a fifth of the images is held out. Once test.npz exists, it provides the held-out images."""
     np.savez(tmp_path / "train.npz", images=PIXELS, labels=LABELS)
     assert len(load(tmp_path).held_out) == 4
     np.savez(tmp_path / "test.npz", PIXELS, LABELS)
@@ -188,7 +191,12 @@ def put_images(folder: Path, names: str | list[str], image: Callable[[Any], Imag
     ],
     ids=["gray", "RGB", "16 bits", "black ink on a transparent background"],
 )
-def test_image_directories(tmp_path: Path, image: Callable[[Any], Image.Image]) -> None:
+def test_image_directories_load_with_one_class_per_subdirectory(
+    tmp_path: Path, image: Callable[[Any], Image.Image]
+) -> None:
+    """PNG files in `cat` and `dog` directories load as the original grayscale pixels, and the network gets two
+    outputs.
+    """
     for split in ("training", "testing"):
         put_images(tmp_path / "pets" / split, ["cat", "dog"], image)
     for path in (tmp_path, tmp_path / "pets" / "training"):
@@ -206,7 +214,8 @@ def test_numbered_directories_keep_their_numbers(tmp_path: Path) -> None:
     assert (data.classes, data.training.labels.tolist()) == (11, [10] * 10 + [2] * 10)
 
 
-def test_images_of_many_sizes_and_a_corrupt_one(tmp_path: Path) -> None:
+def test_mixed_image_sizes_are_resized_and_a_corrupt_file_is_reported(tmp_path: Path) -> None:
+    """An empty JPEG file is named in the error. When it is skipped, the other images load at 64 x 64."""
     put_images(tmp_path, "ab", lambda pixels: Image.fromarray(pixels).resize((9 + int(pixels[0, 0]), 30)))
     (tmp_path / "b" / "broken.jpg").write_bytes(b"")
     with pytest.raises(InvalidArgument, match=r"1 row that Pillow cannot read.*: b/broken\.jpg"):
@@ -221,7 +230,7 @@ def test_train_and_test_are_not_classes(tmp_path: Path) -> None:
         load(tmp_path)
 
 
-def test_images_without_pillow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_pillow_raises_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     put_images(tmp_path, "ab")
     monkeypatch.setitem(sys.modules, "PIL", None)
     with pytest.raises(InvalidArgument, match=r"needs Pillow; pip install 'paramserver\[images\]'"):

@@ -1,4 +1,4 @@
-"""Image data sets under the names and in the folders that people have them in."""
+"""Tests that MNIST-style data sets are found under their common file names and directory layouts."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ FOUR = TRAINING | HELD_OUT
 
 
 def put(folder: Path, name: Callable[[str], str], content: Callable[[bytes], bytes] = bytes) -> Path:
+    """Write the four IDX files, transforming each name and content with the given functions."""
     for plain, data in FOUR.items():
         path = folder / name(plain)
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -47,7 +48,7 @@ LAYOUTS: dict[str, tuple[Callable[[str], str], Callable[[bytes], bytes]]] = {
 
 
 @pytest.mark.parametrize(("name", "content"), LAYOUTS.values(), ids=LAYOUTS.keys())
-def test_the_same_images_whatever_the_files_are_called(
+def test_common_file_layouts_load_the_same_images(
     tmp_path: Path, name: Callable[[str], str], content: Callable[[bytes], bytes]
 ) -> None:
     data = idx.load(put(tmp_path, name, content), classes=10)
@@ -55,13 +56,13 @@ def test_the_same_images_whatever_the_files_are_called(
     assert data.held_out.labels.tolist() == [0, 1, 2, 3]
 
 
-def test_what_macos_keeps_beside_each_file_is_no_second_data_set(tmp_path: Path) -> None:
+def test_macos_appledouble_files_are_ignored(tmp_path: Path) -> None:
     put(tmp_path, lambda name: f"MNIST/raw/{name}")
     put(tmp_path, lambda name: f"MNIST/raw/._{name}", lambda _: b"\x00\x05\x16\x07")
     assert np.array_equal(idx.load(tmp_path, classes=10).training.pixels, PIXELS)
 
 
-def test_emnist_is_turned_upright_and_says_so(tmp_path: Path) -> None:
+def test_emnist_images_are_transposed_with_a_note(tmp_path: Path) -> None:
     put(tmp_path, lambda name: f"gzip/emnist-digits-{name.replace('t10k', 'test')}.gz", gzip.compress)
     data = idx.load(tmp_path, classes=10)
     assert np.array_equal(data.training.pixels, PIXELS.transpose(0, 2, 1))
@@ -69,7 +70,8 @@ def test_emnist_is_turned_upright_and_says_so(tmp_path: Path) -> None:
     assert "turned upright" in data.name
 
 
-def test_one_of_several_data_sets_is_chosen_by_the_words_of_the_refusal(tmp_path: Path) -> None:
+def test_error_for_several_data_sets_lists_loadable_choices(tmp_path: Path) -> None:
+    """A directory holds two EMNIST splits. The error's hint lists two paths, and each of them loads."""
     for split in ("digits", "letters"):
         put(tmp_path, lambda name, split=split: f"emnist-{split}-{name}")  # type: ignore[misc]
     with pytest.raises(InvalidArgument, match="found 2 data sets, expected one") as caught:
@@ -81,6 +83,7 @@ def test_one_of_several_data_sets_is_chosen_by_the_words_of_the_refusal(tmp_path
 
 
 def test_qmnist_labels_are_the_first_of_eight_numbers(tmp_path: Path) -> None:
+    """QMNIST stores eight integers per image. The loader uses the first as the label."""
     put(tmp_path, lambda name: f"qmnist-{name}")
     rows = np.zeros((12, 8), ">i4")
     rows[:, 0], rows[:, 1] = LABELS, 70_000
@@ -93,7 +96,8 @@ def test_qmnist_labels_are_the_first_of_eight_numbers(tmp_path: Path) -> None:
     assert data.held_out.labels.tolist() == [0, 1, 2, 3]
 
 
-def test_a_refusal_names_what_is_there_and_what_is_needed(tmp_path: Path) -> None:
+def test_errors_name_the_found_and_missing_files(tmp_path: Path) -> None:
+    """A missing label file, a path to a single file and an unextracted archive each get a specific error."""
     put(tmp_path, str)
     (tmp_path / "t10k-labels-idx1-ubyte").unlink()
     with pytest.raises(InvalidArgument, match=r"no t10k-labels-idx1-ubyte or .*found: .*t10k-images-idx3-ubyte"):
@@ -106,7 +110,8 @@ def test_a_refusal_names_what_is_there_and_what_is_needed(tmp_path: Path) -> Non
         idx.load(tmp_path / "other", classes=10)
 
 
-def test_the_file_that_keras_keeps(tmp_path: Path) -> None:
+def test_keras_mnist_npz_is_loaded(tmp_path: Path) -> None:
+    """The file loads by its own path or by its directory. Labels beyond the class count are rejected."""
     path = tmp_path / "mnist.npz"
     arrays = {"x_train": PIXELS, "y_train": LABELS, "x_test": PIXELS[:4], "y_test": LABELS[:4]}
     np.savez_compressed(path, **arrays)  # type: ignore[arg-type]
@@ -117,7 +122,9 @@ def test_the_file_that_keras_keeps(tmp_path: Path) -> None:
     assert sources.load(str(tmp_path), classes=10, bad_rows="refuse").digest() == data.digest()
 
 
-def test_a_file_for_each_array_as_kmnist_has_them(tmp_path: Path) -> None:
+def test_kmnist_layout_with_one_npz_per_array_is_loaded(tmp_path: Path) -> None:
+    """The four files load by directory or name prefix. A missing file or a second data set is an error."""
+
     def put_arrays(name: str) -> None:
         for end, array in {"train-imgs": PIXELS, "train-labels": LABELS, "test-imgs": PIXELS[:4]}.items():
             np.savez_compressed(tmp_path / f"{name}-{end}.npz", array)
@@ -144,14 +151,15 @@ def test_a_file_for_each_array_as_kmnist_has_them(tmp_path: Path) -> None:
         ({"x_train": np.array([{}]), "y_train": LABELS}, "x_train holds pickled Python objects"),
     ],
 )
-def test_other_arrays_are_refused(tmp_path: Path, arrays: dict[str, np.ndarray], told: str) -> None:
+def test_npz_with_unusable_arrays_is_rejected(tmp_path: Path, arrays: dict[str, np.ndarray], told: str) -> None:
     path = tmp_path / "a.npz"
     np.savez(path, **arrays)  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match=told):
         sources.load(str(path), classes=10, bad_rows="refuse")
 
 
-def test_an_array_larger_than_allowed_is_refused_by_its_header(tmp_path: Path) -> None:
+def test_oversized_or_truncated_npz_is_rejected(tmp_path: Path) -> None:
+    """An array whose header declares 2 TB is rejected before it is read. A two-byte archive is reported as invalid."""
     header = io.BytesIO()
     np.lib.format.write_array_header_1_0(
         header, {"descr": "|u1", "fortran_order": False, "shape": (2_000_000, 1000, 1000)}

@@ -1,4 +1,4 @@
-"""The bundled digits: a split that never changes, and pixels as they are stored."""
+"""Tests the split, normalization and contents of the bundled digits data set."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ SPLIT = "8c85f91c243f2bcf"
 
 
 def test_the_split_is_fixed_and_disjoint() -> None:
+    """The 1,797 images split into 1,437 for training and 360 held out, in an order with a fixed hash."""
     data = digits.load()
     assert data.training.pixels.shape == (1437, 8, 8)
     assert data.held_out.pixels.shape == (360, 8, 8)
@@ -23,7 +24,7 @@ def test_the_split_is_fixed_and_disjoint() -> None:
     assert np.bincount(data.held_out.labels).min() >= 25
 
 
-def test_a_network_gets_images_of_mean_0_and_deviation_1() -> None:
+def test_normalized_images_have_zero_mean_and_unit_deviation() -> None:
     data = digits.load()
     images = data.normalised(data.scaled(data.training.pixels))
     assert images.dtype == np.float32
@@ -34,8 +35,8 @@ def test_a_network_gets_images_of_mean_0_and_deviation_1() -> None:
     assert data.digest() == digits.load().digest()
 
 
-def test_the_file_that_is_read_is_what_scikit_learn_gives() -> None:
-    # Here: it takes two seconds, which each process that collects the tests would pay.
+def test_bundled_digits_match_scikit_learn() -> None:
+    # A top-level import would add two seconds to every test collection.
     from sklearn.datasets import load_digits
 
     bundled = load_digits()

@@ -1,4 +1,4 @@
-"""IDX files: what is read, and what each wrong file gets before memory is spent on it."""
+"""Tests loading IDX files, and rejecting invalid ones before memory is allocated for them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_files_as_they_are(folder: Path) -> None:
+def test_plain_idx_files_load_pixels_labels_and_statistics(folder: Path) -> None:
     data = idx.load(folder, classes=10)
     assert np.array_equal(data.training.pixels, PIXELS)
     assert data.training.labels.tolist() == LABELS.tolist()
@@ -36,7 +36,7 @@ def test_files_as_they_are(folder: Path) -> None:
     assert sources.load(str(folder), classes=10, bad_rows="refuse").digest() == data.digest()
 
 
-def test_gzip_and_the_other_way_to_write_a_name(folder: Path) -> None:
+def test_gzipped_and_dotted_file_names_load_the_same_data(folder: Path) -> None:
     plain = idx.load(folder, classes=10)
     for name in (TRAIN_IMAGES, HELD_OUT_LABELS):
         (folder / f"{name}.gz").write_bytes(gzip.compress((folder / name).read_bytes()))
@@ -46,7 +46,7 @@ def test_gzip_and_the_other_way_to_write_a_name(folder: Path) -> None:
     assert again.digest() == plain.digest()
 
 
-def test_no_folder_and_no_files(tmp_path: Path) -> None:
+def test_missing_data_or_wrong_class_count_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match=r"no such file or directory; pass digits"):
         idx.load(tmp_path / "nowhere", classes=10)
     with pytest.raises(InvalidArgument, match=r"no data set; found: nothing; pass digits"):
@@ -71,9 +71,10 @@ WRONG: dict[str, tuple[str, Callable[[bytes], bytes], str]] = {
 
 
 @pytest.mark.parametrize(("name", "change", "told"), WRONG.values(), ids=WRONG.keys())
-def test_a_wrong_file_is_refused_whatever_the_policy(
+def test_malformed_file_is_rejected_under_every_bad_row_policy(
     folder: Path, name: str, change: Callable[[bytes], bytes], told: str
 ) -> None:
+    """A wrong header or trailing data is an error even with `skip`, and the error names the file."""
     path = folder / name
     path.write_bytes(change(path.read_bytes()))
     for policy in idx.BAD_ROWS:
@@ -82,20 +83,23 @@ def test_a_wrong_file_is_refused_whatever_the_policy(
         assert str(path) in str(caught.value)
 
 
-def test_damaged_gzip_is_refused(folder: Path) -> None:
-    whole = gzip.compress((folder / TRAIN_IMAGES).read_bytes())
+def test_corrupt_gzip_file_is_rejected(folder: Path) -> None:
+    """Truncated data, a wrong checksum and a file that is not gzip are all reported as corrupt."""
+    intact = gzip.compress((folder / TRAIN_IMAGES).read_bytes())
     (folder / TRAIN_IMAGES).unlink()
     path = folder / f"{TRAIN_IMAGES}.gz"
-    flipped = bytearray(whole)
-    flipped[-5] ^= 1  # of the checksum at the end
-    for wrong in (whole[:-20], bytes(flipped), b"not gzip at all", whole[:-8]):
+    flipped = bytearray(intact)
+    flipped[-5] ^= 1  # This byte is in the trailing checksum.
+    for wrong in (intact[:-20], bytes(flipped), b"not gzip at all", intact[:-8]):
         path.write_bytes(wrong)
         with pytest.raises(InvalidArgument, match=r"ubyte\.gz: corrupt gzip file"):
             idx.load(folder, classes=10, bad_rows="skip")
 
 
-def test_a_gzip_bomb_is_refused_before_it_is_unpacked(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A header that cannot be true for the file's size costs no memory; what lies behind its values is left."""
+def test_gzip_bomb_is_rejected_before_decompression(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A header that declares an impossible size allocates no array. 10 MB of trailing data is rejected without being
+    read.
+    """
     (folder / TRAIN_IMAGES).unlink()
     path = folder / f"{TRAIN_IMAGES}.gz"
     monkeypatch.setattr(idx.np, "empty", lambda *_: pytest.fail("memory was allocated"))
@@ -118,6 +122,7 @@ def test_a_gzip_bomb_is_refused_before_it_is_unpacked(folder: Path, monkeypatch:
 
 
 def test_bad_rows_are_counted_and_named(folder: Path) -> None:
+    """Six labels are out of range. The error lists the first five rows, and `skip` loads only the valid rows."""
     wrong = LABELS.copy()
     wrong[[2, 3, 4, 5, 6, 9]] = 10, 255, 11, 12, 13, 99
     (folder / TRAIN_LABELS).write_bytes(packed(wrong))
@@ -133,8 +138,9 @@ def test_bad_rows_are_counted_and_named(folder: Path) -> None:
     assert len(idx.load(folder, classes=256).training) == 12
 
 
-def test_rows_that_are_cut_off_or_lack_their_other_half(folder: Path) -> None:
-    (folder / TRAIN_IMAGES).write_bytes(packed(PIXELS)[: 16 + 9 * 72 + 5])  # nine rows and a piece of one
+def test_truncated_and_unlabeled_rows_are_bad_rows(folder: Path) -> None:
+    """Both kinds are reported and can be skipped. Loading still fails if no training row remains."""
+    (folder / TRAIN_IMAGES).write_bytes(packed(PIXELS)[: 16 + 9 * 72 + 5])  # Nine rows and part of the tenth.
     (folder / HELD_OUT_LABELS).write_bytes(packed(LABELS[:3]))
     with pytest.raises(InvalidArgument) as caught:
         idx.load(folder, classes=10)
@@ -147,13 +153,13 @@ def test_rows_that_are_cut_off_or_lack_their_other_half(folder: Path) -> None:
         idx.load(folder, classes=10, bad_rows="skip")
 
 
-def test_two_data_sets_in_one_folder(folder: Path) -> None:
+def test_different_training_and_held_out_image_sizes_are_rejected(folder: Path) -> None:
     (folder / HELD_OUT_IMAGES).write_bytes(packed(PIXELS[:4, :8]))
     with pytest.raises(InvalidArgument, match="training images are 9 x 8, but held-out images are 8 x 8"):
         idx.load(folder, classes=10)
 
 
-def test_a_folder_that_cannot_be_read(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_file_reports_the_permission_error(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def denied(*_: object, **__: object) -> None:
         raise PermissionError(13, "Permission denied")
 

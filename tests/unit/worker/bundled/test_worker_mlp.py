@@ -1,4 +1,4 @@
-"""The MLP's gradient against finite differences, and what a device gives."""
+"""Tests the bundled MLP and the selection of a device."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from paramserver.worker.errors import InvalidArgument
 
 
 @pytest.mark.parametrize("sizes", [(3, 4), (5, 6, 3), (4, 7, 5, 3)])
-def test_the_gradient_is_that_of_finite_differences(sizes: tuple[int, ...]) -> None:
-    """Central differences in float64; the network runs in whatever its weights are."""
+def test_mlp_gradient_matches_finite_differences(sizes: tuple[int, ...]) -> None:
+    """Every weight is checked against central differences. The network computes in float64 because its weights are
+    float64.
+    """
     network = Mlp(sizes)
     random = np.random.default_rng(5)
     images = random.normal(size=(6, sizes[0]))
@@ -33,7 +35,8 @@ def test_the_gradient_is_that_of_finite_differences(sizes: tuple[int, ...]) -> N
             assert gradient[name][place] == pytest.approx((above - below) / (2 * step), rel=1e-4, abs=1e-6)
 
 
-def test_everything_is_float32_and_the_same_each_time() -> None:
+def test_weights_and_gradients_are_float32_and_deterministic() -> None:
+    """The same seed gives the same initial weights, and the same batch gives bit-identical gradients."""
     network = Mlp((64, 16, 10))
     weights = network.initial(3)
     assert all(array.dtype == np.float32 for array in weights.values())
@@ -49,7 +52,7 @@ def test_everything_is_float32_and_the_same_each_time() -> None:
     assert all(array.tobytes() == again[name].tobytes() for name, array in gradient.items())
 
 
-def test_initial_weights_have_the_scale_of_their_layer() -> None:
+def test_initial_weights_use_he_uniform_scaling() -> None:
     weights = Mlp((64, 128, 10)).initial(1)["layer0.weight"]
     assert np.abs(weights).max() <= np.sqrt(6 / 64)
     assert weights.std() == pytest.approx(np.sqrt(2 / 64), rel=0.05)
@@ -71,7 +74,7 @@ def test_huge_logits_do_not_overflow() -> None:
     assert np.isfinite(gradient["layer0.weight"]).all()
 
 
-def test_auto_gives_some_device_and_numpy_gives_numpy() -> None:
+def test_auto_picks_a_device_and_numpy_reuses_host_arrays() -> None:
     assert device.get("auto").name in ("numpy", "cupy")
     host = device.get("numpy")
     values = np.arange(6, dtype=np.float32)
@@ -81,7 +84,8 @@ def test_auto_gives_some_device_and_numpy_gives_numpy() -> None:
     assert np.array_equal(out, values)
 
 
-def test_a_device_that_is_not_there_is_said_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_or_unavailable_device_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without CuPy, requesting it raises an error with an install hint, and `auto` falls back to NumPy."""
     with pytest.raises(InvalidArgument, match="expected one of auto, numpy, cupy"):
         device.get("tpu")
     monkeypatch.setitem(sys.modules, "cupy", None)  # as if it was not installed

@@ -1,4 +1,4 @@
-"""The reference training loop on the fake cluster (which applies plain SGD, whatever the spec says)."""
+"""Tests the reference training loop on the fake cluster, which applies plain SGD regardless of the optimizer."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
 
 @pytest.fixture
 def training_time(client_time: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It waits only where the test makes it wait."""
+    """Gives the training loop the virtual clock, so that it reports only the waits that the test causes."""
     monkeypatch.setattr(loop, "time", SimpleNamespace(monotonic=client_time))
 
 
@@ -60,20 +60,19 @@ def config(folder: Path, **options: Any) -> TrainConfig:
     return TrainConfig(servers="127.0.0.1:1", session_file=folder / f"{rank}.session", **given)
 
 
-def of(kind: type, events: list[Event]) -> list[Any]:
+def events_of(kind: type, events: list[Event]) -> list[Any]:
     return [event for event in events if isinstance(event, kind)]
 
 
-def test_a_pace_is_a_wait_before_each_step(
-    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_pace_sleeps_once_per_step(cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
     monkeypatch.setattr(loop, "time", SimpleNamespace(monotonic=time.monotonic, sleep=waits.append))
     assert train(config(tmp_path, steps=3, pace_ms=250)).step == 3
     assert waits == [0.25] * 3
 
 
-def test_two_ranks_learn_and_end_with_the_same_bits(cluster: FakeCluster, tmp_path: Path) -> None:
+def test_two_ranks_learn_and_finish_bit_identical(cluster: FakeCluster, tmp_path: Path) -> None:
+    """Two ranks train for 60 steps and reach the same digest with over 85% accuracy. Their events arrive in order."""
     results: dict[int, TrainResult] = {}
     events: dict[int, list[Event]] = {0: [], 1: []}
 
@@ -87,20 +86,20 @@ def test_two_ranks_learn_and_end_with_the_same_bits(cluster: FakeCluster, tmp_pa
         thread.join(60)
     assert results[0].digest == results[1].digest
     assert results[0].accuracy > 0.85
-    steps = of(StepDone, events[0])
+    steps = events_of(StepDone, events[0])
     assert [event.step for event in steps] == list(range(60))
     assert [event.step for event in steps if event.accuracy is not None] == [19, 39, 59]
     assert sorted(event.time_s for event in steps) == [event.time_s for event in steps]
-    # On a busy machine it says, too, that it waits.
+    # A busy machine can add Waiting and Resumed events.
     first = [type(event) for event in events[0] if not isinstance(event, Waiting | Resumed)]
     assert first[:3] == [DataLoaded, Connected, Started]
     assert events[0][-1] == Ended(events[0][-1].time_s, 60, results[0].evaluation, results[0].digest, True)
 
 
-def test_a_rank_that_was_killed_goes_on_where_it_was_and_ends_with_the_same_bits(
-    cluster: FakeCluster, tmp_path: Path
-) -> None:
-    """S7 restarted-rank."""
+def test_killed_rank_resumes_and_finishes_bit_identical(cluster: FakeCluster, tmp_path: Path) -> None:
+    """A rank is killed after step 20 and resumes at step 21. Its final digest matches an uninterrupted run
+    (S7 restarted-rank).
+    """
     whole = train(config(tmp_path, model_name="whole", steps=40))
 
     class Killed(BaseException):
@@ -114,15 +113,17 @@ def test_a_rank_that_was_killed_goes_on_where_it_was_and_ends_with_the_same_bits
         train(config(tmp_path, model_name="broken", steps=40), kill)
     events: list[Event] = []
     result = train(config(tmp_path, model_name="broken", steps=40), events.append)
-    assert of(Started, events)[0].first_step == result.first_step == 21
-    assert [event.step for event in of(StepDone, events)] == list(range(21, 40))
+    assert events_of(Started, events)[0].first_step == result.first_step == 21
+    assert [event.step for event in events_of(StepDone, events)] == list(range(21, 40))
     assert result.digest == whole.digest
     finished = train(config(tmp_path, model_name="broken", steps=40))
     assert (finished.first_step, finished.digest) == (40, whole.digest)
 
 
-def test_a_worker_whose_rank_went_to_another_one_takes_a_free_one(cluster: FakeCluster, tmp_path: Path) -> None:
-    """It came without a rank, and stood still for longer than its lease (E1 elastic-ranks)."""
+def test_elastic_worker_takes_a_free_rank_after_losing_its_own(cluster: FakeCluster, tmp_path: Path) -> None:
+    """Another session takes rank 0 after step 5, as it could after a lease expires. The worker continues as rank 1
+    (E1 elastic-ranks).
+    """
     events: list[Event] = []
 
     def taken(event: Event) -> None:
@@ -134,32 +135,37 @@ def test_a_worker_whose_rank_went_to_another_one_takes_a_free_one(cluster: FakeC
                 cluster.set_view(cluster.models[1])
 
     result = train(config(tmp_path, rank=None, ranks=3, elastic=True, steps=20), taken)
-    assert [(event.rank, event.first_step) for event in of(Started, events)] == [(0, 0), (1, 6)]
+    assert [(event.rank, event.first_step) for event in events_of(Started, events)] == [(0, 0), (1, 6)]
     assert result.step == 20
 
 
 @pytest.mark.usefixtures("training_time")
-def test_it_says_how_many_workers_are_missing(cluster: FakeCluster, tmp_path: Path) -> None:
-    """bad input: min_workers above who is there."""
-    said: list[str] = []
+def test_worker_reports_when_fewer_than_min_workers_are_present(cluster: FakeCluster, tmp_path: Path) -> None:
+    """bad input: min_workers is 2 with one worker. The waiting message gives both counts instead of listing free
+    ranks.
+    """
+    reasons: list[str] = []
 
     class Seen(BaseException):
         pass
 
     def look(event: Event) -> None:
         if isinstance(event, Waiting):
-            said.append(event.why)
+            reasons.append(event.why)
             if "1 worker present, but a step needs 2: start more" in event.why:
                 raise Seen
 
     cluster.hold = True
     with pytest.raises(Seen):
         train(config(tmp_path, rank=None, ranks=64, elastic=True, min_workers=2), look)
-    assert not any("held by any worker" in why or "absent_ranks" in why for why in said), said
+    assert not any("held by any worker" in why or "absent_ranks" in why for why in reasons), reasons
 
 
 @pytest.mark.usefixtures("training_time")
-def test_it_says_why_it_waits_and_goes_on(cluster: FakeCluster, tmp_path: Path) -> None:
+def test_worker_reports_an_outage_and_resumes(cluster: FakeCluster, tmp_path: Path) -> None:
+    """Two nodes die after step 5. The worker names the leaderless groups and unreachable nodes, and resumes after
+    the elections.
+    """
     events: list[Event] = []
 
     def outage(event: Event) -> None:
@@ -175,26 +181,28 @@ def test_it_says_why_it_waits_and_goes_on(cluster: FakeCluster, tmp_path: Path) 
 
     result = train(config(tmp_path, steps=12), outage)
     assert result.step == 12
-    waiting = next(event for event in of(Waiting, events) if "have no leader" in event.why)
+    waiting = next(event for event in events_of(Waiting, events) if "have no leader" in event.why)
     assert waiting.step == 6
     assert "groups 2, 3 have no leader" in waiting.why
     assert "nodes 2, 3 unreachable" in waiting.why
-    assert of(Resumed, events)[0].step == 6
+    assert events_of(Resumed, events)[0].step == 6
 
 
 @pytest.mark.usefixtures("training_time")
-def test_it_names_the_ranks_that_nobody_holds(cluster: FakeCluster, tmp_path: Path) -> None:
+def test_waiting_message_names_the_unclaimed_ranks(cluster: FakeCluster, tmp_path: Path) -> None:
     events: list[Event] = []
     with pytest.raises(errors.DeadlineExceeded):
         train(config(tmp_path, ranks=3, patience_s=1.5 * loop.ATTEMPT_S), events.append)
-    assert any("ranks 1, 2 not held by any worker" in event.why for event in of(Waiting, events))
+    assert any("ranks 1, 2 not held by any worker" in event.why for event in events_of(Waiting, events))
 
 
-def test_a_cnn_in_mixed_precision_is_trained_the_same_way(cluster: FakeCluster, tmp_path: Path) -> None:
-    """Killed in the middle: neither its batches nor its loss scale have to be kept."""
-    of_cnn = {"network": "cnn", "precision": "mixed", "batch": 8, "steps": 5}
+def test_mixed_precision_cnn_resumes_bit_identical(cluster: FakeCluster, tmp_path: Path) -> None:
+    """A run that is killed after step 2 finishes with the digest of an uninterrupted run. It needs no saved batches
+    or loss scale.
+    """
+    cnn_options = {"network": "cnn", "precision": "mixed", "batch": 8, "steps": 5}
     events: dict[str, list[Event]] = {"whole": [], "broken": [], "plain": []}
-    whole = train(config(tmp_path, model_name="whole", **of_cnn), events["whole"].append)
+    whole = train(config(tmp_path, model_name="whole", **cnn_options), events["whole"].append)
 
     class Killed(BaseException):
         pass
@@ -204,39 +212,40 @@ def test_a_cnn_in_mixed_precision_is_trained_the_same_way(cluster: FakeCluster, 
             raise Killed
 
     with pytest.raises(Killed):
-        train(config(tmp_path, model_name="broken", **of_cnn), kill)
-    result = train(config(tmp_path, model_name="broken", **of_cnn), events["broken"].append)
+        train(config(tmp_path, model_name="broken", **cnn_options), kill)
+    result = train(config(tmp_path, model_name="broken", **cnn_options), events["broken"].append)
     assert (result.first_step, result.digest) == (3, whole.digest)
     assert result.bit_identical_claimed
-    plain = train(config(tmp_path, model_name="plain", **{**of_cnn, "precision": "fp32"}), events["plain"].append)
+    plain = train(config(tmp_path, model_name="plain", **{**cnn_options, "precision": "fp32"}), events["plain"].append)
     assert plain.digest != whole.digest
-    first = [of(StepDone, events[name])[0].loss for name in ("plain", "whole")]
+    first = [events_of(StepDone, events[name])[0].loss for name in ("plain", "whole")]
     assert first[0] == pytest.approx(first[1], rel=0.01)
     assert len(result.evaluation.classes) == 10
     assert not [thread.name for thread in threading.enumerate() if thread.name == "prefetch"]
 
 
-def test_a_folder_of_files_is_trained_on_without_its_bad_row(cluster: FakeCluster, tmp_path: Path) -> None:
+def test_training_on_idx_files_can_skip_a_bad_row(cluster: FakeCluster, tmp_path: Path) -> None:
+    """One of 30 labels is out of range. Training fails by default, and uses the other 29 images with `skip`."""
     pixels = np.random.default_rng(1).integers(0, 256, (30, 28, 28), np.uint8)
     labels = np.arange(30, dtype=np.uint8) % 3
     labels[7] = 9
     write(tmp_path, pixels, labels, held_out=6)
     events: list[Event] = []
-    of_files = {"network": "cnn", "data": str(tmp_path), "classes": 3, "batch": 4, "steps": 3}
-    assert config(tmp_path, bad_rows="skip", **of_files).spec().parameters == 110_474 - 7 * 129
+    file_options = {"network": "cnn", "data": str(tmp_path), "classes": 3, "batch": 4, "steps": 3}
+    assert config(tmp_path, bad_rows="skip", **file_options).spec().parameters == 110_474 - 7 * 129
     with pytest.raises(errors.InvalidArgument, match="1 row with a label outside 0 to 2: 7"):
-        train(config(tmp_path, **of_files))
-    result = train(config(tmp_path, bad_rows="skip", **of_files), events.append)
+        train(config(tmp_path, **file_options))
+    result = train(config(tmp_path, bad_rows="skip", **file_options), events.append)
     assert (result.step, len(result.evaluation.classes)) == (3, 3)
-    [loaded] = of(DataLoaded, events)
+    [loaded] = events_of(DataLoaded, events)
     assert (loaded.training, loaded.held_out, loaded.image) == (29, 6, (28, 28))
     assert loaded.bad_rows == ("train-labels-idx1-ubyte: 1 row with a label outside 0 to 2: 7",)
 
 
-def test_a_step_that_float16_cannot_hold_is_skipped(
+def test_step_that_overflows_float16_is_skipped(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S10 whole-gradient-decisions: version + 1, weights as they were."""
+    """Infinite gradients advance the version but leave the weights unchanged (S10 whole-gradient-decisions)."""
     plain = Mlp.loss_and_gradient
 
     def too_large(self: Mlp, weights: Any, images: Any, labels: Any, scale: float = 1.0) -> Any:
@@ -250,7 +259,10 @@ def test_a_step_that_float16_cannot_hold_is_skipped(
     assert (after.first_step, after.step, after.digest) == (3, 5, before.digest)
 
 
-def test_all_problems_of_a_configuration_at_once(tmp_path: Path) -> None:
+def test_all_configuration_errors_are_reported_together(tmp_path: Path) -> None:
+    """`validate` names every invalid field and `train` rejects the configuration. A valid configuration has no
+    errors.
+    """
     wrong = TrainConfig(
         servers="nowhere",
         rank=2,
@@ -278,19 +290,20 @@ def test_all_problems_of_a_configuration_at_once(tmp_path: Path) -> None:
     assert "mnist: no such file or directory: pass digits" in missing[0]
 
 
-def test_images_that_are_too_small_for_the_cnn_are_a_problem(tmp_path: Path) -> None:
+def test_validation_rejects_images_too_small_for_the_cnn(tmp_path: Path) -> None:
     write(tmp_path, np.zeros((1, 5, 9), np.uint8), np.zeros(1, np.uint8), held_out=1)
     [problem] = config(tmp_path, network="cnn", data=str(tmp_path)).validate()
     assert problem.startswith("network cnn: images of 5 x 9 are too small")
     assert config(tmp_path, data=str(tmp_path)).validate() == []
 
 
-def test_optimizers_by_name() -> None:
+def test_optimizer_string_is_parsed_and_validated() -> None:
+    """A name alone gets the network's default learning rate. Unknown names and invalid rates raise ValueError."""
     assert isinstance(parse_optimizer("adam"), Adam)
     assert parse_optimizer("sgd:0.5") == Sgd(0.5)
     assert isinstance(parse_optimizer("momentum:0.1"), Momentum)
-    for kind, made in OPTIMIZERS.items():
-        assert parse_optimizer(kind, "cnn") == made(made.usual_rates["cnn"])
+    for kind, optimizer_class in OPTIMIZERS.items():
+        assert parse_optimizer(kind, "cnn") == optimizer_class(optimizer_class.usual_rates["cnn"])
     for wrong in ("lion", "adam:", "adam:x", "sgd:nan", "sgd:-1", ""):
         with pytest.raises(ValueError):
             parse_optimizer(wrong)

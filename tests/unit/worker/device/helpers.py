@@ -1,4 +1,4 @@
-"""Devices for tests: plain NumPy, the stand-in for CuPy, and, where PARAMSERVER_GPU is set, a GPU in its place."""
+"""Provides test devices: NumPy and a mock CuPy. If PARAMSERVER_GPU is set, a real GPU replaces the mock."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paramserver.worker.device import dlpack
 from tests.unit.worker.device.standin import World, installed
 
 EARLY = {"cupy": (), "early work": (0,), "early copies": (1,)}
-"""Streams of the first backend that do at once what they are given: work is made first."""
+"""For each mock variant, the streams that run eagerly. Stream 0 runs kernels and stream 1 runs copies."""
 KINDS = ("numpy", "gpu") if os.environ.get("PARAMSERVER_GPU") else ("numpy", *EARLY)
 SPIN_CYCLES = 2_000_000
 SPIN = """
@@ -26,17 +26,18 @@ extern "C" __global__ void spin(long long cycles) {
     while (clock64() - start < cycles) { }
 }
 """
-"""About a millisecond."""
+"""A kernel that spins for about a millisecond."""
 
 
 @contextmanager
 def device_of(kind: str, **options: Any) -> Iterator[tuple[devices.Device, World | None]]:
+    """Yield the device and the mock's state, which is None for NumPy and for a real GPU."""
     if kind not in EARLY:
         yield devices.get("numpy" if kind == "numpy" else "cupy"), None
         return
     with installed(early=EARLY[kind], **options) as world:
         device = devices.get("cupy")
-        world.counts.clear()  # of the trial by which a device is chosen
+        world.counts.clear()  # Ignore the trial computation that selected the device.
         yield device, world
 
 
@@ -51,7 +52,7 @@ def random_gradients(shapes: dict[str, tuple[int, ...]], seed: int = 1) -> dict[
 
 
 def late(world: World | None, device: devices.Device, values: np.ndarray) -> Any:
-    """An array whose kernel was given to the current stream and has not run."""
+    """Return a device array that a pending kernel on the current stream will fill with `values`."""
     cupy = device.xp
     if cupy is np:
         return values.copy()
@@ -66,7 +67,7 @@ def late(world: World | None, device: devices.Device, values: np.ndarray) -> Any
 
 
 class Capsule:
-    """A tensor of another library on the device, of bfloat16, that says why where it can't be given out."""
+    """A mock bfloat16 GPU tensor from another library. Its DLPack export raises `refusal`, if one is given."""
 
     def __init__(self, bits: np.ndarray, refusal: Exception | None = None) -> None:
         self.bits, self.refusal = bits, refusal
@@ -83,7 +84,7 @@ class Capsule:
 
 
 class Foreign:
-    """An array of another library on the device."""
+    """A mock GPU array from another library, accessible only through DLPack."""
 
     def __init__(self, array: Any) -> None:
         self.array = array
@@ -92,5 +93,5 @@ class Foreign:
         return 2, 0
 
     def __dlpack__(self, stream: int | None = None) -> Any:
-        assert stream == 1, "its library must have the current stream, here the null one, wait for its own"
+        assert stream == 1, "the exporter must be asked to synchronize with the current (null) stream"
         return self.array

@@ -1,4 +1,4 @@
-"""The benchmark of a GPU runs, on the stand-in, with no word about how fast."""
+"""Tests the GPU benchmark on the mock CuPy, without measuring speed."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ def fake_servers() -> Iterator[Client]:
 
 
 def numbers(found: Any) -> Iterator[str]:
+    """Yield the key of every float in a nested result."""
     if isinstance(found, dict):
         for key, value in found.items():
             if isinstance(value, float):
@@ -38,7 +39,8 @@ def numbers(found: Any) -> Iterator[str]:
             yield from numbers(one)
 
 
-def test_all_of_it_runs_on_the_stand_in_and_measures_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_benchmark_runs_on_the_mock_and_reports_no_timings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All parts run and all nine correctness checks pass. The result contains no measurement and judges no target."""
     monkeypatch.setattr(training, "CODECS", ("bf16",))
     monkeypatch.setattr(fake, "LEARNING_RATE", np.float32(1e-4))
     with device_of("cupy") as (device, _):
@@ -55,7 +57,8 @@ def test_all_of_it_runs_on_the_stand_in_and_measures_nothing(monkeypatch: pytest
     assert [target["met"] for target in found["targets"]] == [None] * 3
 
 
-def test_figures_are_judged_by_the_memorys_own_bandwidth_where_it_is_known() -> None:
+def test_targets_use_the_rated_memory_bandwidth_when_known() -> None:
+    """Encoding speed is compared with the rated bandwidth, or with the measured copy speed if the rating is unknown."""
     rows = [{"kernel": "encode_bf16", "gb_per_s": 700.0}, {"kernel": "decode_bf16", "gb_per_s": 1.0}]
     found = {
         "device": {"memory_gb_per_s_by_its_clock": 1000.0},
@@ -67,7 +70,8 @@ def test_figures_are_judged_by_the_memorys_own_bandwidth_where_it_is_known() -> 
     assert report.judged(found)[0]["value"] == 0.875
 
 
-def test_a_check_sees_a_wrong_bit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_correctness_checks_detect_a_wrong_encoding(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reference encoder's last two bytes are changed. Exactly the five checks that use it fail."""
     with device_of("cupy") as (device, _):
         plain = checks.encode
         monkeypatch.setattr(checks, "encode", lambda *given: bytes(plain(*given))[:-2] + b"\x01\x02")
@@ -79,9 +83,10 @@ def test_a_check_sees_a_wrong_bit(monkeypatch: pytest.MonkeyPatch) -> None:
     ]
 
 
-def test_without_a_gpu_it_says_so(
+def test_benchmark_rejects_a_missing_gpu_or_unknown_part(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Without CuPy, the command suggests `--stand-in`, exits with 2 and writes no file."""
     monkeypatch.setitem(sys.modules, "cupy", None)  # as if it was not installed
     out = tmp_path / "gpu.json"
     assert command.main(["--out", str(out)]) == 2
@@ -91,7 +96,7 @@ def test_without_a_gpu_it_says_so(
         command.parsed(["--parts", "nothing"])
 
 
-def test_its_command_writes_a_result(tmp_path: Path) -> None:
+def test_benchmark_command_writes_a_result_file(tmp_path: Path) -> None:
     out = tmp_path / "gpu.json"
     assert command.main(["--stand-in", "--quick", "--parts", "checks", "--out", str(out)]) == 0
     assert json.loads(out.read_text())["note"] == "NumPy stood in for CuPy: nothing was measured"

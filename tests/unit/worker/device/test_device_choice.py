@@ -1,4 +1,4 @@
-"""Which device "auto" and "cupy" give: one that computes, of several that of this rank."""
+"""Tests that the devices "auto" and "cupy" select a working GPU for the local rank."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import SHAPES, client_of, model_of
 
 NO_CUBLAS = ImportError('Failure finding "libcublasLt.so.12": No such file: libcublasLt.so.12')
-"""What CuPy 14 raises at the first product where its wheel was installed alone."""
+"""CuPy 14 raises this at the first matrix product if the CUDA libraries are not installed."""
 
 
 @pytest.mark.parametrize(
@@ -31,9 +31,10 @@ NO_CUBLAS = ImportError('Failure finding "libcublasLt.so.12": No such file: libc
         ("malloc", OutOfMemoryError(10, 20), "Out of memory", "the GPU is free"),
     ],
 )
-def test_a_gpu_on_which_nothing_can_be_computed_is_left_alone_and_it_is_said_why(
-    call: str, error: Exception, why: str, hint: str
-) -> None:
+def test_unusable_gpu_is_skipped_or_rejected_with_the_cause(call: str, error: Exception, why: str, hint: str) -> None:
+    """The trial computation fails. `auto` falls back to NumPy and records why, while `cupy` raises an error with a
+    hint.
+    """
     for prefer in ("auto", "cupy"):
         with installed() as world:
             world.fail(call, error)
@@ -47,9 +48,10 @@ def test_a_gpu_on_which_nothing_can_be_computed_is_left_alone_and_it_is_said_why
             assert "\n" not in device.description
 
 
-def test_a_link_without_the_gpu_that_was_expected_warns_and_one_without_cupy_does_not(
+def test_link_warns_about_a_broken_gpu_but_not_about_missing_cupy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """A missing cuBLAS causes a RuntimeWarning. Without CuPy, the link silently uses NumPy."""
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         with installed() as world:
@@ -63,10 +65,8 @@ def test_a_link_without_the_gpu_that_was_expected_warns_and_one_without_cupy_doe
 
 
 @pytest.mark.parametrize(("local", "number"), [("0", 0), ("2", 2), ("5", 1), (None, 0)])
-def test_each_rank_of_a_machine_has_a_gpu_of_its_own(
-    local: str | None, number: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """What the script makes with CuPy afterwards lies there too."""
+def test_local_rank_selects_the_gpu(local: str | None, number: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With four GPUs, the device is LOCAL_RANK modulo 4. The weights and the script's later arrays are on that GPU."""
     monkeypatch.delenv("LOCAL_RANK", raising=False)
     if local is not None:
         monkeypatch.setenv("LOCAL_RANK", local)
@@ -81,14 +81,15 @@ def test_each_rank_of_a_machine_has_a_gpu_of_its_own(
         assert {array.device.id for array in link.load().values()} == {number}
 
 
-def test_a_gpu_that_the_script_chose_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_chosen_by_the_script_overrides_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LOCAL_RANK", "1")
     with installed(devices=4) as world:
         world.device = 3
         assert devices.get("cupy").number == 3
 
 
-def test_an_array_that_lies_on_another_gpu_is_named_with_the_way_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_array_on_another_gpu_is_rejected_with_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An array is created on GPU 0 before the link selects GPU 1. The error names the tensor and both devices."""
     monkeypatch.setenv("LOCAL_RANK", "1")
     with installed(devices=2) as world, client_of(FakeCluster()) as client:
         import cupy
@@ -101,18 +102,18 @@ def test_an_array_that_lies_on_another_gpu_is_named_with_the_way_out(monkeypatch
         assert world.device == 1
 
 
-def test_another_thread_finds_the_link_on_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    """CUDA has a current device for each thread."""
+def test_link_uses_its_gpu_from_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """CUDA's current device is per thread. A step on a new thread still loads the weights onto GPU 2."""
     monkeypatch.setenv("LOCAL_RANK", "2")
     with device_of("cupy", devices=4) as (device, _), client_of(FakeCluster()) as client:
         link = Link(model_of(client), device)
-        made: list[int] = []
+        device_ids: list[int] = []
 
         def work() -> None:
             link.push_pull({name: device.from_host(array) for name, array in random_gradients(SHAPES).items()}).result()
-            made.extend(array.device.id for array in link.load().values())
+            device_ids.extend(array.device.id for array in link.load().values())
 
         thread = threading.Thread(target=work)
         thread.start()
         thread.join()
-        assert set(made) == {2}
+        assert set(device_ids) == {2}

@@ -1,4 +1,4 @@
-"""What of CuPy's errors is lack of memory, what is the end of the device, and what is none of its own."""
+"""Tests how `guarded` classifies CuPy errors as out of memory, device failure or unrelated."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ class CompileException(Exception):
     __module__ = "cupy.cuda.compiler"
 
 
-def of_library(name: str, kind: str, text: str, status: int) -> Exception:
-    """As CuPy raises what cuBLAS and its like answer; each counts its errors in its own way."""
-    made = type(kind, (RuntimeError,), {"__module__": f"cupy_backends.cuda.libs.{name}", "status": status})
-    error: Exception = made(text)
+def library_error(name: str, kind: str, text: str, status: int) -> Exception:
+    """Build the error that CuPy raises for a CUDA library such as cuBLAS. Each library has its own status codes."""
+    error_class = type(kind, (RuntimeError,), {"__module__": f"cupy_backends.cuda.libs.{name}", "status": status})
+    error: Exception = error_class(text)
     return error
 
 
@@ -27,28 +27,28 @@ def of_library(name: str, kind: str, text: str, status: int) -> Exception:
     [
         OutOfMemoryError(10, 20),
         CUDARuntimeError(2),
-        of_library("cublas", "CUBLASError", "CUBLAS_STATUS_ALLOC_FAILED", 3),
-        of_library("cusolver", "CUSOLVERError", "CUSOLVER_STATUS_ALLOC_FAILED", 2),
-        of_library("curand", "CURANDError", "CURAND_STATUS_ALLOCATION_FAILED", 102),
-        of_library("cusparse", "CuSparseError", "CUSPARSE_STATUS_INSUFFICIENT_RESOURCES", 11),
-        of_library("nvrtc", "NVRTCError", "NVRTC_ERROR_OUT_OF_MEMORY (1)", 1),
+        library_error("cublas", "CUBLASError", "CUBLAS_STATUS_ALLOC_FAILED", 3),
+        library_error("cusolver", "CUSOLVERError", "CUSOLVER_STATUS_ALLOC_FAILED", 2),
+        library_error("curand", "CURANDError", "CURAND_STATUS_ALLOCATION_FAILED", 102),
+        library_error("cusparse", "CuSparseError", "CUSPARSE_STATUS_INSUFFICIENT_RESOURCES", 11),
+        library_error("nvrtc", "NVRTCError", "NVRTC_ERROR_OUT_OF_MEMORY (1)", 1),
     ],
     ids=repr,
 )
-def test_lack_of_memory_may_be_tried_again(error: Exception) -> None:
-    with pytest.raises(errors.DeviceOutOfMemory, match="computing: ") as refused, guarded("computing"):
+def test_out_of_memory_errors_are_retryable(error: Exception) -> None:
+    with pytest.raises(errors.DeviceOutOfMemory, match="computing: ") as caught, guarded("computing"):
         raise error
-    assert refused.value.retryable
-    assert refused.value.code == "RESOURCE_EXHAUSTED"
-    assert refused.value.__cause__ is error
+    assert caught.value.retryable
+    assert caught.value.code == "RESOURCE_EXHAUSTED"
+    assert caught.value.__cause__ is error
 
 
 @pytest.mark.parametrize(
     ("error", "hint"),
     [
         (CUDARuntimeError(700), "restart it"),
-        (of_library("cublas", "CUBLASError", "CUBLAS_STATUS_EXECUTION_FAILED", 13), "restart it"),
-        (of_library("nvrtc", "NVRTCError", "NVRTC_ERROR_PROGRAM_CREATION_FAILURE (2)", 2), "could not compile"),
+        (library_error("cublas", "CUBLASError", "CUBLAS_STATUS_EXECUTION_FAILED", 13), "restart it"),
+        (library_error("nvrtc", "NVRTCError", "NVRTC_ERROR_PROGRAM_CREATION_FAILURE (2)", 2), "could not compile"),
         (CompileException("kernel.cu(1): error\n" * 10_000), "could not compile"),
         (CUDARuntimeError(35), "update NVIDIA's driver"),
         (CUDARuntimeError(100), "CUDA_VISIBLE_DEVICES"),
@@ -58,15 +58,17 @@ def test_lack_of_memory_may_be_tried_again(error: Exception) -> None:
     ],
     ids=lambda one: type(one).__name__,
 )
-def test_all_else_of_cupy_is_the_end_and_says_of_what(error: Exception, hint: str) -> None:
-    """Starting the process again is no help where the installation lacks something."""
-    with pytest.raises(errors.DeviceFailed, match="computing: ") as refused, guarded("computing"):
+def test_other_cupy_errors_are_fatal_with_a_specific_hint(error: Exception, hint: str) -> None:
+    """Each becomes a one-line, non-retryable DeviceFailed. The hint fits the cause, because a restart cannot fix an
+    installation.
+    """
+    with pytest.raises(errors.DeviceFailed, match="computing: ") as caught, guarded("computing"):
         raise error
-    assert type(refused.value) is errors.DeviceFailed
-    assert not refused.value.retryable
-    assert re.search(hint, refused.value.hint)
-    assert len(str(refused.value)) < 1000
-    assert "\n" not in str(refused.value)
+    assert type(caught.value) is errors.DeviceFailed
+    assert not caught.value.retryable
+    assert re.search(hint, caught.value.hint)
+    assert len(str(caught.value)) < 1000
+    assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -79,7 +81,7 @@ def test_all_else_of_cupy_is_the_end_and_says_of_what(error: Exception, hint: st
         KeyboardInterrupt(),
     ],
 )
-def test_errors_of_others_stay_what_they_are(error: BaseException) -> None:
+def test_unrelated_errors_propagate_unchanged(error: BaseException) -> None:
     with pytest.raises(type(error)) as raised, guarded("computing"):
         raise error
     assert raised.value is error

@@ -1,4 +1,4 @@
-"""Weights from host memory to a device: decoded there, in order with what the caller's kernels read."""
+"""Tests copying weights from the host to a device, including their ordering with the caller's kernels."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SHAPES = {"a": (40, 50), "b": (3001,), "c": (1,)}
 
 
 def fill(landing: Any, codec: Codec, weights: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-    """As blocks that came: what decodes to the result."""
+    """Write encoded weights into the host buffer as if they had been received, and return their decoded values."""
     flat = np.concatenate([weights[name].reshape(-1) for name in SHAPES])
     payload = bytes(encode(codec, flat))
     if isinstance(landing.flat, Encoded):
@@ -29,9 +29,10 @@ def fill(landing: Any, codec: Codec, weights: dict[str, np.ndarray]) -> dict[str
 
 @pytest.mark.parametrize("codec", list(Codec))
 @pytest.mark.parametrize("kind", KINDS)
-def test_weights_are_there_for_the_callers_next_kernel(
+def test_loaded_weights_are_visible_to_the_next_kernel(
     kind: str, codec: Codec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A kernel that runs right after `load` sees the decoded weights. No copy uses pageable memory."""
     monkeypatch.setattr(incoming, "PIECE_ELEMENTS", 1023)
     with device_of(kind) as (device, world):
         to = Incoming(layout_of(SHAPES), codec, device.backend())
@@ -46,7 +47,8 @@ def test_weights_are_there_for_the_callers_next_kernel(
 
 
 @pytest.mark.parametrize("kind", EARLY)
-def test_kernels_given_before_a_load_read_the_old_weights(kind: str) -> None:
+def test_kernel_queued_before_a_load_reads_the_old_weights(kind: str) -> None:
+    """An evaluation kernel is pending when new weights are loaded. The load must not overwrite its input."""
     with device_of(kind) as (device, _):
         to = Incoming(layout_of(SHAPES), Codec.BF16, device.backend())
         old = fill(to.landing, Codec.BF16, random_gradients(SHAPES, 1))
@@ -63,7 +65,10 @@ def test_kernels_given_before_a_load_read_the_old_weights(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", EARLY)
-def test_host_memory_is_filled_again_only_when_its_copy_is_over(kind: str) -> None:
+def test_idle_waits_for_the_upload_before_the_host_buffer_is_reused(kind: str) -> None:
+    """The upload is still pending after `load`. Overwriting the host buffer after `idle` does not change the
+    device's weights.
+    """
     with device_of(kind) as (device, world):
         to = Incoming(layout_of(SHAPES), Codec.FP16, device.backend())
         expected = fill(to.landing, Codec.FP16, random_gradients(SHAPES))
@@ -75,7 +80,7 @@ def test_host_memory_is_filled_again_only_when_its_copy_is_over(kind: str) -> No
             assert device.to_host(array).tobytes() == expected[name].tobytes()
 
 
-def test_a_landing_has_the_digest_of_what_it_decodes_to() -> None:
+def test_encoded_host_buffer_has_the_digest_of_its_decoded_values() -> None:
     with device_of("cupy") as (device, _):
         for codec in Codec:
             to = Incoming(layout_of(SHAPES), codec, device.backend())
@@ -86,8 +91,10 @@ def test_a_landing_has_the_digest_of_what_it_decodes_to() -> None:
 
 
 @pytest.mark.parametrize("kind", EARLY)
-def test_page_locked_memory_is_let_go_when_its_copies_are_over(kind: str) -> None:
-    """CuPy's pool would hand it out again at once."""
+def test_pinned_memory_is_freed_only_after_its_copies_finish(kind: str) -> None:
+    """The caller drops a pinned buffer during an upload, and the data still arrives. CuPy's pool would reuse freed
+    memory immediately.
+    """
     with device_of(kind) as (device, _):
         backend = device.backend()
         into = backend.zeros(100, np.float32)

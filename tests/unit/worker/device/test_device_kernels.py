@@ -1,4 +1,4 @@
-"""The kernels' source, made functions by a C compiler, gives the bits of the codecs; so does what stands in for it."""
+"""Tests that the kernels are bit-identical to the CPU codecs, both as compiled C and as NumPy references."""
 
 from __future__ import annotations
 
@@ -20,30 +20,31 @@ KERNEL = {"compiled": compiled.run, "reference": reference.run}
 @pytest.mark.parametrize("how", KERNEL)
 @pytest.mark.parametrize("codec", NAMES)
 @pytest.mark.parametrize("shift", [0, 3])
-def test_encode_gives_the_codecs_bits(how: str, codec: Codec, shift: int) -> None:
+def test_encode_kernel_matches_the_cpu_codec(how: str, codec: Codec, shift: int) -> None:
+    """Edge-case floats encode identically in aligned and unaligned ranges. Memory outside the range is untouched."""
     values = hard_floats()
     start, stop = shift, values.size - shift
-    made = np.full(values.size, 0xA5A5, np.uint16)
-    addresses = [values.ctypes.data, made.ctypes.data, start, stop]
+    result = np.full(values.size, 0xA5A5, np.uint16)
+    addresses = [values.ctypes.data, result.ctypes.data, start, stop]
     KERNEL[how](f"encode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, addresses)
-    assert made[start:stop].tobytes() == bytes(encode(codec, values[start:stop].copy()))
-    assert (made[:start] == 0xA5A5).all()
-    assert (made[stop:] == 0xA5A5).all()
+    assert result[start:stop].tobytes() == bytes(encode(codec, values[start:stop].copy()))
+    assert (result[:start] == 0xA5A5).all()
+    assert (result[stop:] == 0xA5A5).all()
 
 
 @pytest.mark.parametrize("how", KERNEL)
 @pytest.mark.parametrize("codec", NAMES)
-def test_decode_gives_the_codecs_bits(how: str, codec: Codec) -> None:
+def test_decode_kernel_matches_the_cpu_codec_for_all_values(how: str, codec: Codec) -> None:
     shorts = np.arange(2**16, dtype=np.uint16)
-    made = np.empty(2**16, np.float32)
-    start, stop = 0, made.size
-    addresses = [shorts.ctypes.data, made.ctypes.data, start, stop]
+    result = np.empty(2**16, np.float32)
+    start, stop = 0, result.size
+    addresses = [shorts.ctypes.data, result.ctypes.data, start, stop]
     KERNEL[how](f"decode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, addresses)
-    assert made.tobytes() == floats(Encoded(codec, shorts)).tobytes()
+    assert result.tobytes() == floats(Encoded(codec, shorts)).tobytes()
 
 
 class Table:
-    """What `gather` and `scatter` get of some tensors."""
+    """The tensor table that the `gather` and `scatter` kernels take as arguments."""
 
     def __init__(self, tensors: list[np.ndarray]) -> None:
         sizes = [tensor.size for tensor in tensors]
@@ -68,15 +69,17 @@ def tensors() -> list[np.ndarray]:
     random = np.random.default_rng(2)
     halves = np.arange(2**16, dtype=np.uint16).view(np.float16)
     sizes = (1, 5, kernels.PIECE, kernels.PIECE + 1, 3 * kernels.PIECE - 7)
-    made = [random.standard_normal(size).astype(kind) for size in sizes for kind in (np.float32, np.float64)]
+    result = [random.standard_normal(size).astype(kind) for size in sizes for kind in (np.float32, np.float64)]
     doubles = [1e300, 1e-300, -1e-46, 1e-40, -3e-39, np.inf, np.nan, 1 + 2.0**-24, 1 + 3 * 2.0**-24]
-    return [*made, halves, np.array(doubles), hard_floats()]
+    return [*result, halves, np.array(doubles), hard_floats()]
 
 
 @pytest.mark.parametrize("how", KERNEL)
 @pytest.mark.parametrize("factor", [1.0, 2.0**-15])
-def test_gather_gives_what_numpy_does(how: str, factor: float) -> None:
-    """Denormals too, which CuPy's compiler makes zeros of wherever it may."""
+def test_gather_matches_numpy(how: str, factor: float) -> None:
+    """Gathering and scaling match NumPy even for denormals, which CuPy's compiler flushes by default. The kernel
+    also finds the first value that fp16 cannot represent.
+    """
     given = tensors()
     table = Table(given)
     flat, first = np.empty(table.elements, np.float32), np.array([kernels.NOTHING], np.uint64)
@@ -91,7 +94,10 @@ def test_gather_gives_what_numpy_does(how: str, factor: float) -> None:
 
 
 @pytest.mark.parametrize("how", KERNEL)
-def test_scatter_is_the_way_back(how: str) -> None:
+def test_scatter_converts_to_each_tensor_dtype(how: str) -> None:
+    """Float32 values are scattered into float64, float32, float16 and bfloat16 tensors. Each matches the CPU
+    conversion.
+    """
     flat = hard_floats()
     kinds = (np.float64, np.float32, np.float16, np.uint16)
     into = [np.zeros(flat.size, kind) for kind in kinds]
@@ -104,7 +110,7 @@ def test_scatter_is_the_way_back(how: str) -> None:
 
 
 @pytest.mark.parametrize("how", KERNEL)
-def test_the_bits_of_bfloat16_are_gathered_as_what_they_mean(how: str) -> None:
+def test_gather_widens_every_bfloat16_value_exactly(how: str) -> None:
     shorts = np.arange(2**16, dtype=np.uint16)
     table = Table([shorts])
     flat, first = np.empty(shorts.size, np.float32), np.array([kernels.NOTHING], np.uint64)
@@ -113,14 +119,14 @@ def test_the_bits_of_bfloat16_are_gathered_as_what_they_mean(how: str) -> None:
     assert flat.tobytes() == floats(Encoded(Codec.BF16, shorts)).tobytes()
 
 
-def test_a_limit_is_the_least_magnitude_that_is_not_finite_when_encoded() -> None:
+def test_codec_limit_is_the_smallest_magnitude_that_overflows() -> None:
     for codec, limit in kernels.LIMITS.items():
         beyond, below = np.array([limit, limit - 1], np.uint32).view(np.float32)
         assert first_beyond(codec, np.array([below, -beyond], np.float32)) == 1
         assert first_beyond(codec, np.array([below, -below], np.float32)) is None
 
 
-def test_the_source_and_its_callers_agree_on_sizes() -> None:
+def test_kernel_source_matches_python_constants_and_signatures() -> None:
     assert f"#define PIECE {kernels.PIECE}ull" in kernels.SOURCE
     assert set(compiled.SIGNATURES) == set(kernels.NAMES)
     words = {"P": r"(?:const )?\w+ \*", "U": "u64 ", "u": "u32 ", "f": "float "}
@@ -129,7 +135,7 @@ def test_the_source_and_its_callers_agree_on_sizes() -> None:
         assert re.search(rf"KERNEL void {name}\({parameters}\)", kernels.SOURCE), name
 
 
-def test_blocks_of_threads_cover_every_element_and_no_more_than_needed() -> None:
+def test_grid_is_the_smallest_that_covers_all_elements() -> None:
     for start, stop in ((0, 1), (0, 1024), (0, 1025), (3, 1025), (1023, 1025), (4, 4 + 1024), (0, 0)):
         count = kernels.blocks(start, stop)
         assert start // 4 + count * THREADS >= -(-stop // 4)

@@ -1,4 +1,7 @@
-"""A handle and a device, on the fake cluster: the same bits as without one, whatever is late and whatever fails."""
+"""Tests training with GPU arrays on the fake cluster, including pending kernels and device failures.
+
+A `Link` connects a model to a device. Its results must be bit-identical to training on the host.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,10 @@ def rounded(codec: str, array: np.ndarray) -> np.ndarray:
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_training_through_a_link_gives_the_bits_of_training_without_one(kind: str, codec: str) -> None:
+def test_training_through_a_link_is_bit_identical_to_the_host(kind: str, codec: str) -> None:
+    """Four steps run with and without a link. The payloads and final weights match, whether gradients are passed
+    singly or together.
+    """
     options: dict[str, Any] = {"codec": codec, "weights_codec": codec}
     cluster, plain = FakeCluster(), FakeCluster()
     with client_of(plain) as client:
@@ -45,15 +51,15 @@ def test_training_through_a_link_gives_the_bits_of_training_without_one(kind: st
         link = Link(model, device)
         weights = link.pull()
         for step in range(4):
-            # The backward pass reads the weights, and gradients are late.
+            # The gradients depend on the loaded weights, and their kernels are still pending.
             gradients = {name: device.to_host(weights[name]) for name in SHAPES}
-            made = {name: array + gradients[name] for name, array in random_gradients(SHAPES, step).items()}
+            computed = {name: array + gradients[name] for name, array in random_gradients(SHAPES, step).items()}
             if step % 2:
                 for name in reversed(SHAPES):
-                    link[name] = late(world, device, made[name])
+                    link[name] = late(world, device, computed[name])
                 future = link.push_pull(step=step)
             else:
-                future = link.push_pull({name: late(world, device, made[name]) for name in SHAPES}, step=step)
+                future = link.push_pull({name: late(world, device, computed[name]) for name in SHAPES}, step=step)
             assert future.result().digest() == future.result().digest()
             weights = link.load()
         for name, array in expected.items():
@@ -67,7 +73,8 @@ def test_training_through_a_link_gives_the_bits_of_training_without_one(kind: st
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_scalar_is_a_tensor_too(kind: str) -> None:
+def test_zero_dimensional_tensor_is_trained(kind: str) -> None:
+    """A scalar keeps its shape and is updated both through a link and through the model."""
     shapes: dict[str, tuple[int, ...]] = {"w": (4,), "scale": ()}
     ones = {name: np.ones(shape, np.float32) for name, shape in shapes.items()}
     with device_of(kind) as (device, world), client_of(FakeCluster()) as client:
@@ -81,8 +88,10 @@ def test_a_scalar_is_a_tensor_too(kind: str) -> None:
         assert all(np.all(weights[name] == 1 - 2 * LEARNING_RATE) for name in shapes)
 
 
-def test_a_step_that_is_sent_again_has_the_same_bytes() -> None:
-    """S12 encode-once: from page-locked memory, through a leader that dies with its answers."""
+def test_resent_step_has_identical_bytes() -> None:
+    """Three responses are lost and the leaders change. The step is resent unchanged from pinned memory and applied
+    once (S12 encode-once).
+    """
     cluster = FakeCluster()
     with device_of("cupy") as (device, world), client_of(cluster) as client:
         model = model_of(client, codec="bf16")
@@ -103,7 +112,8 @@ def test_a_step_that_is_sent_again_has_the_same_bytes() -> None:
     assert applied_once(cluster, 1)
 
 
-def test_nothing_is_put_or_loaded_while_a_step_is_in_flight() -> None:
+def test_link_rejects_calls_while_a_step_is_in_flight() -> None:
+    """`load`, `pull`, `push_pull` and `put` raise FailedPrecondition. `load` works again after the step completes."""
     cluster = FakeCluster()
     with device_of("cupy") as (device, _), client_of(cluster) as client:
         model = model_of(client)
@@ -120,7 +130,10 @@ def test_nothing_is_put_or_loaded_while_a_step_is_in_flight() -> None:
         link.load()
 
 
-def test_nothing_is_put_into_a_model_that_was_closed_or_whose_step_is_handed_over() -> None:
+def test_put_is_rejected_during_an_open_step_or_after_close() -> None:
+    """`Link.put` raises between the model's `begin` and `finish`, works afterwards, and raises again once the model
+    is closed.
+    """
     with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
         model = model_of(client)
         link = Link(model, device)
@@ -137,26 +150,30 @@ def test_nothing_is_put_into_a_model_that_was_closed_or_whose_step_is_handed_ove
             link.put("b", gradients["b"])
 
 
-def test_what_is_not_finite_is_told_as_without_a_device() -> None:
+def test_non_finite_gradient_raises_the_same_error_as_on_the_host() -> None:
+    """A value overflows fp16. The link and the model raise the same message and send nothing, and a corrected step
+    succeeds.
+    """
     cluster = FakeCluster()
     with device_of("cupy") as (device, world), client_of(cluster) as client:
         model = model_of(client, codec="fp16")
         link = Link(model, device)
         gradients = random_gradients(SHAPES)
         gradients["b"][5] = 70_000
-        with pytest.raises(errors.NonFinite) as refused:
+        with pytest.raises(errors.NonFinite) as caught:
             link.push_pull({name: late(world, device, gradients[name]) for name in SHAPES})
         with pytest.raises(errors.NonFinite) as without:
             model.push_pull(gradients)
-        assert str(refused.value) == str(without.value)
-        assert refused.value.tensor == "b"
+        assert str(caught.value) == str(without.value)
+        assert caught.value.tensor == "b"
         assert model.counts.rejected == 2
-        assert len(cluster.frames) == BLOCKS, "initial values, and nothing else"
+        assert len(cluster.frames) == BLOCKS, "only the initial values were sent"
         gradients["b"][5] = 1
         link.push_pull({name: late(world, device, gradients[name]) for name in SHAPES}).result()
 
 
-def test_norms_are_judged_on_the_host_with_the_same_bits() -> None:
+def test_norm_clipping_is_bit_identical_with_and_without_a_link() -> None:
+    """The same gradient is clipped to norm 0.5 on both paths, and the bf16 payloads are equal."""
     gradients = random_gradients(SHAPES)
     payloads = []
     for linked in (False, True):
@@ -174,6 +191,7 @@ def test_norms_are_judged_on_the_host_with_the_same_bits() -> None:
 
 
 def test_frozen_tensors_are_sent_as_empty_blocks() -> None:
+    """A frozen tensor keeps its initial values, and the block that contains only that tensor has no payload."""
     cluster = FakeCluster()
     with device_of("cupy") as (device, world), client_of(cluster) as client:
         model = model_of(client, frozen=["a"])
@@ -193,7 +211,8 @@ def test_frozen_tensors_are_sent_as_empty_blocks() -> None:
     [BufferError("use tensor.detach()"), RuntimeError("sparse"), ValueError("meta"), NotImplementedError("x")],
     ids=repr,
 )
-def test_a_tensor_that_its_library_does_not_give_out_is_named_and_what_was_put_stays(refusal: Exception) -> None:
+def test_failed_dlpack_export_names_the_tensor_and_keeps_earlier_puts(refusal: Exception) -> None:
+    """Tensor `b` cannot be exported. After it is replaced, the step completes without passing `a` again."""
     with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
         link = Link(model_of(client), device)
         gradients = random_gradients(SHAPES)
@@ -205,10 +224,13 @@ def test_a_tensor_that_its_library_does_not_give_out_is_named_and_what_was_put_s
         link.push_pull().result()
 
 
-# --- scaled losses
+# --- loss scaling
 
 
-def test_a_step_that_overflows_is_skipped_by_all_ranks_and_halves_the_scale() -> None:
+def test_overflow_skips_the_step_and_halves_the_loss_scale() -> None:
+    """The first step overflows float16 and leaves the weights unchanged. After two finite steps, the scale doubles
+    again.
+    """
     cluster = FakeCluster()
     with device_of("cupy") as (device, world), client_of(cluster) as client:
         model = model_of(client, non_finite=NonFinite.SKIP, codec="bf16")
@@ -230,12 +252,12 @@ def test_a_step_that_overflows_is_skipped_by_all_ranks_and_halves_the_scale() ->
         assert (model.counts.skipped, link.loss_scale) == (1, 2**14)
         expected = before["b"] - LEARNING_RATE * true["b"]
         assert device.to_host(link.weights["b"]).tobytes() == expected.tobytes()
-        step()  # two finite ones
+        step()  # The second finite step.
         assert link.loss_scale == 2**15
     assert applied_once(cluster, 3)
 
 
-def test_a_scale_needs_a_model_that_skips() -> None:
+def test_loss_scale_requires_the_skip_policy() -> None:
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         with pytest.raises(errors.InvalidArgument, match=r"NonFinite\.SKIP"):
@@ -243,27 +265,29 @@ def test_a_scale_needs_a_model_that_skips() -> None:
 
 
 @pytest.mark.parametrize("values", [{"value": 3.0}, {"value": 2.0**30}, {"least": 0.0}, {"grow_after": 0}])
-def test_a_scale_is_a_power_of_two_within_bounds(values: dict[str, Any]) -> None:
+def test_invalid_loss_scale_settings_are_rejected(values: dict[str, Any]) -> None:
     with pytest.raises(errors.InvalidArgument, match=next(iter(values))):
         LossScale(**values)
 
 
-def test_a_scale_stays_within_bounds() -> None:
+def test_loss_scale_stays_within_its_limits() -> None:
     scale = LossScale(2.0, grow_after=1, most=4.0)
     for skipped, value in ((False, 4.0), (False, 4.0), (True, 2.0), (True, 1.0), (True, 1.0)):
         scale.update(skipped)
         assert scale.value == value
 
 
-# --- a device that fails
+# --- device failures
 
 CALLS = ("pinned", "malloc", "launch gather", "launch encode_bf16", "download", "record", "wait_event", "synchronize")
 
 
 @pytest.mark.parametrize("call", [one for one in CALLS if one not in ("pinned", "malloc")])
 @pytest.mark.parametrize("after", [0, 1])
-def test_an_error_of_the_device_sends_no_part_of_the_step(call: str, after: int) -> None:
-    """Fault: a GPU that fails. After memory ran out the device works on, and the same step is computed again."""
+def test_out_of_memory_sends_no_part_of_the_step(call: str, after: int) -> None:
+    """Fault: a GPU that fails. A CUDA call runs out of memory before anything is sent, and the retried step is
+    applied once.
+    """
     cluster = FakeCluster()
     gradients = random_gradients(SHAPES)
     with device_of("cupy") as (device, world), client_of(cluster) as client:
@@ -284,15 +308,16 @@ def test_an_error_of_the_device_sends_no_part_of_the_step(call: str, after: int)
         weights = link.load()
         expected = initial()["b"] - LEARNING_RATE * rounded("bf16", gradients["b"])
         assert device.to_host(weights["b"]).tobytes() == expected.tobytes()
-    none = (call, after) in (("launch gather", 1), ("launch encode_bf16", 1))  # there is one bucket
+    none = (call, after) in (("launch gather", 1), ("launch encode_bf16", 1))  # One bucket means one launch.
     assert failed == ([] if none else [(True, BLOCKS, True)])
     assert applied_once(cluster, 1)
 
 
 @pytest.mark.parametrize("kernel", ["gather", "encode_bf16", "download"])
-def test_a_device_that_is_lost_in_a_step_sends_no_part_of_it(kernel: str) -> None:
-    """Fault: a GPU that fails: the kernel is given and fails when it runs; whoever waits is told, and nothing was
-    sent."""
+def test_device_failure_during_a_step_sends_no_part_of_it(kernel: str) -> None:
+    """Fault: a GPU that fails. A queued kernel fails when it runs, so the call raises DeviceFailed and sends
+    nothing. A new worker repeats the step.
+    """
     cluster = FakeCluster()
     gradients = random_gradients(SHAPES)
     with client_of(cluster) as client:
@@ -309,7 +334,7 @@ def test_a_device_that_is_lost_in_a_step_sends_no_part_of_it(kernel: str) -> Non
                 link.pull()
             assert (len(cluster.frames), model.step) == (BLOCKS, 0)
             model.close()
-        # What takes the rank up again computes that very step.
+        # The next holder of the rank computes the same step.
         with device_of("cupy") as (device, world):
             model = model_of(client, codec="bf16")
             link = Link(model, device)
@@ -318,7 +343,8 @@ def test_a_device_that_is_lost_in_a_step_sends_no_part_of_it(kernel: str) -> Non
     assert applied_once(cluster, 1)
 
 
-def test_a_device_that_is_lost_while_weights_are_loaded_leaves_the_step_applied() -> None:
+def test_device_failure_during_load_leaves_the_step_applied() -> None:
+    """The device fails after a successful step. `load` raises DeviceFailed, and the model stays at step 1."""
     cluster = FakeCluster()
     with device_of("cupy") as (device, world), client_of(cluster) as client:
         model = model_of(client)
@@ -332,7 +358,8 @@ def test_a_device_that_is_lost_while_weights_are_loaded_leaves_the_step_applied(
 
 
 @pytest.mark.parametrize("call", ["malloc", "pinned"])
-def test_a_link_that_finds_no_memory_leaves_none_behind(call: str) -> None:
+def test_failed_link_creation_leaks_no_device_memory(call: str) -> None:
+    """Each of the first three allocations fails in turn. All device memory is freed, and a later attempt succeeds."""
     with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
         model = model_of(client)
         for after in range(3):
@@ -349,11 +376,12 @@ def test_a_link_that_finds_no_memory_leaves_none_behind(call: str) -> None:
         Link(model, device)
 
 
-# --- without a link: arrays of CuPy given to a model
+# --- CuPy arrays passed directly to a model
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_a_dictionary_of_cupys_arrays_is_gathered_and_encoded_on_the_device(codec: str) -> None:
+def test_model_gathers_cupy_gradients_on_the_device(codec: str) -> None:
+    """Without a link, each step uses one gather kernel and no pageable copy. The weights match training on the host."""
     cluster, plain = FakeCluster(), FakeCluster()
     with client_of(plain) as client:
         model = model_of(client, codec=codec)
@@ -369,13 +397,14 @@ def test_a_dictionary_of_cupys_arrays_is_gathered_and_encoded_on_the_device(code
         assert world.counts["copy pageable"] == 0
 
 
-def test_all_that_is_wrong_with_arrays_on_a_device_is_named_at_once() -> None:
+def test_all_errors_in_device_gradients_are_reported_together() -> None:
+    """One error names a wrong shape, an unknown tensor, a wrong dtype and a missing tensor."""
     with device_of("cupy") as (device, _), client_of(FakeCluster()) as client:
         model = model_of(client)
         wrong = {"a": np.zeros((2, 2), np.float32), "x": np.zeros(1, np.float32), "b": np.zeros(3000, np.int32)}
-        with pytest.raises(errors.InvalidArgument) as refused:
+        with pytest.raises(errors.InvalidArgument) as caught:
             model.push_pull({name: device.from_host(array) for name, array in wrong.items()})
-        assert refused.value.cause == (
+        assert caught.value.cause == (
             "tensor 'a': expected shape (40, 50), received shape (2, 2); "
             "tensor 'x': expected a tensor of the model, received an unknown one; "
             "tensor 'b': expected bfloat16, float16, float32 or float64, received int32; "
@@ -383,7 +412,8 @@ def test_all_that_is_wrong_with_arrays_on_a_device_is_named_at_once() -> None:
         )
 
 
-def test_a_device_without_memory_is_tried_again_from_nothing() -> None:
+def test_push_can_be_retried_after_out_of_memory() -> None:
+    """The gather kernel fails to launch and nothing is sent. Repeating the call applies the step once."""
     cluster = FakeCluster()
     with device_of("cupy") as (device, world), client_of(cluster) as client:
         model = model_of(client)
@@ -396,7 +426,10 @@ def test_a_device_without_memory_is_tried_again_from_nothing() -> None:
     assert applied_once(cluster, 1)
 
 
-def test_weights_are_put_into_arrays_of_the_callers_by_one_kernel_after_what_reads_the_old_ones() -> None:
+def test_out_arrays_are_filled_by_one_kernel_after_pending_reads() -> None:
+    """A kernel queued before the pull sees the old values. Each call fills contiguous arrays of mixed dtypes with
+    one scatter kernel.
+    """
     cluster = FakeCluster()
     with device_of("cupy") as (device, world), client_of(cluster) as client:
         model = model_of(client)
@@ -411,22 +444,24 @@ def test_weights_are_put_into_arrays_of_the_callers_by_one_kernel_after_what_rea
             for name, array in out.items():
                 assert device.to_host(array).tobytes() == got[name].astype(kinds[name]).tobytes(), name
         assert world.counts["launch scatter"] == 3
-        # Arrays that do not lie in one piece are copied one by one.
+        # Non-contiguous arrays are copied individually.
         strided = {**out, "b": device.from_host(np.zeros(6000, np.float64))[::2]}
         assert np.array_equal(model.pull(out=strided)["b"], strided["b"]._a)
         assert world.counts["launch scatter"] == 3
 
 
 @pytest.mark.parametrize("names", [None, ["b", "c"]])
-def test_arrays_of_any_strides_are_written_after_what_reads_the_old_weights_and_before_the_call_returns(
+def test_strided_out_arrays_are_filled_in_stream_order(
     names: list[str] | None,
 ) -> None:
-    """On a stream of the caller's that waits for no other."""
+    """On a non-blocking stream, an earlier kernel sees the old values. The arrays hold the exact new weights when
+    `pull` returns.
+    """
     with device_of("cupy") as (device, _), client_of(FakeCluster()) as client:
         model = model_of(client)
         small = {
             name: np.full(SHAPES[name], 1e-40, np.float32) for name in SHAPES
-        }  # CuPy's conversions make zeros of it
+        }  # CuPy's conversions would flush these denormals to zero.
         model = client.model("small", SHAPES, optimizer=sgd(0.5), rank=0, initial=small)
         cupy = device.xp
         wide = {"a": np.zeros((40, 100)), "b": np.zeros(6000, np.float32), "c": np.zeros(2, np.float32)}
@@ -445,7 +480,7 @@ def test_arrays_of_any_strides_are_written_after_what_reads_the_old_weights_and_
         assert read == [0.0]
 
 
-def test_arrays_of_other_libraries_on_the_device_are_filled() -> None:
+def test_pull_fills_gpu_arrays_from_other_libraries() -> None:
     with device_of("cupy") as (device, _), client_of(FakeCluster()) as client:
         model = model_of(client)
         arrays = {name: device.from_host(np.zeros(shape, np.float32)) for name, shape in SHAPES.items()}
@@ -453,8 +488,8 @@ def test_arrays_of_other_libraries_on_the_device_are_filled() -> None:
         assert all(array._a.tobytes() == got[name].tobytes() for name, array in arrays.items())
 
 
-def test_page_locked_memory_is_as_much_as_is_needed() -> None:
-    """CuPy's pool would take the next power of two."""
+def test_pinned_allocation_has_the_exact_size() -> None:
+    """1,025 floats take 4,100 bytes. CuPy's pool would round that up to a power of two."""
     with device_of("cupy") as (device, world):
         kept = device.backend().pinned(1025, np.float32)
         assert (world.counts["pinned bytes"], kept.size, kept.any()) == (4100, 1025, False)
@@ -464,10 +499,11 @@ def gradients_of(device: Any, step: int) -> dict[str, Any]:
     return {name: device.from_host(array) for name, array in random_gradients(SHAPES, step).items()}
 
 
-# --- weights of one version
+# --- partial transfers
 
 
-def test_weights_that_came_in_part_are_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partially_received_weights_cannot_be_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a step or a pull times out, `load` raises until the weights have arrived completely."""
     skip_client_waits(monkeypatch)
     cluster = FakeCluster()
     with device_of("cupy") as (device, _), client_of(cluster) as client:
@@ -478,7 +514,7 @@ def test_weights_that_came_in_part_are_not_loaded(monkeypatch: pytest.MonkeyPatc
         with pytest.raises(errors.DeadlineExceeded):
             link.push_pull(random_gradients(SHAPES), timeout=0.3).result()
         for group in (1, 2, 3):
-            cluster.elect(group, 1 + group % 3)  # whose streams answer again
+            cluster.elect(group, 1 + group % 3)  # The new leaders respond to the resent blocks.
         assert link.landed.version == -1
         with pytest.raises(errors.FailedPrecondition, match="in flight"):
             link.load()
@@ -495,7 +531,8 @@ def test_weights_that_came_in_part_are_not_loaded(monkeypatch: pytest.MonkeyPatc
         assert np.array_equal(device.to_host(link.pull()["a"]), link.landed["a"])
 
 
-def test_weights_that_were_loaded_in_part_are_not_given_out() -> None:
+def test_weights_are_inaccessible_after_a_failed_upload() -> None:
+    """An upload runs out of memory. `Link.weights` raises until a later `load` succeeds."""
     with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
         link = Link(model_of(client), device)
         link.pull()
@@ -507,7 +544,8 @@ def test_weights_that_were_loaded_in_part_are_not_given_out() -> None:
         assert link.load() is link.weights
 
 
-def test_arrays_of_the_callers_that_were_filled_in_part_are_said_to_be_so() -> None:
+def test_error_warns_that_out_arrays_may_mix_versions() -> None:
+    """Memory runs out while a pull fills the caller's arrays. The error warns that they may be inconsistent."""
     with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
         model = model_of(client)
         out = {name: device.from_host(np.zeros((*SHAPES[name], 2), np.float32))[..., 0] for name in SHAPES}

@@ -1,4 +1,4 @@
-"""A gradient from a device to host memory: the bits of NumPy, whatever is late, and nothing before all is there."""
+"""Tests that gradients reach the host complete and bit-identical to NumPy, even if their kernels are pending."""
 
 from __future__ import annotations
 
@@ -33,14 +33,16 @@ def expected(codec: Codec, gradients: dict[str, np.ndarray]) -> bytes:
     return bytes(encode(codec, flat))
 
 
-def given(values: Any) -> bytes:
+def raw_bytes(values: Any) -> bytes:
     return (values.shorts if isinstance(values, Encoded) else values).tobytes()
 
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_tensor_by_tensor_as_a_backward_pass_makes_them(kind: str, codec: Codec) -> None:
-    """Each is put while its kernel is still waiting; three steps through the same memory."""
+def test_gradients_put_in_backward_order_match_numpy(kind: str, codec: Codec) -> None:
+    """Each tensor is passed while its kernel is pending. Three steps reuse the same buffers, with one gather kernel
+    per bucket.
+    """
     with device_of(kind) as (device, world):
         out = Outgoing(layout_of(SHAPES), codec, device.backend(), bucket_bytes=BUCKET_BYTES)
         for step in range(3):
@@ -48,7 +50,7 @@ def test_tensor_by_tensor_as_a_backward_pass_makes_them(kind: str, codec: Codec)
             for name in reversed(SHAPES):
                 out.put(name, late(world, device, gradients[name]))
             staged = out.take()
-            assert given(staged.values) == expected(codec, gradients)
+            assert raw_bytes(staged.values) == expected(codec, gradients)
             assert staged.beyond is None
         if world is not None:
             assert world.counts["copy pageable"] == 0
@@ -57,20 +59,20 @@ def test_tensor_by_tensor_as_a_backward_pass_makes_them(kind: str, codec: Codec)
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_all_tensors_at_once_by_one_kernel(kind: str, codec: Codec) -> None:
+def test_put_all_gathers_every_tensor_with_one_kernel(kind: str, codec: Codec) -> None:
     with device_of(kind) as (device, world):
         out = Outgoing(layout_of(SHAPES), codec, device.backend(), bucket_bytes=BUCKET_BYTES)
         for step in range(2):
             gradients = random_gradients(SHAPES, step)
             out.put_all({name: late(world, device, gradients[name]) for name in reversed(SHAPES)})
-            assert given(out.take().values) == expected(codec, gradients)
+            assert raw_bytes(out.take().values) == expected(codec, gradients)
             if world is not None:
                 assert world.counts["launch gather"] == step + 1
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_copies_go_on_while_the_backward_pass_does(kind: str) -> None:
-    """The copies of the last layers are given before the first layers' gradients are there."""
+def test_downloads_overlap_the_backward_pass(kind: str) -> None:
+    """The download of the last layers is queued before the first layers' gradients exist."""
     with device_of(kind) as (device, world):
         out = Outgoing(layout_of(SHAPES), Codec.BF16, device.backend(), bucket_bytes=BUCKET_BYTES)
         gradients = random_gradients(SHAPES)
@@ -82,11 +84,11 @@ def test_copies_go_on_while_the_backward_pass_does(kind: str) -> None:
             assert world.counts["execute download"] == 0
         out.put("b", late(world, device, gradients["b"]))
         out.put("a", late(world, device, gradients["a"]))
-        assert given(out.take().values) == expected(Codec.BF16, gradients)
+        assert raw_bytes(out.take().values) == expected(Codec.BF16, gradients)
 
 
 @pytest.mark.parametrize("kind", EARLY)
-def test_gradients_of_several_streams_are_all_waited_for(kind: str) -> None:
+def test_take_waits_for_gradients_from_every_stream(kind: str) -> None:
     with device_of(kind) as (device, world):
         cuda = device.xp.cuda
         out = Outgoing(layout_of(SHAPES), Codec.FP32, device.backend(), bucket_bytes=1 << 20)
@@ -95,11 +97,11 @@ def test_gradients_of_several_streams_are_all_waited_for(kind: str) -> None:
         for name, stream in zip(SHAPES, streams, strict=True):
             with stream:
                 out.put(name, late(world, device, gradients[name]))
-        assert given(out.take().values) == expected(Codec.FP32, gradients)
+        assert raw_bytes(out.take().values) == expected(Codec.FP32, gradients)
 
 
-def test_what_was_put_is_kept_until_it_was_read() -> None:
-    """The caller lets go of a gradient at once; its memory is spoiled when nobody holds it."""
+def test_gradients_are_kept_alive_until_they_are_read() -> None:
+    """The caller drops each gradient right after `put`. The result is intact, and `take` releases the references."""
     with device_of("cupy") as (device, world):
         out = Outgoing(layout_of(SHAPES), Codec.FP32, device.backend(), bucket_bytes=BUCKET_BYTES)
         gradients = random_gradients(SHAPES)
@@ -108,7 +110,7 @@ def test_what_was_put_is_kept_until_it_was_read() -> None:
             out.put(name, array)
             del array
             gc.collect()
-        assert given(out.take().values) == expected(Codec.FP32, gradients)
+        assert raw_bytes(out.take().values) == expected(Codec.FP32, gradients)
         before = world.used
         gc.collect()
         world.queues.clear()
@@ -117,8 +119,8 @@ def test_what_was_put_is_kept_until_it_was_read() -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_kinds_of_floats_strides_and_the_factor(kind: str) -> None:
-    """Of a loss that was scaled up: what float16 holds is made float32 and then divided."""
+def test_gradients_of_any_dtype_and_stride_are_unscaled_in_float32(kind: str) -> None:
+    """Transposed float16, float64 and float32 gradients are converted to float32 before the loss scale is removed."""
     with device_of(kind) as (device, _):
         out = Outgoing(layout_of(SHAPES), Codec.FP32, device.backend(), bucket_bytes=BUCKET_BYTES)
         out.factor = 2.0**-10
@@ -130,7 +132,7 @@ def test_kinds_of_floats_strides_and_the_factor(kind: str) -> None:
         for name in SHAPES:
             out.put(name, turned if name == "a" else on_device[name])
         scaled = {name: array.astype(np.float32) * np.float32(2.0**-10) for name, array in gradients.items()}
-        assert given(out.take().values) == expected(Codec.FP32, scaled)
+        assert raw_bytes(out.take().values) == expected(Codec.FP32, scaled)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -138,10 +140,11 @@ def test_kinds_of_floats_strides_and_the_factor(kind: str) -> None:
     ("codec", "value"),
     [(Codec.FP32, np.inf), (Codec.FP16, 65520.0), (Codec.BF16, np.nan), (Codec.BF16, -3.4e38)],
 )
-def test_the_first_element_that_is_not_finite_is_found_on_the_device(kind: str, codec: Codec, value: float) -> None:
+def test_first_non_finite_element_is_found_on_the_device(kind: str, codec: Codec, value: float) -> None:
+    """Three elements are not finite in the codec. The first one's index and value are reported."""
     with device_of(kind) as (device, world):
         out = Outgoing(layout_of(SHAPES), codec, device.backend(), bucket_bytes=BUCKET_BYTES)
-        for bad in (True, False):  # and it is forgotten afterwards
+        for bad in (True, False):  # The next step must not report it again.
             gradients = random_gradients(SHAPES)
             if bad:
                 gradients["b"][7] = gradients["b"][2999] = gradients["e"][0] = value
@@ -158,19 +161,23 @@ def test_the_first_element_that_is_not_finite_is_found_on_the_device(kind: str, 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_frozen_tensors_are_zeros_and_not_waited_for(kind: str) -> None:
+    """`take` succeeds without the frozen tensors and fills them with zeros. Passing a gradient for one is an error."""
     with device_of(kind) as (device, world):
         out = Outgoing(layout_of(SHAPES), Codec.BF16, device.backend(), {"b", "e"}, bucket_bytes=BUCKET_BYTES)
         gradients = random_gradients(SHAPES)
         for name in ("a", "c", "d"):
             out.put(name, late(world, device, gradients[name]))
         zeros = {name: np.zeros_like(gradients[name]) for name in ("b", "e")}
-        assert given(out.take().values) == expected(Codec.BF16, {**gradients, **zeros})
+        assert raw_bytes(out.take().values) == expected(Codec.BF16, {**gradients, **zeros})
         with pytest.raises(InvalidArgument, match=r"tensor 'b': expected no gradient, because it is frozen"):
             out.put("b", gradients["b"])
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_is_wrong_is_named_and_what_was_put_stays(kind: str) -> None:
+def test_invalid_calls_raise_and_keep_earlier_gradients(kind: str) -> None:
+    """After one valid `put`, several invalid calls raise errors that name the cause. The step can still be
+    completed.
+    """
     with device_of(kind) as (device, world):
         out = Outgoing(layout_of(SHAPES), Codec.FP32, device.backend(), bucket_bytes=BUCKET_BYTES)
         gradients = random_gradients(SHAPES)
@@ -194,11 +201,12 @@ def test_what_is_wrong_is_named_and_what_was_put_stays(kind: str) -> None:
             out.put_all(gradients)
         for name in ("b", "c", "d", "e"):
             out.put(name, late(world, device, gradients[name]))
-        assert given(out.take().values) == expected(Codec.FP32, gradients)
+        assert raw_bytes(out.take().values) == expected(Codec.FP32, gradients)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_is_discarded_leaves_nothing_behind(kind: str) -> None:
+def test_discarded_gradients_do_not_affect_the_next_step(kind: str) -> None:
+    """A partial step that contains NaN is discarded. The next step is correct and reports no non-finite value."""
     with device_of(kind) as (device, world):
         out = Outgoing(layout_of(SHAPES), Codec.FP16, device.backend(), bucket_bytes=BUCKET_BYTES)
         wrong = random_gradients(SHAPES, 9)
@@ -211,13 +219,13 @@ def test_what_is_discarded_leaves_nothing_behind(kind: str) -> None:
         for name in SHAPES:
             out.put(name, late(world, device, gradients[name]))
         staged = out.take()
-        assert given(staged.values) == expected(Codec.FP16, gradients)
+        assert raw_bytes(staged.values) == expected(Codec.FP16, gradients)
         assert staged.beyond is None
 
 
 @pytest.mark.parametrize("kind", EARLY)
-def test_what_is_discarded_was_read_before_it_is_let_go(kind: str) -> None:
-    """Memory that is gone when a kernel reads it loses the device."""
+def test_discard_waits_for_kernels_before_freeing_gradients(kind: str) -> None:
+    """Synchronizing after `discard` must not raise. The mock device fails if a kernel reads freed memory."""
     with device_of(kind) as (device, world):
         out = Outgoing(layout_of(SHAPES), Codec.FP32, device.backend(), bucket_bytes=BUCKET_BYTES)
         out.put("a", late(world, device, random_gradients(SHAPES)["a"]))
@@ -227,7 +235,8 @@ def test_what_is_discarded_was_read_before_it_is_let_go(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", EARLY)
-def test_a_table_of_addresses_is_written_when_the_last_one_was_read(kind: str) -> None:
+def test_address_table_is_not_overwritten_while_in_use(kind: str) -> None:
+    """Three gathers with different arrays are queued back to back. Each reads its own arrays."""
     with device_of(kind) as (device, _):
         backend = device.backend()
         group = backend.group([slice(0, 3), slice(3, 5)])
@@ -242,7 +251,8 @@ def test_a_table_of_addresses_is_written_when_the_last_one_was_read(kind: str) -
         ]
 
 
-def test_ten_thousand_tensors_are_one_kernel_and_their_table_is_copied_once() -> None:
+def test_ten_thousand_tensors_need_one_kernel_and_one_table_upload() -> None:
+    """Two steps pass the same arrays. Each launches one gather kernel, and only the first uploads the tensor table."""
     shapes = {f"t{number}": (number % 7 + 1,) for number in range(10_000)}
     with device_of("cupy") as (device, world):
         out = Outgoing(layout_of(shapes), Codec.BF16, device.backend())
@@ -252,13 +262,13 @@ def test_ten_thousand_tensors_are_one_kernel_and_their_table_is_copied_once() ->
             uploads = world.counts["upload"]
             out.put_all(arrays)
             flat = np.concatenate(list(memory.values()))
-            assert given(out.take().values) == bytes(encode(Codec.BF16, flat))
+            assert raw_bytes(out.take().values) == bytes(encode(Codec.BF16, flat))
         assert world.counts["launch gather"] == 2
-        assert world.counts["upload"] == uploads == 2  # addresses and kinds; the same ones again are not sent
+        assert world.counts["upload"] == uploads == 2  # Addresses and dtypes, uploaded only in the first step.
 
 
-def test_the_kernels_source_itself_drives_the_path() -> None:
-    """As all of the above, with the source that a GPU compiles made functions by a C compiler."""
+def test_compiled_kernels_stage_gradients_correctly() -> None:
+    """The real kernel source, compiled for the CPU, encodes with each codec and locates an infinite value."""
     with device_of("cupy", compiled=True) as (device, world):
         for codec in CODECS:
             out = Outgoing(layout_of(SHAPES), codec, device.backend(), bucket_bytes=BUCKET_BYTES)
@@ -267,18 +277,18 @@ def test_the_kernels_source_itself_drives_the_path() -> None:
             for name in reversed(SHAPES):
                 out.put(name, late(world, device, gradients[name]))
             staged = out.take()
-            assert given(staged.values) == expected(codec, gradients)
+            assert raw_bytes(staged.values) == expected(codec, gradients)
             assert staged.beyond == (2000 + 3000 + 1 + 17, np.float32(np.inf))
 
 
-def test_arrays_of_other_libraries_on_the_device_are_taken_where_they_are() -> None:
+def test_dlpack_gpu_arrays_and_host_arrays_can_be_mixed() -> None:
     with device_of("cupy") as (device, world):
         out = Outgoing(layout_of(SHAPES), Codec.FP32, device.backend(), bucket_bytes=BUCKET_BYTES)
         gradients = random_gradients(SHAPES)
         for name in SHAPES:
             array = late(world, device, gradients[name])
             out.put(name, gradients[name] if name == "c" else Foreign(array))
-        assert given(out.take().values) == expected(Codec.FP32, gradients)
+        assert raw_bytes(out.take().values) == expected(Codec.FP32, gradients)
 
 
 def test_bfloat16_of_other_libraries_is_gathered_exactly() -> None:
@@ -289,4 +299,4 @@ def test_bfloat16_of_other_libraries_is_gathered_exactly() -> None:
         for name in SHAPES:
             out.put(name, Capsule(bits) if name == "b" else late(world, device, gradients[name]))
         exact = floats(Encoded(Codec.BF16, bits))
-        assert given(out.take().values) == expected(Codec.FP32, {**gradients, "b": exact})
+        assert raw_bytes(out.take().values) == expected(Codec.FP32, {**gradients, "b": exact})

@@ -1,5 +1,4 @@
-"""The bundled training on a device: on the stand-in it ends with the bits of NumPy, and when a device fails it sends
-no part of a step."""
+"""Tests the bundled training loop on the mock CuPy, including recovery from device failures."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ STEPS = 6
 
 
 class Run:
-    """On a fake cluster of its own."""
+    """A training run with its own fake cluster."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.cluster = FakeCluster()
@@ -56,9 +55,10 @@ class Run:
     ],
     ids=["mlp", "cnn", "mixed"],
 )
-def test_training_on_the_stand_in_ends_with_the_bits_of_numpy(
+def test_training_on_mock_cupy_is_bit_identical_to_numpy(
     options: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Both devices give the same digest and evaluation. Only the NumPy run claims to be reproducible."""
     plain, _ = Run(tmp_path, monkeypatch).train("numpy", **options)
     with device_of("cupy") as (_, world):
         linked, events = Run(tmp_path, monkeypatch).train("auto", **options)
@@ -72,21 +72,23 @@ def test_training_on_the_stand_in_ends_with_the_bits_of_numpy(
 
 
 @pytest.mark.parametrize("kind", [np.float16, np.float32])
-def test_the_stand_in_multiplies_as_the_network_does_on_numpy(kind: type) -> None:
-    """On every processor: the order in which BLAS adds is its own."""
+def test_mock_matrix_product_is_bit_identical_to_numpy(kind: type) -> None:
+    """The mock must add in the same order as the network does on NumPy, although that order varies by processor."""
     draw = np.random.default_rng(1)
     left, right = (draw.standard_normal(shape).astype(kind) for shape in ((256, 999), (999, 256)))
     expected = product(np, left, right)
     with device_of("cupy") as (device, _):
         xp = device.xp
         first, second = xp.asarray(left), xp.asarray(right)
-        for made in (first @ second, xp.matmul(first, second), product(xp, first, second)):
-            assert made.dtype == kind
-            assert made.get().tobytes() == expected.tobytes()
+        for result in (first @ second, xp.matmul(first, second), product(xp, first, second)):
+            assert result.dtype == kind
+            assert result.get().tobytes() == expected.tobytes()
 
 
-def test_a_step_for_which_memory_ran_out_is_computed_once_more(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Fault: a GPU that fails."""
+def test_step_is_retried_once_after_out_of_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fault: a GPU that fails. One allocation fails, so the loop frees the memory pools and retries. The final
+    weights are unaffected.
+    """
     plain, _ = Run(tmp_path, monkeypatch).train("numpy")
     run = Run(tmp_path, monkeypatch)
     with device_of("cupy") as (_, world):
@@ -96,10 +98,12 @@ def test_a_step_for_which_memory_ran_out_is_computed_once_more(tmp_path: Path, m
     assert linked.digest == plain.digest
 
 
-def test_memory_that_runs_out_twice_ends_the_run_with_nothing_of_the_step_sent(
+def test_second_out_of_memory_stops_the_run_before_the_step_is_sent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Fault: a GPU that fails; started again it takes up that step."""
+    """Fault: a GPU that fails. The retry also runs out of memory and nothing is applied. A restart finishes with the
+    correct weights.
+    """
     plain, _ = Run(tmp_path, monkeypatch).train("numpy")
     run = Run(tmp_path, monkeypatch)
     with device_of("cupy") as (_, world), monkeypatch.context() as patch:
@@ -111,7 +115,10 @@ def test_memory_that_runs_out_twice_ends_the_run_with_nothing_of_the_step_sent(
         assert run.train("cupy")[0].digest == plain.digest
 
 
-def test_a_device_that_is_lost_ends_the_run_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_device_failure_stops_the_run_immediately(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The device fails in the third step, so only two steps are applied. A restart finishes with the correct
+    weights.
+    """
     plain, _ = Run(tmp_path, monkeypatch).train("numpy")
     run = Run(tmp_path, monkeypatch)
     with device_of("cupy") as (_, world):
@@ -124,13 +131,13 @@ def test_a_device_that_is_lost_ends_the_run_at_once(tmp_path: Path, monkeypatch:
 
 
 def _failing_after_pull(world: Any, times: int) -> Any:
-    """From then on so many computations of a gradient find no memory, in the middle of them."""
+    """Return a `Link.pull` that makes the next `times` gradient computations run out of memory midway."""
     plain = loop.Link.pull
 
     def pull(self: Any, **options: Any) -> Any:
-        made = plain(self, **options)
+        result = plain(self, **options)
         for number in range(times):
             world.fail("malloc", CUDARuntimeError(2), after=10 + 11 * number)
-        return made
+        return result
 
     return pull

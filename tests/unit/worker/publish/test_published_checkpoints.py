@@ -31,7 +31,7 @@ def test_a_directory_and_its_index_give_all_shards(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("shards", [SHARDS, {"a": "first.safetensors", "b": "second.safetensors"}])
-def test_one_shard_is_rejected(tmp_path: Path, shards: dict[str, str]) -> None:
+def test_single_shard_of_a_sharded_checkpoint_is_rejected(tmp_path: Path, shards: dict[str, str]) -> None:
     sharded(tmp_path, shards)
     with pytest.raises(InvalidArgument, match=r"only one of 2 shards; publish .*index\.json"):
         read(tmp_path / shards["a"])
@@ -50,6 +50,7 @@ def test_shards_without_an_index_are_rejected(tmp_path: Path) -> None:
     [(None, "lists shards that do not exist"), (["c"], "lists tensor 'b' in"), (["a", "b"], "'a' is in both")],
 )
 def test_shards_must_match_their_index(tmp_path: Path, second: list[str] | None, cause: str) -> None:
+    """A missing shard, a missing tensor or a tensor in two shards raises CheckpointError."""
     sharded(tmp_path)
     (tmp_path / SHARDS["b"]).unlink()
     if second is not None:
@@ -58,7 +59,8 @@ def test_shards_must_match_their_index(tmp_path: Path, second: list[str] | None,
         read(tmp_path)
 
 
-def test_a_directory_must_make_clear_which_file_holds_the_weights(tmp_path: Path) -> None:
+def test_directory_needs_an_unambiguous_weights_file(tmp_path: Path) -> None:
+    """A single weights file is used, and model.safetensors wins among several. Any other directory is rejected."""
     (tmp_path / "training_args.bin").touch()
     with pytest.raises(InvalidArgument, match="is a directory without weights"):
         read(tmp_path)
@@ -84,7 +86,7 @@ def test_a_pytorch_file_needs_pytorch(tmp_path: Path, monkeypatch: pytest.Monkey
         read(tmp_path / "model.pt")
 
 
-def test_a_type_that_is_not_published_is_named_and_no_damage(tmp_path: Path) -> None:
+def test_unsupported_dtype_is_named_and_not_reported_as_corruption(tmp_path: Path) -> None:
     text = json.dumps({"scale": {"dtype": "F8_E8M0", "shape": [4], "data_offsets": [0, 4]}}).encode()
     (tmp_path / "w.safetensors").write_bytes(len(text).to_bytes(8, "little") + text + bytes(4))
     with pytest.raises(CheckpointError, match="tensor 'scale' is of type 'F8_E8M0'; expected one of F64, ") as caught:
@@ -99,10 +101,12 @@ def test_a_type_that_is_not_published_is_named_and_no_damage(tmp_path: Path) -> 
         (np.zeros(3, "V2"), "tensor 'odd' has a type that .npz files cannot describe, such as bfloat16; save it as"),
     ],
 )
-def test_what_an_npz_file_holds_beside_numbers_is_named_and_no_damage(
+def test_non_numeric_npz_array_is_named_and_not_reported_as_corruption(
     tmp_path: Path, array: np.ndarray, cause: str
 ) -> None:
-    """ml_dtypes' bfloat16 is two bytes without a name there."""
+    """Object arrays and opaque two-byte values get specific errors. NumPy stores ml_dtypes' bfloat16 as such opaque
+    values.
+    """
     np.savez(tmp_path / "w.npz", w=np.zeros(3), odd=array)
     with pytest.raises(CheckpointError, match=cause) as caught:
         read(tmp_path / "w.npz")

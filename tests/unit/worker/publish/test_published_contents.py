@@ -1,4 +1,4 @@
-"""The bytes of a published version: any type and shape, the same bits, and what is refused."""
+"""Tests how the tensors of a published version are serialized and validated."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ from paramserver.worker.publish.deltas import Delta, delta_of
 
 
 def unpacked(tensors: dict[str, Any], dtype: str | None = None, policy: Policy = Policy.REJECT) -> NamedTensors:
+    """Pack the tensors and read them back."""
     return NamedTensors(packed(tensors, dtype, policy).raw)
 
 
-def test_any_shape_and_type_comes_back_with_its_bits() -> None:
+def test_tensors_of_any_shape_and_dtype_round_trip() -> None:
+    """Transposed, scalar, big-endian, boolean and empty tensors keep their values and shapes."""
     tensors = {
         "a.b": np.arange(6, dtype=np.float32).reshape(2, 3).T,
         "scalar": np.float64(0.1),
@@ -38,7 +40,7 @@ def test_any_shape_and_type_comes_back_with_its_bits() -> None:
         assert found[name].shape == np.shape(expected)
 
 
-def test_it_is_a_safetensors_file() -> None:
+def test_packed_version_is_readable_by_safetensors() -> None:
     library = pytest.importorskip("safetensors.numpy")
     raw = unpacked({"w": np.ones((2, 2), np.float32), "q": np.arange(3, dtype=np.int8)}).raw.tobytes()
     read = library.load(raw)
@@ -46,7 +48,7 @@ def test_it_is_a_safetensors_file() -> None:
     assert read["q"].tolist() == [0, 1, 2]
 
 
-def test_floats_are_rounded_once_and_integers_stay() -> None:
+def test_dtype_option_converts_floats_but_not_integers() -> None:
     values = np.array([1.0, 1 + 2**-9, -3.0e38, 1e-40], np.float32)
     found = unpacked({"w": values, "n": np.array([7], np.int32)}, "bf16")
     assert found.tensors["w"][0] == "BF16"
@@ -56,11 +58,13 @@ def test_floats_are_rounded_once_and_integers_stay() -> None:
 
 
 def test_float8_keeps_its_bits_and_is_read_as_float32() -> None:
-    """All 256 codes of either type, against ml_dtypes where it is installed."""
+    """Float8 is not converted when published, and its NaN is detected. If ml_dtypes is installed, all 256 codes of
+    both types are compared with it.
+    """
     kinds = {name: np.arange(256, dtype=np.uint8) for name in ("float8_e4m3fn", "float8_e5m2")}
 
     class Float8:
-        """As JAX has it: an array whose type only its library knows."""
+        """An array with a dtype that NumPy does not know, as in JAX."""
 
         dtype = "float8_e4m3fn"
 
@@ -80,8 +84,8 @@ def test_float8_keeps_its_bits_and_is_read_as_float32() -> None:
         np.testing.assert_array_equal(again, values.astype(np.float32))
 
 
-def test_a_tensor_of_pytorch_on_a_device_is_copied_by_pytorch() -> None:
-    """CuPy need not be there, and the device need not be one of CUDA."""
+def test_pytorch_device_tensor_is_copied_without_cupy() -> None:
+    """A mock tensor on an MPS device is read through `cpu()` instead of DLPack."""
 
     class Parameter:
         dtype = "torch.float32"
@@ -105,8 +109,10 @@ def test_the_same_weights_give_the_same_bytes_in_any_order() -> None:
     assert bytes(unpacked({"a": one, "b": two}).raw) == bytes(unpacked({"b": two, "a": one}).raw)
 
 
-def test_the_next_version_takes_the_place_of_the_last_and_says_what_differs() -> None:
-    """Also where small tensors share a word."""
+def test_next_version_reuses_the_buffer_and_produces_a_delta() -> None:
+    """The delta reproduces the new version, even where small tensors share a word. Unchanged weights return the same
+    object, and a new layout has no base.
+    """
     tensors = {
         "w": np.arange(500, dtype=np.float32),
         "a": np.zeros(3, np.int8),
@@ -130,7 +136,7 @@ def test_the_next_version_takes_the_place_of_the_last_and_says_what_differs() ->
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e39])
-def test_a_number_that_is_none_is_refused_with_its_place(value: float) -> None:
+def test_non_finite_value_is_rejected_with_its_position(value: float) -> None:
     with pytest.raises(NonFinite, match="tensor 'w' element 1 is NaN or infinite in BF16"):
         unpacked({"w": np.array([0, value])}, "bf16")
     assert not np.isfinite(unpacked({"w": np.array([0, value])}, "bf16", Policy.ALLOW)["w"]).all()
@@ -148,7 +154,7 @@ def test_a_number_that_is_none_is_refused_with_its_place(value: float) -> None:
         ({"c": object()}, "tensor 'c'"),
     ],
 )
-def test_what_is_no_weights_is_named(tensors: Any, said: str) -> None:
+def test_invalid_tensor_mapping_is_rejected_with_the_cause(tensors: Any, said: str) -> None:
     with pytest.raises(InvalidArgument, match=said):
         packed(tensors, None, Policy.REJECT)
 
@@ -163,7 +169,7 @@ def test_what_is_no_weights_is_named(tensors: Any, said: str) -> None:
         [],
     ],
 )
-def test_a_description_that_does_not_fit_is_refused(description: Any) -> None:
+def test_invalid_or_truncated_safetensors_header_is_rejected(description: Any) -> None:
     text = json.dumps(description).encode()
     raw = struct.pack("<Q", len(text)) + text + bytes(8)
     with pytest.raises(ProtocolError, match="invalid safetensors data"):
@@ -173,6 +179,9 @@ def test_a_description_that_does_not_fit_is_refused(description: Any) -> None:
 
 
 def test_versions_compared_on_two_threads_give_the_same_delta(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The size threshold for threading is lowered to zero. The delta equals the one that `delta_of` computes
+    directly.
+    """
     draw = np.random.default_rng(5)
     sizes = ((0, 3001, np.int32), (1, 777, np.uint8), (2, 778, np.uint8), (3, 5001, np.int16), (4, 999, np.uint8))
     weights = {f"{place}": draw.integers(0, 99, size, kind) for place, size, kind in sizes}
@@ -180,18 +189,18 @@ def test_versions_compared_on_two_threads_give_the_same_delta(monkeypatch: pytes
     base = before.flat.copy()
     changed = {name: array + (draw.random(array.size) < 0.1).astype(array.dtype) for name, array in weights.items()}
     monkeypatch.setattr(contents, "BESIDE_FROM", 0)
-    made = packed(changed, None, Policy.REJECT, before)
-    whole = delta_of(base, made.flat)
-    assert made.delta is not None
-    assert whole is not None
-    assert made.delta[0].tobytes() == whole[0].tobytes()
-    assert made.named == packed(changed, None, Policy.REJECT).named
+    version = packed(changed, None, Policy.REJECT, before)
+    direct = delta_of(base, version.flat)
+    assert version.delta is not None
+    assert direct is not None
+    assert version.delta[0].tobytes() == direct[0].tobytes()
+    assert version.named == packed(changed, None, Policy.REJECT).named
 
 
 def test_a_version_that_is_mostly_new_has_no_delta() -> None:
     draw = np.random.default_rng(5)
     before = packed({"w": draw.standard_normal(1 << 20, np.float32)}, None, Policy.REJECT)
     weights = {"w": draw.standard_normal(1 << 20, np.float32)}
-    made = packed(weights, None, Policy.REJECT, before)
-    assert made.delta is None
-    assert made.named == packed(weights, None, Policy.REJECT).named
+    version = packed(weights, None, Policy.REJECT, before)
+    assert version.delta is None
+    assert version.named == packed(weights, None, Policy.REJECT).named

@@ -1,4 +1,4 @@
-"""A delta gives the bits of the next version (P5 exact-deltas), or is not sent."""
+"""Tests that a delta reproduces the next version exactly (P5 exact-deltas)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from paramserver.worker.publish.deltas import WORTH, Delta, delta_of
 
 @pytest.mark.parametrize("share", [0.0, 1e-5, 0.01, 0.2])
 @pytest.mark.parametrize("elements", [1, 1000, 300_001])
-def test_base_and_delta_give_the_bits_of_the_next_version(share: float, elements: int) -> None:
+def test_base_plus_delta_is_bit_identical_to_the_next_version(share: float, elements: int) -> None:
+    """A random fraction of the elements changes. A delta may be omitted only for a single element or a 20% change."""
     source = np.random.default_rng(elements)
     base = source.integers(0, 2**32, elements, dtype=np.uint32)
     new = np.where(source.random(elements) < share, source.integers(0, 2**32, elements, dtype=np.uint32), base)
@@ -28,7 +29,7 @@ def test_base_and_delta_give_the_bits_of_the_next_version(share: float, elements
     assert held.tobytes() == new.astype(np.uint32).tobytes()
 
 
-def test_changes_far_apart_and_at_both_ends() -> None:
+def test_delta_encodes_distant_adjacent_and_boundary_changes() -> None:
     base = np.zeros(100_000, np.float32)
     for changed in ([0], [99_999], [0, 127, 128, 99_999], [0, 1, 2]):
         new = base.copy()
@@ -39,7 +40,8 @@ def test_changes_far_apart_and_at_both_ends() -> None:
         assert held.tobytes() == new.tobytes()
 
 
-def test_a_small_step_in_bf16_is_a_fraction_of_the_whole() -> None:
+def test_small_bf16_update_has_a_small_delta() -> None:
+    """After an update of 1e-6 per weight, the delta is less than a fifteenth of the full size."""
     source = np.random.default_rng(1)
     weights = source.normal(0, 0.02, 1 << 20).astype(np.float32)
     stepped = weights + np.float32(1e-6) * np.sign(source.normal(size=weights.size)).astype(np.float32)
@@ -49,7 +51,8 @@ def test_a_small_step_in_bf16_is_a_fraction_of_the_whole() -> None:
     assert found[1] < new.nbytes / 15
 
 
-def test_what_is_no_delta_is_refused_and_changes_nothing() -> None:
+def test_invalid_delta_is_rejected_and_changes_nothing() -> None:
+    """A truncated delta and a delta that points beyond the array both raise ProtocolError."""
     base = np.zeros(1000, np.float32)
     new = base.copy()
     new[7] = 1
@@ -63,6 +66,6 @@ def test_what_is_no_delta_is_refused_and_changes_nothing() -> None:
     assert not base.any()
 
 
-def test_a_delta_that_ends_within_a_place_is_refused() -> None:
+def test_delta_truncated_within_a_position_is_rejected() -> None:
     with pytest.raises(ProtocolError, match="is truncated"):
         Delta(np.frombuffer(struct.pack("<QQQ", 1, 0, 2) + bytes([1, 0, 255]), np.uint8))

@@ -1,4 +1,4 @@
-"""A mirrored folder always names a whole version (P1 whole-versions)."""
+"""Tests mirror directories, whose `latest` link always points to a complete version (P1 whole-versions)."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from paramserver.worker.publish.subscriber import Weights
 
 
 def weights(version: int, value: float) -> Weights:
-    made = packed({"w": np.full(3, value)}, None, NonFinite.REJECT)
-    return Weights(NamedTensors(made.raw), version, 1, made.named.hex(), ())
+    contents = packed({"w": np.full(3, value)}, None, NonFinite.REJECT)
+    return Weights(NamedTensors(contents.raw), version, 1, contents.named.hex(), ())
 
 
 def latest(folder: Path) -> float:
     return float(read(folder / "latest" / "model.safetensors")["w"][0])
 
 
-def test_other_weights_under_the_same_number_never_take_a_folder_from_its_readers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As after a cluster was made anew."""
+def test_reused_version_number_keeps_latest_readable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Version 0 arrives again with new weights, as after recreating a cluster. Readers see the old weights
+    throughout the write.
+    """
     ExportDirectory(tmp_path).put(weights(0, 1))
     write, seen = files._write_durably, []
 
@@ -47,7 +47,10 @@ def test_other_weights_under_the_same_number_never_take_a_folder_from_its_reader
     assert seen == [1, 1, 2, 2]
 
 
-def test_the_last_versions_are_kept_and_nothing_that_was_left_unfinished(tmp_path: Path) -> None:
+def test_cleanup_keeps_recent_versions_and_removes_unfinished_ones(tmp_path: Path) -> None:
+    """The two most recently written versions remain although their numbers are lower. An unrelated directory also
+    remains.
+    """
     (tmp_path / "mine").mkdir()
     for second, version in enumerate((120, 121, 0, 1)):
         (tmp_path / ".unfinished.1-7").mkdir(exist_ok=True)
@@ -57,7 +60,8 @@ def test_the_last_versions_are_kept_and_nothing_that_was_left_unfinished(tmp_pat
 
 
 @pytest.mark.parametrize("about", [None, "", "[]", '{"epoch": 1, "version": 2, "digest": "a"}'])
-def test_folders_of_others_stay_although_they_are_named_like_versions(tmp_path: Path, about: str | None) -> None:
+def test_cleanup_keeps_user_directories_named_like_versions(tmp_path: Path, about: str | None) -> None:
+    """Directories such as `2024-11` have no matching version.json, so the mirror leaves them and their files alone."""
     theirs = [tmp_path / name for name in ("2024-01", "2024-11", "2024-12-20241224", "1-1")]
     for folder in theirs:
         folder.mkdir()
@@ -70,7 +74,7 @@ def test_folders_of_others_stay_although_they_are_named_like_versions(tmp_path: 
     assert all((folder / "notes").read_text() == "mine" for folder in theirs)
 
 
-def test_a_link_called_latest_that_no_mirror_made_stays(tmp_path: Path) -> None:
+def test_existing_latest_link_from_another_tool_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "2024-11").mkdir()
     (tmp_path / "latest").symlink_to("2024-11")
     with pytest.raises(InvalidArgument, match="exists and is not from a mirror"):
@@ -78,16 +82,17 @@ def test_a_link_called_latest_that_no_mirror_made_stays(tmp_path: Path) -> None:
 
 
 def mirrored(folder: Path, tensors: dict[str, np.ndarray], config: object, dtype: str | None = None) -> Path:
-    made = packed(tensors, dtype, NonFinite.REJECT)
+    contents = packed(tensors, dtype, NonFinite.REJECT)
     (folder / "files").mkdir(exist_ok=True)
     if config is not None:
         (folder / "files/config.json").write_text(json.dumps(config))
     return ExportDirectory(folder / "mirror", beside=folder / "files").put(
-        Weights(NamedTensors(made.raw), 1, 1, made.named.hex())
+        Weights(NamedTensors(contents.raw), 1, 1, contents.named.hex())
     )
 
 
 def test_the_mirror_has_the_format_and_the_type_that_transformers_needs(tmp_path: Path) -> None:
+    """An fp16 mirror has the `pt` format marker, and all dtype fields in its config.json are float16."""
     tensors = {"w": np.ones(9), "ids": np.arange(99), "none": np.ones((0, 2))}
     place = mirrored(tmp_path, tensors, {"model_type": "m", "text_config": {"dtype": "float32"}}, "fp16")
     with safe_open(place / "model.safetensors", "numpy") as file:
@@ -110,5 +115,5 @@ def test_wrapper_prefixes_are_removed_only_for_transformers(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("names", [["module.w", "count"], ["_orig_mod.w", "w"]])
-def test_names_that_only_look_wrapped_stay(names: list[str]) -> None:
+def test_prefixes_are_kept_if_partial_or_names_would_collide(names: list[str]) -> None:
     assert list(unwrapped(names).values()) == names

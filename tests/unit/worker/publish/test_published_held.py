@@ -1,4 +1,4 @@
-"""A reader's memory is used again for later versions, and never while somebody looks at it (P5 exact-deltas)."""
+"""Tests that a reader reuses a version's buffer only when no caller references it (P5 exact-deltas)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from paramserver.worker.publish.held import VersionCache
 
 
 class Versions:
-    """Weights of which one changes with each version."""
+    """Generates versions that each change one weight."""
 
     def __init__(self) -> None:
         self._weights = np.zeros(1000, np.float32)
@@ -21,12 +21,13 @@ class Versions:
 
     def next(self, at: int) -> tuple[Delta | None, Packed]:
         self._weights[at] = at
-        made = self.last = packed({"w": self._weights, "fixed": np.ones(8)}, None, NonFinite.REJECT, self.last)
-        delta = made.delta
-        return None if delta is None else Delta(delta[0].view(np.uint8)[: delta[1]]), made
+        version = self.last = packed({"w": self._weights, "fixed": np.ones(8)}, None, NonFinite.REJECT, self.last)
+        delta = version.delta
+        return None if delta is None else Delta(delta[0].view(np.uint8)[: delta[1]]), version
 
 
-def held_first() -> tuple[Versions, VersionCache, NamedTensors]:
+def cache_with_first_version() -> tuple[Versions, VersionCache, NamedTensors]:
+    """Return a version generator, a cache that holds the first version, and that version's tensors."""
     versions, held = Versions(), VersionCache()
     _, first = versions.next(1)
     held.whole(first.flat.copy(), first.size, first.named)
@@ -34,50 +35,58 @@ def held_first() -> tuple[Versions, VersionCache, NamedTensors]:
     return versions, held, contents
 
 
-def lead(versions: Versions, held: VersionCache, at: int) -> NamedTensors:
-    delta, made = versions.next(at)
+def advance(versions: Versions, held: VersionCache, at: int) -> NamedTensors:
+    """Change the weight at index `at`, apply the delta to the cache, and return the new tensors."""
+    delta, version = versions.next(at)
     assert delta is not None
-    assert held.lead_on([delta], made.size, made.named)
-    contents = held.taken(made.size)
+    assert held.lead_on([delta], version.size, version.named)
+    contents = held.taken(version.size)
     assert contents["w"][at] == at
     return contents
 
 
-def test_what_a_caller_sees_stays_and_what_nobody_sees_is_written_over() -> None:
-    versions, held, first = held_first()
+def test_only_unreferenced_buffers_are_reused() -> None:
+    """Versions that the caller still references keep their values. Version 4 reuses the buffer of the released
+    version 2.
+    """
+    versions, held, first = cache_with_first_version()
     kept = first["w"]
-    second = lead(versions, held, 2)
+    second = advance(versions, held, 2)
     del first
-    third = lead(versions, held, 3)  # one array of the first is still there
+    third = advance(versions, held, 3)  # `kept` still references the first version.
     assert (kept[1], kept[2], second["w"][2], second["w"][3]) == (1, 0, 2, 0)
     place = second.raw.ctypes.data
     del second
-    fourth = lead(versions, held, 4)
+    fourth = advance(versions, held, 4)
     assert fourth.raw.ctypes.data == place
     assert third["w"][4] == 0
 
 
-def test_who_writes_into_weights_gets_the_whole_next_time() -> None:
-    versions, held, first = held_first()
+def test_modifying_cached_weights_forces_a_full_download() -> None:
+    """The caller writes into its weights, so the next delta fails. The cache then accepts only a full version with
+    the right digest.
+    """
+    versions, held, first = cache_with_first_version()
     first["w"][7] = 5
-    delta, made = versions.next(2)
+    delta, version = versions.next(2)
     assert delta is not None
-    assert not held.lead_on([delta], made.size, made.named)
+    assert not held.lead_on([delta], version.size, version.named)
     assert held.named == b""
     with pytest.raises(ProtocolError, match="a version has digest"):
-        held.whole(np.zeros_like(made.flat), made.size, made.named)
-    held.whole(made.flat.copy(), made.size, made.named)
-    assert held.taken(made.size)["w"][2] == 2
+        held.whole(np.zeros_like(version.flat), version.size, version.named)
+    held.whole(version.flat.copy(), version.size, version.named)
+    assert held.taken(version.size)["w"][2] == 2
 
 
-def test_memory_that_was_led_on_ahead_takes_the_next_version() -> None:
-    versions, held, first = held_first()
-    second = lead(versions, held, 2)
+def test_buffer_updated_in_advance_is_reused_for_the_next_version() -> None:
+    """`catch_up` leaves version 1's buffer alone while it is referenced. After its release, version 3 uses it."""
+    versions, held, first = cache_with_first_version()
+    second = advance(versions, held, 2)
     held.catch_up()
-    assert first["w"][2] == 0, "somebody still looks at it"
+    assert first["w"][2] == 0, "a referenced buffer must not change"
     place = first.raw.ctypes.data
     del first
     held.catch_up()
-    third = lead(versions, held, 3)
+    third = advance(versions, held, 3)
     assert third.raw.ctypes.data == place
     assert (third["w"][2], third["w"][3], second["w"][3]) == (2, 3, 0)

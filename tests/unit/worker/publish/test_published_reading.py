@@ -1,4 +1,4 @@
-"""How a subscriber reads, whatever its caller does meanwhile (P1 whole-versions)."""
+"""Tests how a subscriber pulls and follows complete versions, using mock servers (P1 whole-versions)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ VERSIONS = {version: packed({"w": np.full(9, version)}, None, NonFinite.REJECT) 
 
 
 class Servers:
-    """A catalogue with two whole versions, each under its number."""
+    """A mock catalogue that lists each entry of VERSIONS as a full version."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -37,8 +37,8 @@ class Servers:
     async def published(self, *_: object) -> Any:
         self.asked += 1
         kept = tuple(
-            PublishedVersion(1, version, made.named, made.layout, version, made.size, 0, 0)
-            for version, made in VERSIONS.items()
+            PublishedVersion(1, version, built.named, built.layout, version, built.size, 0, 0)
+            for version, built in VERSIONS.items()
         )
         return SimpleNamespace(spec=SimpleNamespace(mode=Mode.PUBLISHED), model=9, published=kept, newest=())
 
@@ -49,7 +49,7 @@ class Servers:
         return SimpleNamespace(spec=weights_spec("w", VERSIONS[number].flat.size, BLOCK_BYTES_MAX), number=number)
 
     async def check_exists(self, _: object) -> None:
-        raise AssertionError("it exists")
+        raise AssertionError("the existence check must not be needed")
 
 
 class Puller:
@@ -65,7 +65,7 @@ class Puller:
 
 
 async def aside(function: Callable[[], Any]) -> Any:
-    """Others have a turn after each function, as when it runs on a thread."""
+    """Call the function and then yield to other tasks, as if it had run on a thread."""
     found = function()
     await asyncio.sleep(0)
     return found
@@ -74,9 +74,9 @@ async def aside(function: Callable[[], Any]) -> Any:
 @pytest.fixture
 def connection(monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(subscriber, "Puller", Puller)
-    made = SimpleNamespace(network=None, cluster=None, routes=None, replicas=None, catalogue=Servers(), aside=aside)
-    monkeypatch.setattr(subscriber, "connection_of", lambda _: made)
-    return made
+    built = SimpleNamespace(network=None, cluster=None, routes=None, replicas=None, catalogue=Servers(), aside=aside)
+    monkeypatch.setattr(subscriber, "connection_of", lambda _: built)
+    return built
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def client() -> Iterator[Any]:
     calls.thread.stop()
 
 
-def test_two_pulls_at_a_time_get_a_version_each(connection: Any) -> None:
+def test_concurrent_pulls_each_get_their_own_version(connection: Any) -> None:
     async def both() -> list[Weights | None]:
         reader = VersionReader(connection, "w")
         return await asyncio.gather(*(reader.pull(version, 0, subscriber.NOTHING) for version in VERSIONS))
@@ -97,23 +97,26 @@ def test_two_pulls_at_a_time_get_a_version_each(connection: Any) -> None:
 
 
 @pytest.mark.usefixtures("client_time")
-def test_following_reads_to_the_end_what_takes_longer_than_a_call(
+def test_follow_finishes_a_download_that_exceeds_the_call_timeout(
     connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The download takes three times the client's timeout. `follow` returns the version without starting over."""
     monkeypatch.setattr(Puller, "takes_s", 3 * client._calls.timeout_s)
     assert next(Subscriber(client, "w").follow()).version == 2
     assert connection.catalogue.asked == 1
 
 
-def test_the_first_steps_of_a_training_wait_for_any_version(connection: Any, client: Any) -> None:
-    """`min_version=step - 4`."""
+def test_negative_min_version_accepts_any_version(connection: Any, client: Any) -> None:
+    """Code such as `min_version=step - 4` must work in the first steps."""
     assert Subscriber(client, "w").pull(min_version=-4).version == 2
 
 
-def test_following_begins_with_the_newest_unless_it_was_pulled(
+def test_follow_starts_with_the_newest_version_unless_just_pulled(
     connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who loads what `pull` gave, and then follows, does not load the same again."""
+    """After `pull` returns the newest version, `follow` waits for a later one. After pulling an older version, it
+    yields the newest again.
+    """
     assert next(Subscriber(client, "w").follow(timeout=30)).version == 2
     reader = Subscriber(client, "w")
     assert reader.pull().version == 2
@@ -125,13 +128,14 @@ def test_following_begins_with_the_newest_unless_it_was_pulled(
     assert next(reader.follow(timeout=30)).version == 3
 
 
-def test_a_call_may_be_given_a_whole_day(connection: Any, client: Any) -> None:
+def test_pull_accepts_the_maximum_timeout(connection: Any, client: Any) -> None:
     assert Subscriber(client, "w").pull(timeout=TIMEOUT_S_MAX).version == 2
 
 
-def test_a_version_whose_parts_could_not_be_read_is_not_taken_for_read(
+def test_version_whose_part_failed_to_download_is_delivered_later(
     connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A pull of version 3 fails while reading a part. `follow` still yields version 3 afterwards."""
     monkeypatch.setitem(VERSIONS, 3, packed({PARTS: np.zeros((1, 16), np.uint8)}, None, NonFinite.REJECT))
     reader = Subscriber(client, "w")
     found = VERSIONS[2]
@@ -149,18 +153,18 @@ def test_a_version_whose_parts_could_not_be_read_is_not_taken_for_read(
     assert next(reader.follow(timeout=10)).version == 3
 
 
-def test_deltas_that_do_not_lead_to_a_version_end_the_pull(
+def test_delta_with_a_wrong_digest_fails_the_pull(
     connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Reading them again would give the same."""
+    """The pull raises ProtocolError instead of retrying, because a retry would read the same delta."""
     delta = delta_of(VERSIONS[1].flat, VERSIONS[1].flat)
     assert delta is not None
     monkeypatch.setitem(VERSIONS, 3, replace(VERSIONS[2], flat=delta[0], size=delta[1]))
-    whole, other = (
+    full, other = (
         PublishedVersion(1, version, VERSIONS[version].named, b"", version, VERSIONS[version].size, 0, 0)
         for version in (1, 2)
     )
-    kept = (whole, replace(other, weights=0, delta=3, delta_size=delta[1]))
+    kept = (full, replace(other, weights=0, delta=3, delta_size=delta[1]))
 
     async def published(*_: object) -> Any:
         return SimpleNamespace(spec=SimpleNamespace(mode=Mode.PUBLISHED), model=9, published=kept, newest=())
@@ -170,7 +174,8 @@ def test_deltas_that_do_not_lead_to_a_version_end_the_pull(
         Subscriber(client, "w").pull()
 
 
-def test_who_waits_for_a_name_looks_for_it_less_and_less(connection: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_polling_for_a_missing_model_backs_off(connection: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The model is missing for 20 polls. The interval starts at LOOK_S and grows, so the polls span over 15 s."""
     slept: list[float] = []
     there, sleep = connection.catalogue.published, asyncio.sleep
 
@@ -191,16 +196,17 @@ def test_who_waits_for_a_name_looks_for_it_less_and_less(connection: Any, monkey
     assert sum(slept[:20]) > 15
 
 
-def test_who_waits_for_a_long_step_looks_for_it_less_and_less(
+def test_polling_for_a_slow_training_step_backs_off(
     connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now, looked = [0.0], []
+    """No new step arrives for 30 s. The subscriber polls fewer than 60 times, the last time at the deadline."""
+    now, poll_times = [0.0], []
 
     def sleep(seconds: float) -> None:
         now[0] += seconds
 
     def pull(**_: object) -> Callable[[], None]:
-        return lambda: looked.append(now[0])
+        return lambda: poll_times.append(now[0])
 
     monkeypatch.setattr(subscriber, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
     reader = Subscriber(client, "w")
@@ -208,9 +214,9 @@ def test_who_waits_for_a_long_step_looks_for_it_less_and_less(
     reader._trained = {"w": SimpleNamespace(_engine=engine, spec=SimpleNamespace(tensors=["w"]), pull_later=pull)}
     with pytest.raises(DeadlineExceeded):
         reader._result(reader._step(None, 0, (1, 5), 30.0))
-    assert looked[-1] == 30.0
-    assert len(looked) < 60
-    assert max(np.diff(looked[:4])) == pytest.approx(subscriber.LOOK_S)
+    assert poll_times[-1] == 30.0
+    assert len(poll_times) < 60
+    assert max(np.diff(poll_times[:4])) == pytest.approx(subscriber.LOOK_S)
 
 
 def publish(monkeypatch: pytest.MonkeyPatch, version: int, **values: int) -> None:
@@ -218,17 +224,19 @@ def publish(monkeypatch: pytest.MonkeyPatch, version: int, **values: int) -> Non
     monkeypatch.setitem(VERSIONS, version, packed(tensors, None, NonFinite.REJECT))
 
 
-def test_a_version_that_was_read_but_not_received_does_not_count(
+def test_cancelled_pull_does_not_count_as_delivered(
     connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The caller is cancelled after the client's thread has finished reading."""
+    """Pulls of versions 4 and 5 are cancelled after their downloads finish. `follow` yields version 5 with the
+    changes since version 3.
+    """
     reader = aio.Subscriber(SimpleNamespace(_client=client), "w")  # type: ignore[arg-type]
 
     async def cancelled_at_the_end(future: Any) -> None:
         future.result()
         raise asyncio.CancelledError
 
-    async def story() -> None:
+    async def scenario() -> None:
         publish(monkeypatch, 3, a=0, b=0, c=0)
         assert (await reader.pull()).changed == ("a", "b", "c")
         for version, values in ((4, {"a": 1, "b": 1, "c": 0}), (5, {"a": 1, "b": 0, "c": 0})):
@@ -239,12 +247,15 @@ def test_a_version_that_was_read_but_not_received_does_not_count(
         weights = await anext(reader.follow(timeout=10))
         assert (weights.version, weights.changed) == (5, ("a",))
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_writing_into_weights_does_not_hide_a_change(
     connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The caller overwrites its tensor with the next version's values. That version still lists the tensor as
+    changed.
+    """
     reader = Subscriber(client, "w")
     reader.pull()["w"][:] = 3
     publish(monkeypatch, 3, w=3)

@@ -1,4 +1,4 @@
-"""What a publisher makes of weights before it sends them."""
+"""Tests a publisher's name validation, layouts and lease handling, using mock servers."""
 
 from __future__ import annotations
 
@@ -23,27 +23,28 @@ from paramserver.worker.transport.refusals import LeaseGone
 
 
 def part(*shape: int) -> PublishedVersion:
-    made = packed({"w": np.ones(shape)}, None, NonFinite.REJECT)
-    return PublishedVersion(1, 1, made.named, made.layout, 1, made.size, 0, 0)
+    result = packed({"w": np.ones(shape)}, None, NonFinite.REJECT)
+    return PublishedVersion(1, 1, result.named, result.layout, 1, result.size, 0, 0)
 
 
-def test_a_name_that_a_version_could_have_is_refused() -> None:
+def test_name_containing_an_at_sign_is_rejected() -> None:
+    """Such names could collide with stored versions. The name of a part is still allowed."""
     client: Any = None
     for name in ("policy@7", "policy@", "policy@partly"):
         with pytest.raises(errors.InvalidArgument, match="use a name without '@'"):
             Publisher(client, name)
-    assert may_be_published(part_name("policy", 12)), "a backup is restored so"
+    assert may_be_published(part_name("policy", 12)), "restoring a backup publishes under part names"
 
 
-def test_another_layout_of_one_part_is_another_layout_of_the_whole() -> None:
-    """Readers see that by the epoch."""
+def test_changing_one_part_layout_changes_the_combined_layout() -> None:
+    """One of two parts is reshaped. The combined layout must change, so that readers see a new epoch."""
     before, same, after = (listing([part(3), part(*shape)]).layout for shape in ((2, 2), (2, 2), (4,)))
     assert before == same
     assert before != after
 
 
 class Lease:
-    """`taken`: another publisher has it."""
+    """A mock lease. If `taken` is true, another publisher holds it and reclaiming fails."""
 
     def __init__(self, taken: bool = False) -> None:
         self.lease_epoch = 1
@@ -61,7 +62,7 @@ async def aside(function: Callable[[], Any]) -> Any:
 
 
 class Sending(Publishing):
-    """Notes under which lease each version was sent, and above which one. `ended`: leases that are over."""
+    """Records (lease epoch, version, previous version) for each send. `ended` holds the expired lease epochs."""
 
     def __init__(self, lease: Lease, ended: set[int]) -> None:
         self.kept: tuple[PublishedVersion, ...] = ()
@@ -89,8 +90,10 @@ class Sending(Publishing):
         return await self.publish(lambda last: packed({"w": np.full(3, value)}, None, NonFinite.REJECT, last), version)
 
 
-def test_refused_weights_leave_what_the_next_difference_is_made_from() -> None:
-    async def story() -> None:
+def test_rejected_weights_keep_the_delta_base() -> None:
+    """Publishing NaN raises NonFinite. The previous version remains the base for the next delta."""
+
+    async def scenario() -> None:
         publishing = Sending(Lease(), set())
         await publishing.value(1, 1)
         last = publishing._last
@@ -98,11 +101,15 @@ def test_refused_weights_leave_what_the_next_difference_is_made_from() -> None:
             await publishing.value(np.nan, 2)
         assert publishing._last is last is not None
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_a_publisher_that_stood_still_goes_on_if_nobody_has_its_place() -> None:
-    async def story() -> None:
+def test_publisher_resumes_after_lease_expiry_unless_replaced() -> None:
+    """The publisher reclaims its expired lease and sends. If another publisher holds the lease, it raises RankTaken
+    and sends nothing.
+    """
+
+    async def scenario() -> None:
         publishing = Sending(Lease(), {1})
         assert (await publishing.value(1, 1)).version == 1
         assert publishing.sent == [(2, 1, 0)]
@@ -111,13 +118,15 @@ def test_a_publisher_that_stood_still_goes_on_if_nobody_has_its_place() -> None:
             await replaced.value(1, 1)
         assert not replaced.sent
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_a_lease_that_was_taken_again_says_nothing_of_what_others_published_meanwhile() -> None:
-    """Otherwise a difference from the own last version would be taken for one from theirs."""
+def test_publisher_reloads_the_version_list_after_reclaiming_its_lease() -> None:
+    """Another publisher added version 2 in the meantime. Version 3 must follow version 2, or its delta would use the
+    wrong base.
+    """
 
-    async def story() -> None:
+    async def scenario() -> None:
         publishing = Sending(Lease(), set())
         await publishing.value(1, 1)
         publishing.kept += (replace(part(3), version=2),)
@@ -125,13 +134,15 @@ def test_a_lease_that_was_taken_again_says_nothing_of_what_others_published_mean
         await publishing.value(3, 3)
         assert publishing.sent == [(1, 1, 0), (2, 3, 2)]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_who_missed_a_rollback_is_refused_before_anything_is_sent() -> None:
-    """Its lease had ended with the rollback, and it has taken it again."""
+def test_publisher_that_missed_a_rollback_sends_nothing() -> None:
+    """A rollback ends the lease, and the publisher reclaims it. The next publication raises and asks for a
+    `rollback` call.
+    """
 
-    async def story() -> None:
+    async def scenario() -> None:
         publishing = Sending(Lease(), set())
         await publishing.value(1, 1)
         publishing.went_back = 1
@@ -140,11 +151,15 @@ def test_who_missed_a_rollback_is_refused_before_anything_is_sent() -> None:
             await publishing.value(3, 3)
         assert publishing.sent == [(1, 1, 0)]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_who_cannot_publish_the_whole_lets_go_of_its_part() -> None:
-    async def story() -> None:
+def test_part_is_released_if_claiming_the_combined_model_fails() -> None:
+    """Part 0 opens its own lease, but another client holds the combined model. `open` closes the part and raises
+    RankTaken.
+    """
+
+    async def scenario() -> None:
         done = []
 
         class Own:
@@ -154,15 +169,15 @@ def test_who_cannot_publish_the_whole_lets_go_of_its_part() -> None:
             async def close(self) -> None:
                 done.append("close")
 
-        class Whole:
+        class Combined:
             async def open(self) -> None:
                 raise errors.RankTaken("it is published by another client")
 
         to: Any = SimpleNamespace()
         parts = PartPublishing(to, "w", Retention(), 0, 2)
-        parts._own, parts._whole = Own(), Whole()  # type: ignore[assignment]
+        parts._own, parts._whole = Own(), Combined()  # type: ignore[assignment]
         with pytest.raises(errors.RankTaken):
             await parts.open()
         assert done == ["open", "close"]
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -1,4 +1,4 @@
-"""What vLLM is told when it is to load a version."""
+"""Tests `paramserver.vllm.update` and plugin registration against a mock vLLM."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ import paramserver.vllm
 
 
 class Client:
-    """As vLLM 0.35 with two workers: one update at a time, and not ready until an update has finished."""
+    """A mock of vLLM 0.35 with two workers. It allows one update at a time and is not ready during an update.
+
+    Worker 1 fails to pull version 7 and fails to load version 9.
+    """
 
     def __init__(self) -> None:
         self.active = False
@@ -43,7 +46,8 @@ class Client:
         self.version = weight_version or self.version
 
 
-def test_a_pull_that_fails_on_one_worker_changes_none_and_leaves_vllm_ready() -> None:
+def test_failed_pull_on_one_worker_keeps_the_old_version_serving() -> None:
+    """Version 7 fails to download. Both workers keep version 6, vLLM stays ready, and the next update succeeds."""
     client = Client()
     paramserver.vllm.update(client, 6)
     with pytest.raises(ValueError, match="version 7"):
@@ -63,7 +67,9 @@ def test_workers_with_different_versions_are_not_reported_as_ready() -> None:
 @pytest.mark.parametrize(
     ("of_client", "given", "sent"), [(None, None, 270), (None, 900, 900), (20, None, 18), (20, 5, 5), (20, 60, 18)]
 )
-def test_workers_give_up_before_the_client(of_client: float | None, given: float | None, sent: float) -> None:
+def test_worker_timeout_is_shorter_than_the_client_timeout(
+    of_client: float | None, given: float | None, sent: float
+) -> None:
     client: Any = Client()
     client.timeout = of_client
     paramserver.vllm.update(client, 1, timeout=given)
@@ -71,6 +77,6 @@ def test_workers_give_up_before_the_client(of_client: float | None, given: float
 
 
 @pytest.mark.parametrize("module", [None, SimpleNamespace(), SimpleNamespace(WeightTransferEngineFactory=object)])
-def test_a_vllm_without_this_interface_starts(monkeypatch: pytest.MonkeyPatch, module: Any) -> None:
+def test_register_tolerates_vllm_without_weight_transfer(monkeypatch: pytest.MonkeyPatch, module: Any) -> None:
     monkeypatch.setitem(sys.modules, "vllm.distributed.weight_transfer", module)
     paramserver.vllm.register()

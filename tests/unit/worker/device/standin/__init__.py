@@ -1,11 +1,10 @@
-"""A stand-in for CuPy on NumPy: what of it worker/device and worker/bundled/training use, as strictly as it takes it.
+"""A strict NumPy-based mock of the CuPy features that worker/device and worker/bundled/training use.
 
-    with installed() as world: import cupy ...
+Inside `with installed() as world:`, `import cupy` imports the mock. `world` counts calls and injects failures.
 
-It is asynchronous as a GPU is: a kernel or a copy that was given to a stream is done when somebody waits for it and not
-before, or, on streams that are told to be early, the moment it is given; in the order that streams and events prescribe
-and in no better one. Memory that was let go is spoiled, so
-is memory that was never written. `world` counts what was done and makes calls fail on demand.
+The mock is asynchronous like a GPU. A queued kernel or copy runs only when the caller waits for it, or immediately on a
+stream that is marked `early`. Only streams and events guarantee an order. Freed and uninitialized memory is filled with
+a poison value.
 """
 
 from tests.unit.worker.device.standin.install import installed

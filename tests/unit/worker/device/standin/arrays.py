@@ -1,6 +1,6 @@
-"""The stand-in's arrays and the functions on them: eager, on what the current stream has done by then.
+"""The mock CuPy's arrays and array functions. Most functions drain the current stream and then run eagerly.
 
-As with CuPy, an array never becomes a NumPy array by itself, nor the other way round. Must not know: kernels.
+As in CuPy, arrays never convert implicitly to or from NumPy arrays. This module must not depend on the kernels.
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ METHODS = ("sum", "max", "min", "mean", "all", "any", "argmax", "astype", "copy"
 
 
 def matmul(left: Any, right: Any, out: tuple[Any, ...] | None = None) -> Any:
-    """Of NumPy's arrays. NumPy's own loop for float16 adds in another order than BLAS does on most processors, so what
-    a network computes on the stand-in and on NumPy has to go one way."""
+    """Multiply NumPy arrays with the network's own routine, so that the mock and NumPy give bit-identical results.
+
+    On most processors, NumPy's float16 loop adds in a different order than BLAS.
+    """
     made = product(np, left, right)
     if out is None:
         return made
@@ -29,8 +31,7 @@ def matmul(left: Any, right: Any, out: tuple[Any, ...] | None = None) -> Any:
 
 
 def converted(value: Any, dtype: Any) -> Any:
-    """As CuPy's own kernels convert, which are compiled with -ftz=true: a float32 on either side that is denormal is
-    zero."""
+    """Convert like CuPy's kernels, which use -ftz=true: float32 denormals in the input or output become zero."""
     if not isinstance(value, np.ndarray) or value.dtype == dtype:
         return value
     with np.errstate(all="ignore"):
@@ -44,7 +45,7 @@ def _without_denormals(array: np.ndarray) -> np.ndarray:
 
 
 class Pointer:
-    """cupy.cuda.MemoryPointer"""
+    """A mock of `cupy.cuda.MemoryPointer`."""
 
     def __init__(self, world: World, array: Any) -> None:
         self._world = world
@@ -59,7 +60,10 @@ class Pointer:
 
 
 def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace:
-    """The class and the functions. `current()`: the calling thread's stream; `device_class`: cupy.cuda.Device."""
+    """Build the array class and its functions.
+
+    `current` returns the calling thread's stream, and `device_class` is the mock of `cupy.cuda.Device`.
+    """
 
     def ready() -> None:
         world.called("array")
@@ -128,7 +132,7 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
             return wrap(self._a[bare(key)])
 
         def __setitem__(self, key: Any, value: Any) -> None:
-            """A kernel of the current stream, which has not run when this returns."""
+            """Queue the assignment on the current stream without waiting for it."""
             world.called("array")
             target, place, source, held = self._a, bare(key), bare(value), (self._memory, key, value)
 
@@ -204,7 +208,7 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
                 made = self._a if self._a.dtype == args[0] else converted(self._a, np.dtype(args[0]))
             else:
                 made = getattr(self._a, name)(*args, **kwargs)
-            return self if made is self._a else wrap(made)  # astype(copy=False) gives itself
+            return self if made is self._a else wrap(made)  # astype(copy=False) returns the same array.
 
         return call
 
@@ -241,7 +245,7 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
         return call
 
     def zeros(shape: Any, dtype: Any = float) -> Any:
-        """As a GPU: not yet."""
+        """Allocate now and queue the zero fill, as a GPU does."""
         made = empty(shape, dtype)
         target, memory = made._a, made._memory
         current().queue.give("zeros", lambda: (memory, target.fill(0))[1])
@@ -258,8 +262,10 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
         return ndarray(np.lib.stride_tricks.as_strided(array._a, shape, strides), array._memory)
 
     def from_dlpack(value: Any, /) -> Any:
-        """As CuPy: the null stream has the number 1, and older libraries take nothing but a stream. Whoever exports
-        gives one of these arrays itself, or a capsule, which is copied here."""
+        """Import an array as CuPy does: the null stream is number 1, and older exporters accept only `stream`.
+
+        The exporter returns either a mock array, which is used directly, or a capsule, which is copied.
+        """
         stream = current().ptr or 1
         try:
             found = value.__dlpack__(stream=stream, max_version=(1, 0), copy=None)

@@ -1,8 +1,8 @@
-"""The kernels' source as functions of the processor: a C compiler, and a header that says what CUDA's words mean.
+"""Compiles the CUDA kernel source for the CPU, using a C compiler and a header that defines CUDA's built-ins.
 
-Threads run one after the other, blocks in descending order: a kernel that counted on another order, or on two threads
-at a time, gives other bits here. As with CuPy, whose compiler is told -ftz=true, arithmetic makes zeros of denormals,
-but for the functions that the source writes as PTX; and a NaN that was computed has CUDA's one form.
+Threads run sequentially and blocks run in descending order, so a kernel that relies on their order or concurrency gives
+different results. As with CuPy's -ftz=true, arithmetic flushes denormals to zero, except in the functions that the
+source writes as PTX. A computed NaN has CUDA's canonical bit pattern.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SIGNATURES = {
     "decode_bf16": "PPUU",
     "decode_fp16": "PPUU",
 }
-"""P: a pointer, U and u: 64 and 32 bits without a sign, f: a float."""
+"""Argument types: P is a pointer, U is uint64, u is uint32 and f is a float."""
 C_TYPES = {"P": ctypes.c_void_p, "U": ctypes.c_uint64, "u": ctypes.c_uint32, "f": ctypes.c_float}
 _WORDS = {"P": "void *", "U": "unsigned long long ", "u": "unsigned int ", "f": "float "}
 HEADER = r"""
@@ -42,7 +42,7 @@ static inline void atomicMin(unsigned long long *least, unsigned long long value
 
 #if defined(__x86_64__)
 #include <xmmintrin.h>
-#define ZEROS 0x8040u                   /* of what goes in and of what comes out */
+#define ZEROS 0x8040u                   /* flush denormal inputs and outputs */
 static unsigned long long control(void) { return _mm_getcsr(); }
 static void set_control(unsigned long long value) { _mm_setcsr((unsigned int)value); }
 #elif defined(__aarch64__)
@@ -101,7 +101,7 @@ def library() -> ctypes.CDLL:
 
 
 def run(name: str, blocks: int, threads: int, values: list[int | float]) -> None:
-    """`values`: addresses and numbers, as SIGNATURES has them."""
+    """Run a kernel. `values` holds its addresses and numbers in the order of SIGNATURES."""
     kinds = [C_TYPES[letter] for letter in SIGNATURES[name]]
     arguments = [kind(value) for kind, value in zip(kinds, values, strict=True)]
     getattr(library(), f"run_{name}")(ctypes.c_uint32(blocks), ctypes.c_uint32(threads), *arguments)

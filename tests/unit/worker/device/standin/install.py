@@ -1,4 +1,4 @@
-"""The modules: cupy, cupyx, and what of cupy.cuda is used. They stand in sys.modules as long as `installed` is open."""
+"""Builds the mock `cupy`, `cupy.cuda` and `cupyx` modules and installs them in `sys.modules`."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ def _raw_module(world: World, cuda: Any, ndarray: Any) -> Any:
 
 @contextmanager
 def installed(**options: Any) -> Iterator[World]:
-    """`options`: of World."""
+    """Replace CuPy with the mock inside the `with` block. `options` are passed to `World`."""
     world = World(**options)
     cuda = _cuda(world)
     made = arrays.make(world, cuda.get_current_stream, cuda.Device)

@@ -1,5 +1,7 @@
-"""What each kernel has to do, in NumPy, from addresses and numbers as a kernel gets them. A NaN that was computed has
-CUDA's one form."""
+"""NumPy reference implementations of the CUDA kernels.
+
+They take the same addresses and numbers as the kernels. A computed NaN has CUDA's canonical bit pattern.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +17,7 @@ NAN = np.uint32(0x7FFFFFFF)
 
 
 def at(address: int, count: int, dtype: Any) -> np.ndarray:
+    """Return an array view of the memory at `address`."""
     kind = np.dtype(dtype)
     return np.frombuffer((ctypes.c_uint8 * (count * kind.itemsize)).from_address(int(address)), kind)
 
@@ -24,7 +27,7 @@ def run(name: str, blocks: int, threads: int, values: list[Any]) -> None:
 
 
 def _tensors(blocks: int, values: list[Any]) -> Any:
-    """(kind, tensor's memory, its place) of each piece."""
+    """For each chunk, yield its tensor memory, its slice of the flat buffer and the tensor's end offset."""
     addresses, kinds, offsets, sizes, tensors, starts = values
     of, start = at(tensors, blocks, np.int32), at(starts, blocks, np.uint64)
     count = int(of.max()) + 1
@@ -78,7 +81,7 @@ def _decode(codec: Codec, blocks: int, threads: int, source: int, target: int, s
 
 
 def _covered(blocks: int, threads: int, start: int, stop: int) -> None:
-    assert start // 4 * 4 + blocks * threads * 4 >= stop, "threads for every element"
+    assert start // 4 * 4 + blocks * threads * 4 >= stop, "the threads must cover every element"
 
 
 def encode_bf16(*values: Any) -> None:

@@ -1,7 +1,7 @@
-"""What the stand-in's modules share: streams and what waits on them, memory, faults.
+"""Shared state of the mock CuPy: stream queues, memory and injected faults.
 
-Invariant: what was given to a stream runs as late as possible, or on streams that are early as soon as possible: either
-way a result that is right for want of an accident is wrong. Must not know: arrays, kernels.
+Queued work runs as late as possible, or as soon as possible on `early` streams. Both extremes expose missing
+synchronization. This module must not depend on the arrays or kernels.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 SPOILED = 0xA5
-"""Bytes of memory that nobody may read."""
+"""The poison byte that fills freed and uninitialized memory."""
 
 
 class CUDARuntimeError(RuntimeError):
@@ -37,14 +37,14 @@ OutOfMemoryError.__module__ = "cupy.cuda.memory"
 
 
 def unheld(array: np.ndarray) -> np.ndarray:
-    """The same memory, which may go while this is in use."""
+    """Return a view of the array's memory that does not keep that memory alive."""
     assert array.flags.c_contiguous
     raw = (ctypes.c_uint8 * array.nbytes).from_address(array.ctypes.data)
     return np.frombuffer(raw, array.dtype).reshape(array.shape)
 
 
 class Mark:
-    """One record of an event."""
+    """The point in a stream at which an event was recorded."""
 
     def __init__(self, stream: Queue) -> None:
         self.stream = stream
@@ -53,7 +53,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class Wait:
-    """The rest runs after `mark`."""
+    """Blocks the rest of a stream until `mark` is done."""
 
     mark: Mark
 
@@ -65,8 +65,11 @@ class Work:
 
 
 class Queue:
-    """What a stream was given and has not done. `early`: it does what it is given at once, up to the first thing that
-    waits for another stream; otherwise nothing before somebody waits for it."""
+    """The pending work of a stream.
+
+    An `early` queue runs work immediately until it must wait for another stream. Other queues run work only when a
+    caller waits for it.
+    """
 
     def __init__(self, world: World, early: bool) -> None:
         self._world = world
@@ -85,7 +88,7 @@ class Queue:
         self._put(Wait(mark))
 
     def run(self, until: Mark | None = None) -> None:
-        """Until all is done, or `until` is; what it waits for is done first."""
+        """Run the queue up to `until`, or to its end. Work that it depends on in other streams runs first."""
         with self._world.lock:
             self._until(until)
             self._world.advance()
@@ -99,13 +102,15 @@ class Queue:
                 mark.stream._until(mark)
 
     def _blocked(self) -> Mark | None:
-        """By what its next one waits for, where that is not done. Nothing else of the queue is held on to: letting go
-        of an array may run it."""
+        """Return the unfinished mark that the next item waits for, if any.
+
+        This keeps no reference to other items, because freeing an array can run the queue.
+        """
         head = self._given[0]
         return head.mark if isinstance(head, Wait) and not head.mark.done else None
 
     def advance(self) -> bool:
-        """What an early one does by itself; whether it did anything."""
+        """Run items until the queue is empty or blocked, and return whether any ran."""
         did = False
         while self._given and self._blocked() is None:
             self._next()
@@ -129,33 +134,35 @@ class Queue:
 
 class World:
     def __init__(self, *, compiled: bool = False, early: Collection[int] = (), devices: int = 1) -> None:
-        """`early`: which streams are, by the order in which they were made, from 0. `devices`: how many there are."""
+        """`early` lists the eager streams by creation order, from 0. `devices` is the number of GPUs."""
         self.devices = devices
         self._early = frozenset(early)
         self.lock = threading.RLock()
         self.compiled = compiled
-        """Kernels are their source, made functions by a C compiler; otherwise NumPy says what they do."""
+        """Whether kernels run as compiled C instead of as NumPy reference implementations."""
         self.counts: Counter[str] = Counter()
-        """Of calls and of what was executed ("launch gather", "execute gather", "copy pageable", ...)."""
+        """Counts of calls and executions, such as "launch gather", "execute gather" and "copy pageable"."""
         self.limit: int | None = None
-        """Bytes of the device's memory."""
+        """The device's memory capacity in bytes."""
         self.used = 0
         self.lost: Exception | None = None
         """Raised by every call from now on."""
         self._faults: dict[str, list[tuple[int, Exception]]] = {}
         self._gone: list[tuple[int, np.ndarray]] = []
-        """Memory that was let go: kept, so that reading it is no crash of the tests, and spoiled."""
+        """Freed memory. It is poisoned but stays allocated, so that a use after free does not crash pytest."""
         self._pointers = itertools.count(0x1000)
         self.queues: dict[int, Queue] = {}
         self.pinned: list[tuple[int, int]] = []
-        """(address, bytes)"""
+        """The address and size of each pinned buffer."""
         self.current = threading.local()
 
     # --- faults
 
     def fail(self, what: str, error: Exception, after: int = 0) -> None:
-        """Call number `after` (from 0, from now) of `what` raises, once; where that is "execute <kernel>", the device
-        is lost when the kernel runs, which the next call tells."""
+        """Make one call of `what` raise `error`, after `after` more successful calls.
+
+        For "execute <kernel>", the device fails when the kernel runs, and all later calls raise.
+        """
         self._faults.setdefault(what, []).append((self.counts[what] + after, error))
 
     def called(self, what: str) -> None:
@@ -201,7 +208,7 @@ class World:
 
     @property
     def device(self) -> int:
-        """The calling thread's."""
+        """The calling thread's current device."""
         return getattr(self.current, "device", 0)
 
     @device.setter
@@ -229,7 +236,7 @@ class World:
         self._gone.append((content.ctypes.data, content))
 
     def pin(self, size: int) -> Any:
-        """A buffer that copies know by its address, as a device does, and do not keep alive."""
+        """Allocate a pinned buffer. As on a GPU, pending copies hold only its address and do not keep it alive."""
         room = np.full(size, SPOILED, np.uint8)
         place = (room.ctypes.data, room.nbytes)
         self.pinned.append(place)
@@ -243,7 +250,7 @@ class World:
         self._gone.append((room.ctypes.data, room))
 
     def is_gone(self, address: int) -> bool:
-        """It is of memory that was let go."""
+        """Return whether the address points into freed memory."""
         return any(0 <= address - start < one.nbytes for start, one in self._gone)
 
     def is_pinned(self, array: np.ndarray) -> bool:
@@ -252,11 +259,11 @@ class World:
 
 
 class Memory:
-    """Of the device."""
+    """An allocation of device memory."""
 
     def __init__(self, size: int, device: int) -> None:
         self.device = device
-        # As aligned as CUDA's: codecs read 16 bytes at once.
+        # Align as CUDA does, because the codecs read 16 bytes at a time.
         room = np.empty(size + 512, np.uint8)
         start = -room.ctypes.data % 512
         self.bytes = room[start : start + size]
