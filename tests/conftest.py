@@ -1,5 +1,8 @@
-"""For all tests: what they start hears Ctrl-C, also where they run in the background; `--mutation NAME` puts one known
-bug back (see tests/mutations/README.md), `--rewrite-scenarios` writes golden texts anew."""
+"""Command-line options, fixtures and the timeout handler for all tests.
+
+`--mutation NAME` reintroduces one known bug (see tests/mutations/README.md). `--rewrite-scenarios` regenerates the
+expected output of the scenarios.
+"""
 
 import gc
 import signal
@@ -16,8 +19,8 @@ from paramserver.consensus.core import dataclass
 
 dataclass.ENFORCE_FROZEN = True
 
-# As in processes of ours. Set before NumPy is imported: threads of BLAS that wait for each other on a busy machine took
-# four times the CPU time of the one that computes.
+# Use one BLAS thread, as paramserver's own processes do. This must happen before NumPy is imported. On a busy machine,
+# spinning BLAS threads used four times as much CPU time as the computation itself.
 one_thread()
 
 from paramserver.processes import child as processes  # noqa: E402
@@ -28,9 +31,9 @@ from tests.mutations import catalogue  # noqa: E402
 from tests.process.forks import Forks  # noqa: E402
 
 LOOK_S = 2.0
-"""How often to look whether a test's time is over."""
+"""The interval between checks of a test's timeout."""
 IN_A_TEST = pytest.CallInfo.from_call.__func__.__code__  # type: ignore[attr-defined]
-"""What runs fixtures and tests, and catches what they raise."""
+"""The pytest code that runs fixtures and tests and catches their exceptions."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -63,12 +66,13 @@ def pytest_configure(config: pytest.Config) -> None:
         mutation = catalogue.find(name)
     except KeyError as error:
         raise pytest.UsageError(error.args[0]) from None
-    # Before test files are imported, so that a function they take with `from ... import` is the changed one.
+    # Patch before the test files are imported, so that `from ... import` gives them the mutated function.
     mutation.install(patch)
 
 
 @pytest.fixture(scope="session", autouse=True)
 def forked_children(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Starts servers and workers by forking, unless `--no-forks` is given."""
     with closing(Forks()) as forks, pytest.MonkeyPatch.context() as patch:
         if not request.config.getoption("--no-forks"):
             patch.setattr(processes, "spawn", forks.spawn)
@@ -84,19 +88,19 @@ def protocol(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.fixture
 def scripted_protocol(protocol: str, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The same for a test that names terms."""
+    """Runs a test on each consensus protocol, with Paxos ballots numbered like Raft terms."""
     protocols.count_ballots_like_terms(monkeypatch)
     return protocol
 
 
 @pytest.fixture
 def no_forks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For tests of what a fork does differently: its imports, resident memory and garbage collection."""
+    """Starts processes in new interpreters, for tests of imports, resident memory and garbage collection."""
     monkeypatch.setattr(processes, "spawn", spawn)
 
 
 def pytest_collection_finish() -> None:
-    """Modules and thousands of tests stay to the end, so no search for garbage need walk through them."""
+    """Exclude modules and collected tests from garbage collection, because they live until the run ends."""
     gc.freeze()
 
 
@@ -106,16 +110,21 @@ def pytest_report_header(config: pytest.Config) -> str | None:
 
 
 def heed_interrupts() -> None:
-    """A shell starts what runs in the background with SIGINT ignored, and processes inherit that. They do not inherit a
-    handler: with one that does nothing the tests themselves stay deaf, and what they start is not."""
+    """Let child processes receive SIGINT when pytest runs in the background.
+
+    A shell starts background jobs with SIGINT ignored, and their children inherit that setting. Children do not inherit
+    a handler, so a no-op handler makes only pytest ignore the signal.
+    """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, lambda _number, _frame: None)
 
 
 @pytest.hookimpl
 def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Settings) -> bool:
-    """A test's limit counts the time in which it was not kept from running: a busy machine makes no test fail. It ends
-    the test alone: raised while pytest writes a report, the error would end the whole run."""
+    """Start a timeout that excludes time spent waiting for a CPU, so that a busy machine does not fail tests.
+
+    The timeout fires only inside a test or fixture. If it fired while pytest writes a report, it would abort the run.
+    """
     patience = Patience(settings.timeout)
 
     def look(_: int, frame: FrameType | None) -> None:

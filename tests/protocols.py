@@ -1,4 +1,4 @@
-"""Makes a consensus protocol the default of everything that a test starts: cores, runtimes, simulations and servers."""
+"""Sets the default consensus protocol for the cores, runtimes, simulations and servers that a test starts."""
 
 import pytest
 
@@ -14,9 +14,9 @@ def use(protocol: str, patch: pytest.MonkeyPatch) -> None:
 
 
 def count_ballots_like_terms(patch: pytest.MonkeyPatch) -> None:
-    """For scripted tests that name terms 1, 2, 3. Proposers then share ballots, which Paxos must also tolerate."""
+    """Number ballots 1, 2, 3 like Raft terms. Proposers then share ballots, which Paxos must also tolerate."""
     patch.setattr(ballot, "BALLOTS_PER_ROUND", 1)
 
 
 raft_only = pytest.mark.parametrize("protocol", ["raft"], indirect=True)
-"""For a test of Raft's vote messages in a file that otherwise runs on both protocols."""
+"""Marks a test of Raft's vote messages in a file that otherwise runs on both protocols."""
