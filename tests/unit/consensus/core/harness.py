@@ -1,6 +1,6 @@
-"""Drives cores in memory: a host that holds what is durable, and a network of queues.
+"""An in-memory harness for consensus cores: hosts with simulated disks, and a network of queues.
 
-Nothing happens by itself: tests say what is persisted, delivered, lost, and how much time passes.
+Nothing happens automatically. Each test decides what is persisted, delivered or lost, and how much time passes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ THREE = Configuration((1, 2, 3))
 
 
 class Lowest:
-    """Randomness that always draws the least."""
+    """A source of randomness that always returns the lowest value."""
 
     def randrange(self, start: int, stop: int) -> int:
         return start
@@ -55,7 +55,7 @@ def configuration_entry(term: int, index: int, configuration: Configuration) -> 
 
 
 def log_of(*terms: int) -> tuple[Entry, ...]:
-    """A log from index 1 whose entries have these terms."""
+    """Return a log that starts at index 1 and has one entry for each of `terms`."""
     return tuple(entry(term, index + 1, b"%d.%d" % (term, index + 1)) for index, term in enumerate(terms))
 
 
@@ -65,7 +65,7 @@ def meta(index: int, term: int, configuration: Configuration = THREE) -> Snapsho
 
 @dataclass
 class Disk:
-    """What survives a crash."""
+    """The state that survives a crash."""
 
     hard_state: HardState = field(default_factory=HardState)
     entries: list[Entry] = field(default_factory=list)
@@ -73,16 +73,17 @@ class Disk:
     incarnation: int = 0
     forgetful: bool = False
     lost: set[tuple[int, int]] = field(default_factory=set)
-    """(index, term) of what was durable once, before it was damaged."""
+    """The (index, term) pairs of durable entries that were lost to corruption."""
     lost_snapshot: int = 0
 
     def held_once(self, one: Entry) -> bool:
-        """It may have been acknowledged while it was there."""
+        """Return whether the entry was ever durable here, and so may have been acknowledged."""
         return self.holds(one) or (one.index, one.term) in self.lost or one.index <= self.lost_snapshot
 
     def damage(self, *, left: int = 0) -> None:
-        """Durable entries are gone but for the first `left`, the snapshot with them; the mark of W7 forgetful-replicas
-        is made."""
+        """Lose the snapshot and all entries above index `left`, and mark the replica forgetful
+        (W7 forgetful-replicas).
+        """
         self.lost = {*self.lost, *((old.index, old.term) for old in self.entries)}
         self.lost_snapshot = max(self.lost_snapshot, self.snapshot.index if self.snapshot else 0)
         self.snapshot = None
@@ -99,20 +100,20 @@ class Disk:
             self.hard_state = ready.hard_state
         if ready.entries:
             if any(one.stored_bytes for one in ready.entries):
-                raise AssertionError(f"asked to write what was left to the log: {ready.entries}")
+                raise AssertionError(f"the core asked to write entries whose payload is unloaded: {ready.entries}")
             self.entries = [old for old in self.entries if old.index < ready.entries[0].index]
             self.entries.extend(ready.entries)
         if ready.clear_forgetful:
             self.forgetful = False
 
     def load(self, one: Entry) -> Entry | None:
-        """With its payload, if it is there."""
+        """Return the entry with its payload, or None if the payload is neither in memory nor on disk."""
         if not one.stored_bytes:
             return one
         return next((found for found in self.entries if (found.index, found.term) == (one.index, one.term)), None)
 
     def whole(self, message: AnyMessage) -> AnyMessage | None:
-        """With the payload that was left to the log; None when it is not there any more."""
+        """Return the message with its payloads loaded from disk, or None if a payload is no longer there."""
         if not isinstance(message, AppendRequest):
             return message
         entries = [self.load(one) for one in message.entries]
@@ -131,7 +132,7 @@ class Disk:
 
 
 class Host:
-    """One core with its disk. Batches wait in `writing` until `persist`."""
+    """One core and its disk. Batches wait in `writing` until the test calls `persist`."""
 
     def __init__(
         self,
@@ -152,7 +153,7 @@ class Host:
         self.start()
 
     def start(self) -> None:
-        """A new life on what the disk holds."""
+        """Start a new incarnation from the state on disk."""
         self.disk.incarnation += 1
         self.writing: list[Ready] = []
         self.sent: list[AnyMessage] = []
@@ -175,7 +176,7 @@ class Host:
     # --- driving ----------------------------------------------------------------------------------------------------
 
     def drain(self) -> list[AnyMessage]:
-        """Take all that is ready; returns the messages that left."""
+        """Process all pending output of the core, and return the messages that it sent."""
         left: list[AnyMessage] = []
         while (ready := self.core.ready()) is not None:
             left.extend(whole for message in ready.messages if (whole := self.disk.whole(message)) is not None)
@@ -190,20 +191,20 @@ class Host:
         return left
 
     def entry(self, index: int) -> Entry | None:
-        """From the log, in memory or not."""
+        """Return a log entry, loading its payload from disk if necessary."""
         one = self.core.entry(index)
         return None if one is None else self.disk.load(one)
 
     @property
     def applied_configuration(self) -> Configuration:
-        """The one in force up to where it applied, which a snapshot there carries."""
+        """The configuration at the applied index, which a snapshot at that index must contain."""
         for one in reversed(self.applied):
             if one.kind is EntryKind.CONFIGURATION:
                 return decode_configuration(one.payload)
         return self.disk.snapshot.configuration if self.disk.snapshot else self.configuration
 
     def persist_one(self) -> list[AnyMessage]:
-        """The oldest batch becomes durable; returns the messages that left then."""
+        """Make the oldest batch durable, and return the messages sent as a result."""
         ready = self.writing.pop(0)
         self.disk.write(ready)
         self.core.persisted(ready.persist_number)
@@ -213,7 +214,7 @@ class Host:
         return self.drain()
 
     def persist(self) -> list[AnyMessage]:
-        """Everything becomes durable, also what that leads to."""
+        """Make batches durable until the core produces no more."""
         left = self.drain()
         while self.writing:
             left += self.persist_one()
@@ -236,10 +237,10 @@ class Host:
             self.core.propose(payload, sum(payload))
         return self.drain()
 
-    # --- becoming something by hand ---------------------------------------------------------------------------------
+    # --- scripted elections and messages ----------------------------------------------------------------------------
 
     def lead(self) -> Host:
-        """Win an election with the votes of everybody, in the next term; messages so far are forgotten."""
+        """Win the next term's election, and discard the messages sent so far."""
         self.core.tick(300)
         while self.core.status().role is Role.FOLLOWER:
             self.core.tick(10)
@@ -263,7 +264,7 @@ class Host:
         return self.message(VoteResponse, sender=voter, term=term, pre=pre, granted=True)
 
     def message(self, kind: type[M], *, sender: int, term: int | None = None, **fields: Any) -> M:
-        """A message to this replica, of its own term and a first life unless told otherwise."""
+        """Build a message to this replica. It defaults to the replica's current term and to incarnation 1."""
         fields.setdefault("incarnation", 1)
         return kind(sender=sender, to=self.replica, term=self.term if term is None else term, **fields)
 
@@ -276,7 +277,7 @@ class Host:
         sender: int = 1,
         incarnation: int = 1,
     ) -> list[AnyMessage]:
-        """An append request of `sender`, entries after (term, index)."""
+        """Deliver an append request from `sender`. `after` is the (term, index) of the preceding entry."""
         return self.step(
             self.message(
                 AppendRequest,
@@ -291,7 +292,7 @@ class Host:
         )
 
     def match(self, replica: int, index: int, *, term: int | None = None, incarnation: int = 1) -> list[AnyMessage]:
-        """A peer's answer: everything up to `index` is durable there."""
+        """Deliver a peer's acknowledgement that its log is durable up to `index`."""
         return self.step(
             self.message(
                 AppendResponse,
@@ -312,10 +313,10 @@ class Host:
         )
 
     def answer_round(self, replica: int, number: int, *, term: int | None = None, match: int = 0) -> list[AnyMessage]:
-        """A peer's answer to a heartbeat round."""
+        """Deliver a peer's response to heartbeat round `number`."""
         return self.step(self.message(HeartbeatResponse, sender=replica, term=term, round=number, match_index=match))
 
-    # --- looking ----------------------------------------------------------------------------------------------------
+    # --- inspection -------------------------------------------------------------------------------------------------
 
     @property
     def term(self) -> int:
@@ -333,11 +334,12 @@ class Host:
 
 
 def of(kind: type[M], messages: Iterable[AnyMessage], *, to: int | None = None) -> list[M]:
-    """The messages of one kind, to one receiver."""
+    """Return the messages of type `kind`, optionally only those addressed to `to`."""
     return [found for found in messages if isinstance(found, kind) and to in (None, found.to)]
 
 
 def only(kind: type[M], messages: Iterable[AnyMessage], *, to: int | None = None) -> M:
+    """Return the single message of type `kind`. Fail if there is not exactly one."""
     found = of(kind, messages, to=to)
     if len(found) != 1:
         raise AssertionError(f"wanted one {kind.__name__}, got {found}")
@@ -355,12 +357,12 @@ def follower(
 
 
 def leader(*terms: int, replica: int = 1, commit: int = 0, **rest: Any) -> Host:
-    """A replica that led a durable log of these terms and has just won the term after; its no-op is durable here."""
+    """Return a newly elected leader whose durable log has entries of `terms`, followed by its no-op."""
     return follower(*terms, replica=replica, commit=commit, **rest).lead()
 
 
 class Cluster:
-    """Some hosts on a network without delay. `blocked` holds directed links (sender, receiver) that lose everything."""
+    """Hosts on a network without delay. The (sender, receiver) links in `blocked` drop every message."""
 
     def __init__(self, *hosts: Host) -> None:
         self.hosts = {host.replica: host for host in hosts}
@@ -377,7 +379,7 @@ class Cluster:
         return [host for replica, host in self.hosts.items() if replica not in self.down]
 
     def settle(self, *, watch: Callable[[], None] = lambda: None) -> None:
-        """Persist and deliver until nothing moves."""
+        """Persist batches and deliver messages until none are pending."""
         for _ in range(10_000):
             moved = False
             for host in self.up():
@@ -392,7 +394,7 @@ class Cluster:
                     watch()
             if not moved:
                 return
-        raise AssertionError("the cluster never comes to rest")
+        raise AssertionError("the cluster did not become idle")
 
     def deliver(self, message: AnyMessage) -> None:
         if (message.sender, message.to) not in self.blocked and message.to not in self.down:
@@ -405,7 +407,7 @@ class Cluster:
             self.settle(watch=watch)
 
     def cut(self, *replicas: int) -> None:
-        """Separate these from all others, both ways."""
+        """Partition `replicas` from all other replicas, in both directions."""
         for inside in replicas:
             for outside in self.hosts:
                 if outside not in replicas:

@@ -1,4 +1,4 @@
-"""Helpers shared with test_core_random.py."""
+"""A seeded driver that injects random network and disk faults into a group of cores."""
 
 import random
 
@@ -21,6 +21,8 @@ SMALL = RaftConfig(
 
 
 class Chaos:
+    """A group that undergoes one random event at a time. The safety properties are checked after each event."""
+
     config = SMALL
 
     def __init__(self, seed: int, size: int) -> None:
@@ -45,7 +47,7 @@ class Chaos:
             # The host streams its newest snapshot; the transfer takes one event and may fail.
             snapshot = host.disk.snapshot
             ok = snapshot is not None and self.random.random() < 0.7 and not {replica, host.replica} & self.cut
-            # Who was deposed meanwhile must not send it in the new leader's term.
+            # A deposed leader must not send its snapshot in the new leader's term.
             donor = host.protocol == "paxos" and host.core.status().vote == replica
             ok = ok and (host.role is Role.LEADER or donor)
             if ok and snapshot is not None:
@@ -85,7 +87,7 @@ class Chaos:
         if kind == "propose":
             self.propose(host)
         elif kind == "crash":
-            # Batches in the queue may have reached the disk, oldest first, or not.
+            # Any prefix of the queued batches may have reached the disk.
             for ready in host.writing[: self.random.randrange(0, len(host.writing) + 1)]:
                 host.disk.write(ready)
             host.start()
@@ -113,7 +115,7 @@ class Chaos:
             pass
 
     def compact(self, host: Host) -> None:
-        """Take a snapshot at the applied index: durable file and record first, then the log is released."""
+        """Make a snapshot at the applied index durable, and then compact the log."""
         index = host.core.status().applied_index
         done = host.core.entry(index)
         if done is None or host.writing:

@@ -1,4 +1,4 @@
-"""Helpers shared with test_core_churn.py."""
+"""A seeded driver that adds membership changes, leadership transfers and disk corruption to the random faults."""
 
 import random
 from collections.abc import Iterable
@@ -13,14 +13,17 @@ VOTERS_MAX = 5
 
 
 def agree(configuration: Configuration, replicas: set[int]) -> bool:
-    """Counted by hand: of the voters, and while they change of the old ones too, more are among `replicas` than not."""
+    """Return whether `replicas` contains a majority of the voters, and of the outgoing voters if there are any."""
     parts = (configuration.voters, configuration.outgoing)
     return all(not voters or 2 * len(replicas.intersection(voters)) > len(voters) for voters in parts)
 
 
 class Churn(Chaos):
-    """`hosts` are those that ever lived; the network delivers to all of them. Only replicas that an event touched are
-    looked at after it, so that many fit into a second."""
+    """A group with random membership changes.
+
+    `hosts` includes removed replicas, which still receive messages. For speed, only the replicas that an event affected
+    are checked after it.
+    """
 
     def __init__(self, seed: int, size: int) -> None:
         super().__init__(seed, size)
@@ -28,10 +31,10 @@ class Churn(Chaos):
         self.next_replica = size + 1
         self.changes: dict[str, int] = {}
         self.active = list(self.hosts)
-        """Those that were not told to stop."""
+        """The replicas that have not learned of their removal."""
         self.hosts[1].core.tick(300)
 
-    # --- what happens -----------------------------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------------------------
 
     def event(self) -> None:
         host = self.pick()
@@ -77,7 +80,7 @@ class Churn(Chaos):
         self.look(touched.values())
 
     def pick(self) -> Host:
-        """Whom something happens to."""
+        """Choose the host for the next event."""
         return self.hosts[self.random.choice(self.active)]
 
     def persist(self, host: Host) -> None:
@@ -119,7 +122,7 @@ class Churn(Chaos):
             learners.pop()
         whole = {one.replica for one in self.hosts.values() if not one.disk.forgetful}
         if not agree(Configuration(tuple(voters)), whole):
-            return  # damage would be no minority's any more, which no group survives
+            return  # The new voters would have no intact majority, which no group survives.
         try:
             host.core.propose_membership(MembershipChange(tuple(voters), tuple(learners)))
         except MembershipRefused:
@@ -127,7 +130,7 @@ class Churn(Chaos):
         self.changes[kind] = self.changes.get(kind, 0) + 1
 
     def damage(self, host: Host) -> None:
-        """Durable entries of a minority are lost, in every configuration that may decide something."""
+        """Corrupt the host's disk, unless that would leave some replica's configuration without an intact majority."""
         whole = {one.replica for one in self.hosts.values() if not one.disk.forgetful} - {host.replica}
         if not all(agree(one.core.configuration, whole) for one in self.hosts.values()):
             return
@@ -136,7 +139,7 @@ class Churn(Chaos):
         self.changes["damage"] = self.changes.get("damage", 0) + 1
 
     def newcomer(self, configuration: Configuration) -> int:
-        """Made by an order that carries a committed configuration: here the one that who applied most has."""
+        """Create a replica with the most recently applied configuration, and return its ID."""
         replica, self.next_replica = self.next_replica, self.next_replica + 1
         furthest = max(self.hosts.values(), key=lambda one: one.core.status().applied_index)
         begins_with = furthest.applied_configuration
@@ -155,12 +158,13 @@ class Churn(Chaos):
         host.disk.take_snapshot(snapshot, keep_from=keep_from)
         host.core.compact(snapshot, keep_from=keep_from)
 
-    # --- what must hold ---------------------------------------------------------------------------------------------
+    # --- invariants -------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
         self.look(self.hosts.values())
 
     def look(self, hosts: Iterable[Host]) -> None:
+        """Check the safety properties, and that each newly committed entry was durable on a quorum."""
         self.checker.check([one.core for one in hosts])
         first = max(hosts, key=lambda one: one.core.status().commit_index)
         status = first.core.status()
@@ -174,7 +178,7 @@ class Churn(Chaos):
         self.committed = max(self.committed, status.commit_index)
 
     def heal(self) -> Host:
-        """Everything works again; returns the leader that comes of it."""
+        """Remove all faults, run until the group recovers, and return its leader."""
         self.cut = set()
         for _ in range(250):
             for host in list(self.hosts.values()):

@@ -1,5 +1,4 @@
-"""Memory of uncommitted and unwritten entries is bounded, on leaders across terms and on followers with a stuck disk
-(bug: follower_memory_unbounded)."""
+"""Memory limits for uncommitted and unwritten entries (bug: follower_memory_unbounded)."""
 
 import random
 
@@ -17,11 +16,12 @@ SMALL = RaftConfig(
 )
 
 
-def held(host: Host) -> int:
+def held_bytes(host: Host) -> int:
     return host.core._follower.held_bytes()
 
 
-def test_leader_refuses_what_crosses_its_bound() -> None:
+def test_leader_rejects_proposal_above_uncommitted_limit() -> None:
+    """With ten bytes uncommitted and a limit of ten, a proposal raises Busy. It succeeds after a commit."""
     host = leader(1, config=RaftConfig(uncommitted_bytes_max=10))
     host.propose(b"1234567")  # three bytes of the old entry are uncommitted too
     with pytest.raises(Busy, match="the limit is 10"):
@@ -32,7 +32,9 @@ def test_leader_refuses_what_crosses_its_bound() -> None:
 
 
 def test_uncommitted_entries_of_earlier_leaders_count() -> None:
-    """etcd-io/raft 11: a new leader began at zero, and so the log grew with every term."""
+    """Inherited entries count toward the limit in every new term. In etcd-io/raft 11, each new leader started
+    counting at zero, so the log grew with every term.
+    """
     host = leader(1, 1, config=RaftConfig(uncommitted_bytes_max=8))  # two entries of three bytes, uncommitted
     with pytest.raises(Busy, match="holds 6 bytes"):
         host.propose(b"abc")
@@ -45,45 +47,51 @@ def test_uncommitted_entries_of_earlier_leaders_count() -> None:
     assert len(host.terms()) == 6
 
 
-def test_follower_with_a_stuck_disk_drops_what_crosses_its_bound() -> None:
+def test_follower_with_stalled_disk_drops_entries_above_limit() -> None:
+    """A follower that cannot write keeps only 40 bytes of entries. It accepts more once they are durable."""
     host = follower(term=1, config=SMALL)
     host.persist()
     for index in range(1, 100):
         host.append(entry(1, index, b"x" * 10), after=(1 if index > 1 else 0, index - 1))
-        assert held(host) <= 40
+        assert held_bytes(host) <= 40
     assert host.core.status().last_index == 4
     assert host.core.dropped["follower_full"] == 1
     host.persist()
     assert only(AppendResponse, host.append(entry(1, 5, b"x" * 10), after=(1, 4)) + host.persist()).match_index == 5
 
 
-def test_entries_that_are_there_already_are_no_more_to_hold() -> None:
+def test_duplicate_entries_do_not_count_toward_follower_limit() -> None:
     host = follower(term=1, config=SMALL)
     entries = [entry(1, index, b"x" * 10) for index in range(1, 5)]
     host.append(*entries)
     host.append(*entries)
-    assert (held(host), host.core.dropped) == (40, {})
+    assert (held_bytes(host), host.core.dropped) == (40, {})
 
 
-def test_follower_whose_disk_keeps_up_takes_what_must_come_before_anything_commits() -> None:
-    """An old leader left more than the bound; only the no-op behind it can commit that."""
+def test_follower_with_working_disk_accepts_backlog_above_limit() -> None:
+    """An old leader left twice the limit uncommitted. The follower accepts it all, because only the no-op that
+    follows can commit it.
+    """
     host = follower(term=1, config=SMALL)
     for index in range(1, 9):
         host.append(entry(1, index, b"x" * 10), after=(1 if index > 1 else 0, index - 1), term=2)
         host.persist()
-    assert held(host) == 80
+    assert held_bytes(host) == 80
     host.append(entry(2, 9), after=(1, 8), term=2, commit=9)
     host.persist()
-    assert (held(host), host.core.status().commit_index) == (0, 9)
+    assert (held_bytes(host), host.core.status().commit_index) == (0, 9)
 
 
-def test_one_larger_entry_is_taken_when_nothing_waits() -> None:
+def test_idle_follower_accepts_one_entry_larger_than_limit() -> None:
     host = follower(term=1, config=SMALL)
     host.append(entry(1, 1, b"x" * 100))
-    assert held(host) == 100
+    assert held_bytes(host) == 100
 
 
-def test_leader_brings_a_follower_back_when_its_disk_moves_again() -> None:
+def test_follower_catches_up_after_disk_stall() -> None:
+    """The group commits 50 entries while one follower's disk is stalled. That follower stays within its memory
+    limit, and applies all entries after the stall.
+    """
     cluster = Cluster.of_size(3, config=SMALL)
     first = cluster.elect()
     stuck = cluster.hosts[3]
@@ -98,7 +106,7 @@ def test_leader_brings_a_follower_back_when_its_disk_moves_again() -> None:
                 queue, host.sent = host.sent, []
                 for message in queue:
                     cluster.deliver(message)
-            assert held(stuck) <= 40
+            assert held_bytes(stuck) <= 40
 
     for _ in range(50):
         first.propose(b"x" * 10)
@@ -112,7 +120,8 @@ def test_leader_brings_a_follower_back_when_its_disk_moves_again() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_sizes_of_the_log_agree_with_counting_entry_by_entry(seed: int) -> None:
+def test_log_byte_counts_match_naive_sum(seed: int) -> None:
+    """After each random log operation, `bytes_above` and size-limited slices agree with a sum over the entries."""
     source = random.Random(seed)
     log = Log((), None, Membership(1, THREE))
     commit, term = 0, 1

@@ -1,10 +1,10 @@
-"""Members that come and go at random, with everything that test_core_random.py does to messages, disks and lives.
+"""Random membership changes, combined with the network faults, disk faults and crashes of test_core_random.py.
 
-Disks of a minority forget what was durable on them (W7 forgetful-replicas).
+Replicas, including the leader, are added, promoted, removed and replaced, and leadership is transferred. A minority of
+disks may lose durable data (W7 forgetful-replicas).
 
-Replicas are added as learners, promoted, removed, replaced, the leader among them; leadership is handed over too.
-The safety properties hold after every event, and what is first committed is durable on a quorum of the configuration in
-force then. A failing seed replays exactly.
+The safety properties are checked after every event. Each newly committed entry must be durable on a quorum of the
+current configuration. A failing seed replays exactly.
 """
 
 import pytest
@@ -15,7 +15,10 @@ from tests.unit.consensus.core.random_membership import Churn
 
 
 @pytest.mark.parametrize("block", range(10))
-def test_members_that_come_and_go_break_no_promise(block: int) -> None:
+def test_random_membership_changes_preserve_safety(block: int) -> None:
+    """After 1,000 random events the faults end. All members must converge on one log and configuration, and no
+    removed replica may lead.
+    """
     for seed in range(block * 20, block * 20 + 20):
         churn = Churn(seed, 1 + seed % 5)
         for _ in range(1000):
@@ -38,7 +41,8 @@ def test_members_that_come_and_go_break_no_promise(block: int) -> None:
                 assert status.role is not Role.LEADER, f"seed {seed}, replica {replica}"
 
 
-def test_the_churn_reaches_what_it_should() -> None:
+def test_random_membership_changes_cover_expected_events() -> None:
+    """Six long runs include additions, promotions, removals, replacements, rejected changes and corruption."""
     done: dict[str, int] = {}
     removed = 0
     for seed in range(6):

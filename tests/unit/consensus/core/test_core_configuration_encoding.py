@@ -1,4 +1,4 @@
-"""The one encoding of configurations: what goes in comes out, and nothing else gets in (bad input row 17)."""
+"""The binary encoding of configurations: valid ones round-trip, and invalid ones are rejected (bad input row 17)."""
 
 import random
 
@@ -52,14 +52,14 @@ def configurations(draw: st.DrawFn) -> Configuration:
 
 @settings(SEEDED)
 @given(configurations())
-def test_what_goes_in_comes_out(configuration: Configuration) -> None:
+def test_configuration_round_trips(configuration: Configuration) -> None:
     data = encode_configuration(configuration)
     assert decode_configuration(data) == configuration
     assert decode_configuration(memoryview(data)) == configuration
 
 
-def test_bytes_of_version_1() -> None:
-    """Durable on disks: they can't change without a new version."""
+def test_version_1_encoding_is_stable() -> None:
+    """These bytes are stored on disk, so any change to them requires a new format version."""
     configuration = Configuration((1, 2), learners=(5,), homes=(Home(5, 3, b"u" * 16, "h:1"),), next_replica=6)
     assert encode_configuration(configuration).hex() == (
         "0100"  # version, 0
@@ -70,7 +70,7 @@ def test_bytes_of_version_1() -> None:
     )
 
 
-def test_the_next_replica_is_one_above_the_highest_where_it_is_not_given() -> None:
+def test_next_replica_defaults_to_highest_id_plus_one() -> None:
     configuration = Configuration((4, 2), learners=(9,))
     assert next_replica_of(configuration) == 10
     assert decode_configuration(encode_configuration(configuration)).next_replica == 10
@@ -95,13 +95,13 @@ def test_the_next_replica_is_one_above_the_highest_where_it_is_not_given() -> No
         (Configuration(tuple(range(1, MEMBERS_MAX + 2))), "more than"),
     ],
 )
-def test_configurations_that_can_not_be(bad: Configuration, problem: str) -> None:
+def test_encoding_rejects_invalid_configuration(bad: Configuration, problem: str) -> None:
     assert problem in problem_of(bad)
     with pytest.raises(ValueError, match=problem):
         encode_configuration(bad)
 
 
-def test_every_cut_and_every_extra_byte_is_refused() -> None:
+def test_decoding_rejects_truncated_or_trailing_bytes() -> None:
     data = encode_configuration(FULL)
     for end in range(len(data)):
         with pytest.raises(ValueError):
@@ -111,14 +111,17 @@ def test_every_cut_and_every_extra_byte_is_refused() -> None:
 
 
 @pytest.mark.parametrize("byte", [0, 1])
-def test_another_version_is_refused(byte: int) -> None:
+def test_decoding_rejects_unknown_version(byte: int) -> None:
     data = bytearray(encode_configuration(FULL))
     data[byte] = 2
     with pytest.raises(ValueError):
         decode_configuration(bytes(data))
 
 
-def test_noise_is_refused_or_can_be() -> None:
+def test_corrupted_encoding_is_rejected_or_valid() -> None:
+    """With up to three random bytes overwritten, decoding either raises ValueError or returns a valid configuration
+    that encodes to the same bytes.
+    """
     draw = random.Random(1)
     good = encode_configuration(FULL)
     for _ in range(5000):

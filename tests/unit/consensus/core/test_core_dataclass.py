@@ -1,4 +1,4 @@
-"""The decorator of the core makes classes that behave as those of the standard library."""
+"""The core's `dataclass` decorator behaves like the standard library's."""
 
 import copy
 import dataclasses
@@ -13,11 +13,11 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Home
 
 ROOT = Path(__file__).resolve().parents[4]
-FOLDERS = ("consensus", "paramserver/server", "paramserver/admin")
+DIRECTORIES = ("consensus", "paramserver/server", "paramserver/admin")
 STANDARD = re.compile(r"^from dataclasses import .*\bdataclass\b", re.MULTILINE)
 
 
-def made(decorator: Any, **options: Any) -> Any:
+def make_class(decorator: Any, **options: Any) -> Any:
     @decorator(slots=True, **options)
     class Value:
         a: int
@@ -33,19 +33,20 @@ def made(decorator: Any, **options: Any) -> Any:
     ids=str,
 )
 @pytest.mark.parametrize("enforced", [False, True], ids=["production", "tests"])
-def test_values_compare_hash_and_print_as_those_of_the_standard_library(
+def test_dataclass_behavior_matches_standard_library(
     options: dict[str, bool], enforced: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Both decorators give the same equality, hashing, ordering, repr and copying for each set of options."""
     monkeypatch.setattr("paramserver.consensus.core.dataclass.ENFORCE_FROZEN", enforced)
 
-    def seen(cls: Any) -> list[Any]:
+    def observe(cls: Any) -> list[Any]:
         one, same, other = cls(a=1, b=(2,)), cls(a=1, b=(2,), c=3), cls(a=1, b=(3,))
         hashable = cls.__hash__ is not None
         return [
             one == same,
             one == other,
             one == (1, (2,)),
-            one == made(dataclass, **options)(a=1, b=(2,)),
+            one == make_class(dataclass, **options)(a=1, b=(2,)),
             hashable and hash(one) == hash(same),
             hashable and len({one, same, other}),
             one < other if "order" in options else None,
@@ -55,11 +56,11 @@ def test_values_compare_hash_and_print_as_those_of_the_standard_library(
             getattr(cls, "__match_args__", None),
         ]
 
-    assert seen(made(dataclass, **options)) == seen(made(dataclasses.dataclass, **options))
+    assert observe(make_class(dataclass, **options)) == observe(make_class(dataclasses.dataclass, **options))
 
 
 @pytest.mark.parametrize("count", [0, 1])
-def test_values_with_few_fields_compare(count: int) -> None:
+def test_equality_and_hash_work_with_zero_or_one_field(count: int) -> None:
     @dataclass(frozen=True, slots=True)
     class Nothing:
         pass
@@ -74,7 +75,7 @@ def test_values_with_few_fields_compare(count: int) -> None:
     assert One(1) != One(2)
 
 
-def test_a_class_keeps_its_own_methods() -> None:
+def test_decorator_keeps_custom_repr_eq_and_hash() -> None:
     @dataclass(frozen=True, slots=True)
     class Name:
         text: str
@@ -102,11 +103,11 @@ def test_values_can_be_copied_and_pickled() -> None:
 
 
 def test_enforcement_does_not_change_the_pickled_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    enforced = made(dataclass, frozen=True)(a=1)
+    enforced = make_class(dataclass, frozen=True)(a=1)
     monkeypatch.setattr("paramserver.consensus.core.dataclass.ENFORCE_FROZEN", False)
-    assert enforced.__getstate__() == made(dataclass, frozen=True)(a=1).__getstate__()
+    assert enforced.__getstate__() == make_class(dataclass, frozen=True)(a=1).__getstate__()
 
 
-def test_a_server_makes_no_class_by_the_standard_decorator() -> None:
-    modules = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
+def test_server_modules_do_not_import_standard_dataclass() -> None:
+    modules = [path for directory in DIRECTORIES for path in (ROOT / directory).rglob("*.py")]
     assert [path.name for path in modules if STANDARD.search(path.read_text())] == []

@@ -1,11 +1,13 @@
-"""Reports of the disk: whatever became durable counts, however it is told (bug: completions_strand)."""
+"""The core handles disk completions that arrive late or out of order (bug: completions_strand)."""
 
 from paramserver.consensus.core.interface import AppendResponse
 from tests.unit.consensus.core.harness import entry, follower, only
 
 
-def test_a_report_speaks_of_all_batches_before_it() -> None:
-    """One sync may cover several batches, and the reports of earlier ones may be late or never come."""
+def test_completion_covers_all_earlier_batches() -> None:
+    """One sync may cover several batches. The second batch's completion acknowledges both, and the first batch's
+    late completion changes nothing.
+    """
     host = follower(1, term=1)
     host.append(entry(1, 2), after=(1, 1))
     host.append(entry(1, 3), after=(1, 2))

@@ -1,4 +1,4 @@
-"""Elections: pre-vote, check-quorum, the closed-connection hint, and what must be durable before it counts."""
+"""Elections: pre-vote, durable votes, check-quorum, and fast failover when the leader's connection closes."""
 
 import pytest
 
@@ -21,15 +21,15 @@ from tests.unit.consensus.core.harness import (
 )
 
 
-def ask(host: Host, *, sender: int, term: int, pre: bool = False, last: tuple[int, int] = (9, 9)) -> list:
-    """A candidate's request; its log ends at (term, index) `last`."""
+def request_vote(host: Host, *, sender: int, term: int, pre: bool = False, last: tuple[int, int] = (9, 9)) -> list:
+    """Deliver a vote request from a candidate whose last entry has the (term, index) `last`."""
     last_term, last_index = min(last[0], term), last[1]
     return host.step(
         host.message(VoteRequest, sender=sender, term=term, pre=pre, last_term=last_term, last_index=last_index)
     )
 
 
-def grant(host: Host, sender: int, *, pre: bool, granted: bool = True, term: int | None = None) -> list:
+def deliver_vote(host: Host, sender: int, *, pre: bool, granted: bool = True, term: int | None = None) -> list:
     asked = host.term + (pre and granted)
     return host.step(
         host.message(VoteResponse, sender=sender, term=asked if term is None else term, pre=pre, granted=granted)
@@ -40,7 +40,9 @@ def grant(host: Host, sender: int, *, pre: bool, granted: bool = True, term: int
 
 
 def test_single_voter_elects_itself_and_commits_only_what_is_durable() -> None:
-    """bug: alone_commits_unsynced."""
+    """A sole voter leads only once its vote is durable, and commits entries only once they are durable
+    (bug: alone_commits_unsynced).
+    """
     host = Host(1, Configuration((1,)))
     host.tick(300)
     assert host.role is Role.CANDIDATE  # its own vote is not durable yet
@@ -63,7 +65,8 @@ def test_learner_never_campaigns() -> None:
 # --- pre-vote -------------------------------------------------------------------------------------------------------
 
 
-def test_pre_vote_changes_nobodys_term() -> None:
+def test_pre_vote_does_not_change_terms() -> None:
+    """A pre-vote for term 2 is granted. Both replicas stay in term 1 and write nothing."""
     candidate, voter = follower(1, term=1, replica=1), follower(1, term=1, replica=2)
     requests = of(VoteRequest, candidate.tick(300), to=2)
     assert [(one.pre, one.term) for one in requests] == [(True, 2)]
@@ -79,24 +82,25 @@ def test_candidate_without_a_majority_never_raises_its_term() -> None:
     assert (host.role, host.term) == (Role.PRE_CANDIDATE, 1)
 
 
-def test_pre_vote_of_a_lower_term_is_answered_with_the_own_term() -> None:
-    """bug: pre_vote_refused_without_term."""
+def test_stale_pre_vote_is_rejected_with_current_term() -> None:
+    """A voter in term 7 rejects a pre-vote for term 3 and reports term 7 (bug: pre_vote_refused_without_term)."""
     host = follower(1, term=7)
-    answer = only(VoteResponse, ask(host, sender=1, term=3, pre=True))
+    answer = only(VoteResponse, request_vote(host, sender=1, term=3, pre=True))
     assert (answer.granted, answer.pre, answer.term) == (False, True, 7)
 
 
-def test_refused_pre_vote_raises_the_candidates_term() -> None:
-    """bug: pre_vote_refused_without_term."""
+def test_pre_candidate_adopts_higher_term_from_rejection() -> None:
+    """A rejection from term 6 makes the pre-candidate a follower in term 6 (bug: pre_vote_refused_without_term)."""
     host = follower(1, 1, term=1, replica=1)
     host.tick(300)
-    grant(host, 2, pre=True, granted=False, term=6)
+    deliver_vote(host, 2, pre=True, granted=False, term=6)
     assert (host.role, host.term) == (Role.FOLLOWER, 6)
 
 
 def test_higher_term_and_longer_log_on_different_replicas_still_elect() -> None:
-    """bug: pre_vote_refused_without_term: 2 has the term, 1 has the log; neither can win before 1 hears of the term.
-    The third is away."""
+    """Replica 1 has the longer log, replica 2 has the higher term, and replica 3 is down. Replica 1 learns the term
+    and wins (bug: pre_vote_refused_without_term).
+    """
     cluster = Cluster(
         follower(1, 1, 1, replica=1, term=1), follower(1, replica=2, term=5), follower(1, replica=3, term=1)
     )
@@ -109,100 +113,104 @@ def test_higher_term_and_longer_log_on_different_replicas_still_elect() -> None:
 def test_granted_pre_vote_for_another_term_does_not_count() -> None:
     host = follower(1, term=4, replica=1)
     host.tick(300)
-    grant(host, 2, pre=True, term=4)
+    deliver_vote(host, 2, pre=True, term=4)
     assert host.role is Role.PRE_CANDIDATE
-    grant(host, 2, pre=True, term=9)
+    deliver_vote(host, 2, pre=True, term=9)
     assert (host.role, host.term) == (Role.PRE_CANDIDATE, 4)
 
 
 def test_stale_log_gets_no_pre_vote() -> None:
     host = follower(1, 2, term=2)
-    assert not only(VoteResponse, ask(host, sender=1, term=3, pre=True, last=(1, 5))).granted
-    assert not only(VoteResponse, ask(host, sender=1, term=3, pre=True, last=(2, 1))).granted
-    assert only(VoteResponse, ask(host, sender=1, term=3, pre=True, last=(2, 2))).granted
+    assert not only(VoteResponse, request_vote(host, sender=1, term=3, pre=True, last=(1, 5))).granted
+    assert not only(VoteResponse, request_vote(host, sender=1, term=3, pre=True, last=(2, 1))).granted
+    assert only(VoteResponse, request_vote(host, sender=1, term=3, pre=True, last=(2, 2))).granted
 
 
 # --- votes ----------------------------------------------------------------------------------------------------------
 
 
-def test_vote_is_answered_only_once_durable() -> None:
+def test_vote_is_sent_only_once_durable() -> None:
     host = follower(1, term=1)
-    assert ask(host, sender=1, term=2) == []
+    assert request_vote(host, sender=1, term=2) == []
     batch = host.writing[0].hard_state
     assert batch is not None
     assert (batch.term, batch.vote) == (2, 1)
     assert only(VoteResponse, host.persist()).granted
 
 
-def test_repeated_request_is_not_answered_before_the_vote_is_durable_either() -> None:
+def test_duplicate_vote_request_also_waits_for_durable_vote() -> None:
     host = follower(1, term=1)
-    assert ask(host, sender=1, term=2) == []
-    assert ask(host, sender=1, term=2) == []
+    assert request_vote(host, sender=1, term=2) == []
+    assert request_vote(host, sender=1, term=2) == []
     assert [one.granted for one in of(VoteResponse, host.persist())] == [True, True]
 
 
-def test_candidate_asks_only_once_its_own_vote_is_durable() -> None:
+def test_candidate_requests_votes_only_once_own_vote_is_durable() -> None:
     host = follower(1, term=1, replica=1)
     host.tick(300)
-    left = grant(host, 2, pre=True)
+    left = deliver_vote(host, 2, pre=True)
     assert host.role is Role.CANDIDATE
     assert of(VoteRequest, left) == []
     assert [(one.to, one.term, one.pre) for one in of(VoteRequest, host.persist())] == [(2, 2, False), (3, 2, False)]
 
 
 def test_vote_survives_a_restart() -> None:
+    """After a restart, a voter rejects a second candidate in the same term and still grants its vote to the first."""
     host = follower(1, term=1)
-    ask(host, sender=1, term=2)
+    request_vote(host, sender=1, term=2)
     host.persist()
     host.start()
-    assert not only(VoteResponse, ask(host, sender=3, term=2)).granted
-    assert only(VoteResponse, ask(host, sender=1, term=2)).granted
+    assert not only(VoteResponse, request_vote(host, sender=3, term=2)).granted
+    assert only(VoteResponse, request_vote(host, sender=1, term=2)).granted
 
 
 def test_vote_of_an_earlier_term_does_not_count() -> None:
+    """A candidate in term 2 ignores a vote from term 1, and wins with a vote from term 2."""
     host = follower(1, term=1, replica=1)
     host.tick(300)
-    grant(host, 2, pre=True)
+    deliver_vote(host, 2, pre=True)
     host.persist()
     assert (host.role, host.term) == (Role.CANDIDATE, 2)
-    grant(host, 2, pre=False, term=1)
+    deliver_vote(host, 2, pre=False, term=1)
     assert host.role is Role.CANDIDATE
-    grant(host, 2, pre=False)
+    deliver_vote(host, 2, pre=False)
     assert host.role is Role.LEADER
 
 
-def test_lost_election_returns_to_following() -> None:
+def test_candidate_rejected_by_majority_becomes_follower() -> None:
     host = follower(1, term=1, replica=1)
     host.tick(300)
-    grant(host, 2, pre=True)
+    deliver_vote(host, 2, pre=True)
     host.persist()
-    grant(host, 2, pre=False, granted=False)
-    grant(host, 3, pre=False, granted=False)
+    deliver_vote(host, 2, pre=False, granted=False)
+    deliver_vote(host, 3, pre=False, granted=False)
     assert host.role is Role.FOLLOWER
 
 
 # --- check-quorum ---------------------------------------------------------------------------------------------------
 
 
-def test_follower_of_a_live_leader_helps_nobody_else() -> None:
+def test_follower_with_live_leader_grants_no_votes() -> None:
+    """After a heartbeat, a follower rejects pre-votes and ignores vote requests until an election timeout passes."""
     host = follower(1, term=1)
     host.heartbeat(sender=1)
-    assert not only(VoteResponse, ask(host, sender=3, term=2, pre=True)).granted
-    assert ask(host, sender=3, term=2) == []
+    assert not only(VoteResponse, request_vote(host, sender=3, term=2, pre=True)).granted
+    assert request_vote(host, sender=3, term=2) == []
     assert host.term == 1
     host.tick(300)
-    assert only(VoteResponse, ask(host, sender=3, term=2, pre=True)).granted
+    assert only(VoteResponse, request_vote(host, sender=3, term=2, pre=True)).granted
 
 
-def test_leader_helps_nobody_else() -> None:
+def test_leader_grants_no_votes() -> None:
+    """A leader rejects a pre-vote, and keeps its role and term after a vote request for a higher term."""
     host = leader(1)
     before = host.term
-    assert not only(VoteResponse, ask(host, sender=3, term=before + 1, pre=True)).granted
-    ask(host, sender=3, term=before + 1)
+    assert not only(VoteResponse, request_vote(host, sender=3, term=before + 1, pre=True)).granted
+    request_vote(host, sender=3, term=before + 1)
     assert (host.role, host.term) == (Role.LEADER, before)
 
 
-def test_leader_without_answers_of_a_majority_steps_down() -> None:
+def test_leader_steps_down_without_responses_from_majority() -> None:
     host = leader(1)
     host.tick(250)
     assert host.role is Role.LEADER
@@ -210,7 +218,7 @@ def test_leader_without_answers_of_a_majority_steps_down() -> None:
     assert (host.role, host.core.status().leader) == (Role.FOLLOWER, 0)
 
 
-def test_leader_with_answers_of_a_majority_stays() -> None:
+def test_leader_stays_while_majority_responds() -> None:
     host = leader(1)
     for _ in range(20):
         host.tick(100)
@@ -218,8 +226,10 @@ def test_leader_with_answers_of_a_majority_stays() -> None:
     assert host.role is Role.LEADER
 
 
-def test_replica_that_returns_with_a_higher_term_is_heard() -> None:
-    """A leader of a lower term would be refused for ever by it, and its pre-votes by the others: one election."""
+def test_replica_with_higher_term_rejoins_through_new_election() -> None:
+    """A follower restarts in term 50, so it rejects the current leader. The group elects a leader in a higher term,
+    and all replicas follow it.
+    """
     cluster = Cluster(*(follower(1, replica=replica, term=1) for replica in (1, 2, 3)))
     cluster.elect()
     cluster.hosts[3].disk.hard_state = HardState(50)
@@ -231,33 +241,37 @@ def test_replica_that_returns_with_a_higher_term_is_heard() -> None:
 
 
 @pytest.mark.parametrize("sender_term", [1, 2])
-def test_requests_of_an_earlier_term_are_answered_with_the_own(sender_term: int) -> None:
+def test_stale_requests_are_rejected_with_current_term(sender_term: int) -> None:
+    """Appends, heartbeats and vote requests from earlier terms get responses with term 3. The log is unchanged."""
     host = follower(1, term=3)
     rejected = only(AppendResponse, host.append(entry(1, 2), after=(1, 1), term=sender_term))
     assert (rejected.rejected, rejected.term) == (True, 3)
     assert only(HeartbeatResponse, host.heartbeat(term=sender_term)).term == 3
-    refused = only(VoteResponse, ask(host, sender=1, term=sender_term))
+    refused = only(VoteResponse, request_vote(host, sender=1, term=sender_term))
     assert (refused.granted, refused.term) == (False, 3)
     assert host.terms() == [1]
 
 
-# --- the closed-connection hint (C2 closed-connection)
-# --------------------------------------------------------------------------
+# --- the closed-connection hint (C2 closed-connection) --------------------------------------------------------------
 
 
-def test_closed_connection_to_the_leader_starts_a_campaign_by_place() -> None:
+def test_followers_campaign_in_voter_order_when_leader_disconnects() -> None:
+    """When the leader's connection closes, replica 2 starts a pre-vote immediately and replica 3 waits 30 ms."""
     second, third = follower(1, term=1, replica=2), follower(1, term=1, replica=3)
     for host in (second, third):
         host.heartbeat(sender=1)
         host.core.connection(1, closed=True)
-    # The lost leader's own place does not count: the first of those who are left goes at once.
+    # The lost leader is skipped in the voter order, so replica 2 is first.
     assert [one.pre for one in of(VoteRequest, second.drain())] == [True, True]
     assert of(VoteRequest, third.drain()) == []
     assert of(VoteRequest, third.tick(20)) == []
     assert len(of(VoteRequest, third.tick(10))) == 2
 
 
-def test_last_place_of_three_waits_two_delays_when_another_led() -> None:
+def test_campaign_delay_skips_position_of_lost_leader() -> None:
+    """Replica 5 of five loses leader 2. It waits for the three remaining voters before it, and campaigns after 80
+    ms.
+    """
     host = follower(1, term=1, replica=5, configuration=Configuration((1, 2, 3, 4, 5)))
     host.heartbeat(sender=2)
     host.core.connection(2, closed=True)
@@ -265,7 +279,7 @@ def test_last_place_of_three_waits_two_delays_when_another_led() -> None:
     assert len(of(VoteRequest, host.tick(10))) == 4
 
 
-def test_closed_connection_to_another_replica_means_nothing() -> None:
+def test_closed_connection_to_non_leader_starts_no_campaign() -> None:
     host = follower(1, term=1, replica=2)
     host.heartbeat(sender=1)
     host.core.connection(3, closed=True)
@@ -274,110 +288,123 @@ def test_closed_connection_to_another_replica_means_nothing() -> None:
 
 
 def test_votes_are_granted_at_once_when_the_leaders_connection_closed() -> None:
+    """A follower rejects a pre-vote while its leader is connected. Once the connection closes, it grants both the
+    pre-vote and the vote without waiting for a timeout.
+    """
     host = follower(1, term=1, replica=3)
     host.heartbeat(sender=1)
-    assert not only(VoteResponse, ask(host, sender=2, term=2, pre=True)).granted
+    assert not only(VoteResponse, request_vote(host, sender=2, term=2, pre=True)).granted
     host.core.connection(1, closed=True)
-    assert only(VoteResponse, ask(host, sender=2, term=2, pre=True)).granted
-    ask(host, sender=2, term=2)
+    assert only(VoteResponse, request_vote(host, sender=2, term=2, pre=True)).granted
+    request_vote(host, sender=2, term=2)
     assert only(VoteResponse, host.persist()).granted
 
 
-def test_leader_heard_again_is_a_leader_again() -> None:
+def test_heartbeat_cancels_closed_connection_hint() -> None:
+    """A heartbeat arrives after the leader's connection closed. The follower rejects pre-votes and does not
+    campaign.
+    """
     host = follower(1, term=1, replica=3)
     host.heartbeat(sender=1)
     host.core.connection(1, closed=True)
     host.heartbeat(sender=1)
-    assert not only(VoteResponse, ask(host, sender=2, term=2, pre=True)).granted
+    assert not only(VoteResponse, request_vote(host, sender=2, term=2, pre=True)).granted
     assert of(VoteRequest, host.tick(200)) == []
 
 
-def test_entries_that_were_still_on_their_way_prove_nothing() -> None:
-    """Bulk is read more slowly than control: what a leader sent before it died arrives after its connection closed."""
+def test_late_entries_do_not_cancel_closed_connection_hint() -> None:
+    """Entries from a dead leader can arrive after its connection closes, because bulk traffic is read more slowly.
+    The follower accepts them, but still grants pre-votes and campaigns.
+    """
     host = follower(1, term=1, replica=3)
     host.heartbeat(sender=1)
     host.core.connection(1, closed=True)
     host.append(entry(1, 2), after=(1, 1), sender=1)
     host.persist()
-    assert only(VoteResponse, ask(host, sender=2, term=2, pre=True)).granted
+    assert only(VoteResponse, request_vote(host, sender=2, term=2, pre=True)).granted
     assert of(VoteRequest, host.tick(40)) == []
     assert {one.pre for one in of(VoteRequest, host.tick(10))} == {True}
-    # Entries go on being taken, and campaigning waits until they end.
+    # The follower keeps accepting entries, and campaigns when they stop arriving.
     answers = host.append(entry(1, 3), after=(1, 2), sender=1) + host.persist()
     assert max(answer.match_index for answer in of(AppendResponse, answers)) == 3
     assert of(VoteRequest, host.tick(20)) == []
     assert of(VoteRequest, host.tick(10)) != []
 
 
-def test_reopened_connection_alone_proves_nothing() -> None:
+def test_reconnection_alone_does_not_cancel_closed_connection_hint() -> None:
     host = follower(1, term=1, replica=3)
     host.heartbeat(sender=1)
     host.core.connection(1, closed=True)
     host.core.connection(1, closed=False)
-    assert only(VoteResponse, ask(host, sender=2, term=2, pre=True)).granted
+    assert only(VoteResponse, request_vote(host, sender=2, term=2, pre=True)).granted
 
 
-def test_refused_pre_vote_is_repeated_while_the_connection_stays_closed() -> None:
+def test_rejected_pre_vote_is_retried_while_leader_is_disconnected() -> None:
+    """A rejected pre-vote is retried within 10 ms. The fast retries stop once the leader's connection reopens."""
     host = follower(1, term=1, replica=2)
     host.heartbeat(sender=1)
     host.core.connection(1, closed=True)
     host.drain()
-    grant(host, 3, pre=True, granted=False)
+    deliver_vote(host, 3, pre=True, granted=False)
     assert len(of(VoteRequest, host.tick(10))) == 2
     host.core.connection(1, closed=False)
-    grant(host, 3, pre=True, granted=False)
+    deliver_vote(host, 3, pre=True, granted=False)
     assert of(VoteRequest, host.tick(200)) == []
 
 
-def test_refusal_with_a_higher_term_is_repeated_soon_too() -> None:
+def test_pre_vote_rejected_with_higher_term_is_retried_quickly() -> None:
+    """After the leader disconnects, a rejection from term 4 causes a pre-vote for term 5 within 20 ms."""
     host = follower(1, term=1, replica=2)
     host.heartbeat(sender=1)
     host.core.connection(1, closed=True)
     host.drain()
-    grant(host, 3, pre=True, granted=False, term=4)
+    deliver_vote(host, 3, pre=True, granted=False, term=4)
     assert [one.term for one in of(VoteRequest, host.tick(20), to=3)] == [5]
 
 
-def test_late_refusal_does_not_end_the_candidacy_it_came_too_late_for() -> None:
-    """Of five, two have not noticed yet that the leader is gone; the pre-vote was won without them."""
+def test_late_pre_vote_rejection_does_not_end_candidacy() -> None:
+    """A replica wins the pre-vote with three of five voters. It remains a candidate when a rejection arrives later."""
     host = Host(2, Configuration((1, 2, 3, 4, 5)))
     host.heartbeat(sender=1, term=1)
     host.persist()
     host.core.connection(1, closed=True)
     host.drain()
     for voter in (3, 4):
-        grant(host, voter, pre=True, term=2)
+        deliver_vote(host, voter, pre=True, term=2)
     assert host.role is Role.CANDIDATE
-    grant(host, 5, pre=True, granted=False, term=1)
+    deliver_vote(host, 5, pre=True, granted=False, term=1)
     host.tick(100)
     assert (host.role, host.term) == (Role.CANDIDATE, 2)
 
 
-def test_split_vote_after_a_hint_is_repeated_soon() -> None:
-    """Both who are left may have campaigned before they heard of each other; the dead one will never break the tie."""
+def test_split_vote_is_retried_quickly_after_leader_disconnects() -> None:
+    """The two survivors split the vote, and the dead leader cannot break the tie. A new pre-vote starts within 20
+    ms.
+    """
     host = follower(1, term=1, replica=2)
     host.heartbeat(sender=1)
     host.core.connection(1, closed=True)
     host.drain()
-    grant(host, 3, pre=True)
+    deliver_vote(host, 3, pre=True)
     host.persist()
     assert (host.role, host.term) == (Role.CANDIDATE, 2)
-    grant(host, 3, pre=False, granted=False)
+    deliver_vote(host, 3, pre=False, granted=False)
     assert host.role is Role.FOLLOWER
     assert [(one.term, one.pre) for one in of(VoteRequest, host.tick(20), to=3)] == [(3, True)]
 
 
 def test_split_vote_among_connected_voters_waits_for_the_timeout() -> None:
+    """A candidate with one rejection keeps waiting, because the third voter is connected and may still respond."""
     host = follower(1, term=1, replica=2)
     host.tick(600)
-    grant(host, 3, pre=True)
+    deliver_vote(host, 3, pre=True)
     host.persist()
-    grant(host, 3, pre=False, granted=False)
+    deliver_vote(host, 3, pre=False, granted=False)
     assert host.role is Role.CANDIDATE
     assert of(VoteRequest, host.tick(200)) == []
 
 
-def hurried(replica: int) -> Host:
+def fast_failover_candidate(replica: int) -> Host:
     """A follower that has lost its leader, replica 1, and has begun its pre-vote."""
     host = follower(1, term=1, replica=replica)
     host.heartbeat(sender=1)
@@ -388,48 +415,54 @@ def hurried(replica: int) -> Host:
     return host
 
 
-def test_a_hurried_candidate_does_not_help_a_rival_to_depose_it() -> None:
-    host = hurried(2)
-    grant(host, 3, pre=True)
+def test_fast_failover_candidate_rejects_rival_pre_vote() -> None:
+    """A candidate whose leader disconnected rejects a rival's pre-vote until its own election has failed."""
+    host = fast_failover_candidate(2)
+    deliver_vote(host, 3, pre=True)
     host.persist()
-    assert not only(VoteResponse, ask(host, sender=3, term=3, pre=True, last=(1, 1))).granted
-    grant(host, 3, pre=False, granted=False)
-    assert only(VoteResponse, ask(host, sender=3, term=3, pre=True, last=(1, 1))).granted
+    assert not only(VoteResponse, request_vote(host, sender=3, term=3, pre=True, last=(1, 1))).granted
+    deliver_vote(host, 3, pre=False, granted=False)
+    assert only(VoteResponse, request_vote(host, sender=3, term=3, pre=True, last=(1, 1))).granted
 
 
-def test_of_two_hurried_campaigns_the_preferred_one_continues() -> None:
-    second, third = hurried(2), hurried(3)
+def test_preferred_replica_wins_concurrent_fast_failover() -> None:
+    """Replicas 2 and 3 grant each other's pre-votes. Replica 2 becomes a candidate, and replica 3 yields."""
+    second, third = fast_failover_candidate(2), fast_failover_candidate(3)
     for host, rival in ((second, 3), (third, 2)):
-        assert only(VoteResponse, ask(host, sender=rival, term=2, pre=True, last=(1, 1))).granted
-        grant(host, rival, pre=True)
+        assert only(VoteResponse, request_vote(host, sender=rival, term=2, pre=True, last=(1, 1))).granted
+        deliver_vote(host, rival, pre=True)
     assert (second.role, third.role) == (Role.CANDIDATE, Role.FOLLOWER)
-    assert of(VoteRequest, third.tick(50)) != [], "it campaigns again if the other does not follow up"
+    assert of(VoteRequest, third.tick(50)) != [], "replica 3 must campaign again if replica 2 sends nothing"
 
 
 def test_a_voter_whose_log_grew_after_its_pre_vote_campaigns_soon() -> None:
+    """A late entry puts the voter ahead of the candidate that it supported. The voter denies the real vote and
+    campaigns within 50 ms.
+    """
     host = follower(1, term=1, replica=3)
     host.heartbeat(sender=1)
     host.core.connection(1, closed=True)
-    assert only(VoteResponse, ask(host, sender=2, term=2, pre=True, last=(1, 1))).granted
+    assert only(VoteResponse, request_vote(host, sender=2, term=2, pre=True, last=(1, 1))).granted
     host.append(entry(1, 2), after=(1, 1), sender=1)
-    ask(host, sender=2, term=2, last=(1, 1))
+    request_vote(host, sender=2, term=2, last=(1, 1))
     assert not only(VoteResponse, host.persist()).granted
     assert {one.term for one in of(VoteRequest, host.tick(50))} == {3}
 
 
-def test_hint_elects_within_a_blink() -> None:
+def test_closed_connection_hint_elects_leader_within_30_ms() -> None:
+    """The leader dies. Replica 2 is elected within 30 ms after both followers see the connection close."""
     cluster = Cluster.of_size(3)
     assert cluster.elect().replica == 1
     cluster.down.add(1)
     cluster.hosts[2].core.connection(1, closed=True)
     cluster.settle()
-    assert cluster.leaders() == []  # 3 has not noticed yet and refused
+    assert cluster.leaders() == []  # Replica 3 still trusts the old leader and rejected the pre-vote.
     cluster.hosts[3].core.connection(1, closed=True)
     cluster.run(30)
     assert [host.replica for host in cluster.leaders()] == [2]
 
 
-# --- places, timers, lives ------------------------------------------------------------------------------------------
+# --- voter order, timers and incarnations ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("replica", "expected_ms"), [(1, 300), (2, 450), (3, 600)])
@@ -446,8 +479,8 @@ def test_one_tick_never_counts_more_than_an_election_timeout() -> None:
     assert host.drain() == []
 
 
-def test_messages_of_an_earlier_life_are_dropped() -> None:
-    """C4 incarnations."""
+def test_messages_from_earlier_incarnation_are_dropped() -> None:
+    """After a message from a peer's incarnation 5, a pre-vote from incarnation 4 does not count (C4 incarnations)."""
     host = follower(1, term=1, replica=1)
     host.tick(300)
     host.step(host.message(VoteResponse, sender=2, term=1, incarnation=5, pre=True, granted=False))
@@ -456,16 +489,17 @@ def test_messages_of_an_earlier_life_are_dropped() -> None:
     assert host.core.dropped == {"earlier_incarnation": 1}
 
 
-def test_every_message_carries_the_own_incarnation() -> None:
+def test_messages_carry_sender_incarnation() -> None:
     disk = Disk(HardState(1), list(log_of(1)), incarnation=6)
     host = Host(1, disk=disk)
     assert {one.incarnation for one in host.tick(300)} == {7}
 
 
-def test_held_answers_are_bounded() -> None:
+def test_responses_waiting_for_disk_are_limited() -> None:
+    """Ten vote responses wait for a write, and the limit is three. Seven are dropped and three are sent."""
     host = follower(1, term=1, config=RaftConfig(held_messages_max=3))
     for _ in range(10):
-        ask(host, sender=1, term=2)
+        request_vote(host, sender=1, term=2)
     assert host.core.dropped == {"held_messages_full": 7}
     assert len(of(VoteResponse, host.persist())) == 3
 
@@ -480,7 +514,7 @@ def test_held_answers_are_bounded() -> None:
         ({"hint_retry_ms_min": 30, "probe_bytes_max": 5 * 1024 * 1024}, 2),
     ],
 )
-def test_configuration_names_all_problems_at_once(values: dict, count: int) -> None:
+def test_config_validation_reports_all_problems(values: dict, count: int) -> None:
     problems = RaftConfig(**values).validate()
     assert len(problems) == count
     for name in values:

@@ -1,10 +1,10 @@
-"""Everything that was built apart, at once: members come and go, disks of a minority forget, stall and lag, processes
-stand still, leadership is handed over, idle groups sleep, reads are asked for everywhere, and all of it on a network
-that loses, doubles and reorders.
+"""Random tests that combine all features of the core with all faults.
 
-Beside what test_core_churn.py checks after every event: no read is told an index below what was committed anywhere
-before it was asked for, each read gets exactly one answer, and after healing the group goes on and can change its
-members. A failing seed replays exactly: `go(seed)`.
+The features are membership changes, leadership transfers, quiescence and reads. Disks stall, lag and lose data,
+processes pause, and the network drops, duplicates and reorders messages.
+
+The checks of test_core_churn.py apply. In addition, each read must get exactly one result, with an index that covers
+all earlier commits. Call `run_seed(seed)` to replay a failure exactly.
 """
 
 from collections import Counter
@@ -31,8 +31,10 @@ EVENTS = 900
 
 
 class Everything(Churn):
-    """The host's part of sleep is played too: who sleeps is woken some time after a replica crashed, fell silent or
-    closed its connections, never before."""
+    """A group with all random faults enabled.
+
+    Like the real runtime, it wakes quiescent replicas some time after a peer crashes, pauses or disconnects.
+    """
 
     config = CONFIG
 
@@ -42,21 +44,21 @@ class Everything(Churn):
         self.loss = source.choice([0, 0, 0.05, 0.3])
         self.double = source.choice([0, 0.1, 0.5])
         self.reach = source.choice([1, 4, 30])
-        """How far back in the queue the next message may lie."""
+        """The reordering window: the next message is chosen from this many queued messages."""
         self.hurry = source.choice([1, 3])
         self.asleep_for = source.choice([0, 0, 15, 40])
-        """Events at a stretch in which time passes and nothing is asked for."""
+        """The length of an idle period, in events. Time passes in it, but no requests arrive."""
         self.idle = 0
         self.stalled: set[int] = set()
         self.paused: set[int] = set()
         self.unsure: set[int] = set()
-        """Replicas of which something happened that those who sleep with them hear of later."""
+        """The replicas whose failure or recovery their peers have not noticed yet."""
         self.token = 0
         self.open: dict[int, tuple[int, int, int]] = {}
-        """Reads not answered yet: token -> (replica, its life, the highest index committed anywhere when asked)."""
+        """Pending reads: token -> (replica, incarnation, highest commit index when the read started)."""
         self.seen: Counter[str] = Counter()
 
-    # --- what happens -----------------------------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------------------------
 
     def event(self) -> None:
         source = self.random
@@ -85,7 +87,9 @@ class Everything(Churn):
             before = {replica: one.disk.incarnation for replica, one in self.hosts.items()}
             cut = set(self.cut)
             super().event()
-            self.unsure |= {one for one, life in before.items() if self.hosts[one].disk.incarnation != life}
+            self.unsure |= {
+                one for one, incarnation in before.items() if self.hosts[one].disk.incarnation != incarnation
+            }
             self.unsure |= self.cut ^ cut
         self.seen["asleep"] += any(one.core.status().quiesced for one in self.hosts.values())
 
@@ -94,12 +98,12 @@ class Everything(Churn):
         return self.hosts[self.random.choice(awake)] if awake else self.go_on(self.active[0])
 
     def pick_leader(self) -> Host:
-        """A leader, if there is one, or several of different terms."""
+        """Choose one of the current leaders, or any host if there is no leader."""
         leading = [host for host in self.living() if host.role is Role.LEADER]
         return self.random.choice(leading) if leading else self.pick()
 
     def go_on(self, replica: int) -> Host:
-        """Its process stood still; now all the time passes at once."""
+        """Resume a paused process, possibly with a jump of its clock."""
         self.paused.discard(replica)
         host = self.hosts[replica]
         host.core.tick(1000 if self.random.random() < 0.5 else 10)
@@ -111,7 +115,7 @@ class Everything(Churn):
             super().persist(host)
 
     def calm(self) -> None:
-        """Nobody asks for anything; what is on its way arrives."""
+        """Advance time and deliver pending messages, without new requests."""
         for _ in range(2):
             for host in self.living():
                 if host.replica not in self.stalled:
@@ -145,7 +149,7 @@ class Everything(Churn):
             touched[message.to] = self.hosts[message.to]
 
     def stall(self) -> None:
-        """A disk finishes nothing any more, and its host notices; or it does again."""
+        """Stall a disk, or resume a stalled one."""
         if self.stalled:
             replica = self.random.choice(sorted(self.stalled))
             self.stalled.discard(replica)
@@ -162,7 +166,7 @@ class Everything(Churn):
         self.look([host])
 
     def pause(self) -> None:
-        """A process stands still, or goes on."""
+        """Pause a process, or resume a paused one."""
         if self.paused:
             replica = self.random.choice(sorted(self.paused))
             self.go_on(replica)
@@ -176,7 +180,7 @@ class Everything(Churn):
         self.look([self.hosts[replica]])
 
     def notice(self) -> None:
-        """Nodes hear of what happened to another: they wake what sleeps with it, and some see a closed connection."""
+        """Wake the peers of a replica that failed or recovered. Some of them also see its connection close."""
         if not self.unsure:
             return
         gone = self.random.choice(sorted(self.unsure))
@@ -199,6 +203,7 @@ class Everything(Churn):
         self.collect(host)
 
     def furthest(self) -> int:
+        """Return the highest commit index of any replica."""
         return max(one.core.status().commit_index for one in self.hosts.values())
 
     def transfer(self, host: Host) -> None:
@@ -212,10 +217,10 @@ class Everything(Churn):
         super().collect(host)
         answers, host.reads = host.reads, []
         for answer in answers:
-            replica, life, floor = self.open.pop(answer.token, (0, 0, 0))
-            if (replica, life) != (host.replica, host.disk.incarnation):
+            replica, incarnation, floor = self.open.pop(answer.token, (0, 0, 0))
+            if (replica, incarnation) != (host.replica, host.disk.incarnation):
                 raise AssertionError(
-                    f"replica {host.replica} answers read {answer.token}, of {replica}, again or never asked"
+                    f"replica {host.replica} completed a duplicate or unknown read {answer.token} (owner {replica})"
                 )
             if answer.refused:
                 self.seen["refused"] += 1
@@ -223,10 +228,10 @@ class Everything(Churn):
             self.seen["elsewhere" if host.role is not Role.LEADER else "at the leader"] += 1
             if answer.index < floor:
                 raise AssertionError(
-                    f"replica {replica} was told {answer.index} for read {answer.token}; {floor} was committed before"
+                    f"replica {replica} got index {answer.index} for read {answer.token}; {floor} was committed before"
                 )
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    # --- recovery ---------------------------------------------------------------------------------------------------
 
     def heal(self) -> Host:
         self.loss = self.double = 0
@@ -241,40 +246,42 @@ class Everything(Churn):
         return super().heal()
 
     def rest(self) -> list[int]:
-        """Reads that should have been answered: those of lives that go on."""
+        """Return the pending reads of replicas that have not restarted since the read began."""
         return [
-            token for token, (replica, life, _) in self.open.items() if self.hosts[replica].disk.incarnation == life
+            token
+            for token, (replica, incarnation, _) in self.open.items()
+            if self.hosts[replica].disk.incarnation == incarnation
         ]
 
 
-def go(seed: int, events: int = EVENTS) -> Everything:
+def run_seed(seed: int, events: int = EVENTS) -> Everything:
     world = Everything(seed)
     try:
         for _ in range(events):
             world.event()
         leader = world.heal()
-        finish(world, leader)
+        check_recovery(world, leader)
     except Exception as error:
         error.add_note(f"seed {seed}")
         raise
     return world
 
 
-def finish(world: Everything, leader: Host) -> None:
-    """What must hold when everything works again."""
+def check_recovery(world: Everything, leader: Host) -> None:
+    """Check that the healed group converges, both before and after a new command and a membership change."""
     for what in ("", "after a command and a change of members"):
         if what:
-            # Sleep, if any, ends; the group takes commands and changes.
+            # These proposals also wake a quiescent group.
             before = leader.core.status().commit_index
             leader.core.propose(b"last", 4711)
-            add_one(world, leader)
+            add_learner(world, leader)
             leader = Churn.heal(world)
             assert leader.core.status().commit_index >= before + 2
         end = leader.core.status()
         assert end.configuration is not None
         assert end.commit_index == end.last_index, what
         assert not end.configuration.outgoing, what
-        assert not world.rest(), f"reads without an answer: {world.rest()}"
+        assert not world.rest(), f"reads without a result: {world.rest()}"
         for replica, host in world.hosts.items():
             status = host.core.status()
             if replica in members_of(end.configuration):
@@ -289,31 +296,33 @@ def finish(world: Everything, leader: Host) -> None:
                 assert status.role is not Role.LEADER, f"replica {replica} {what}"
 
 
-def add_one(world: Everything, leader: Host) -> None:
+def add_learner(world: Everything, leader: Host) -> None:
     now = leader.core.configuration
     newcomer = world.newcomer(now)
     leader.core.propose_membership(MembershipChange(now.voters, (*now.learners, newcomer)))
 
 
 @pytest.mark.parametrize("first", range(0, 40, 10))
-def test_everything_at_once_breaks_no_promise(first: int) -> None:
+def test_combined_random_faults_preserve_safety(first: int) -> None:
+    """The invariants hold through 900 random events per seed, and the group recovers when the faults end."""
     for seed in range(first, first + 10):
-        go(seed)
+        run_seed(seed)
 
 
-def test_everything_at_once_reaches_what_it_should() -> None:
+def test_combined_random_faults_cover_expected_events() -> None:
+    """Across 15 seeds, each kind of event occurs more often than its coverage threshold."""
     seen: Counter[str] = Counter()
     for seed in range(1000, 1015):
-        world = go(seed)
+        world = run_seed(seed)
         seen += world.seen + Counter(world.changes)
         seen["removed"] += len(world.hosts) - len(world.active)
         seen["terms"] += max(host.term for host in world.hosts.values())
         seen["installed"] += world.installed
         seen["committed"] += world.committed
-    assert all(seen[name] > least for name, least in REACHED.items()), seen
+    assert all(seen[name] > least for name, least in COVERAGE_THRESHOLDS.items()), seen
 
 
-REACHED = {
+COVERAGE_THRESHOLDS = {
     "elsewhere": 15,
     "at the leader": 30,
     "refused": 100,

@@ -1,5 +1,7 @@
-"""A follower's answers speak only of what is durable here and verified against the current leader (bugs:
-truncate_on_append, ack_before_flush, late_acknowledgement)."""
+"""A follower acknowledges only entries that are durable and verified against the current leader's log.
+
+Covers these bugs: truncate_on_append, ack_before_flush, late_acknowledgement.
+"""
 
 import pytest
 
@@ -24,27 +26,27 @@ pytestmark = pytest.mark.usefixtures("scripted_protocol")
 
 def test_entries_are_acknowledged_only_once_durable() -> None:
     host = follower(1, term=1)
-    # That the log was found equal up to 1 may be said at once.
+    # Entry 1 matches and is already durable, so it is acknowledged immediately.
     assert only(AppendResponse, host.append(entry(1, 2), after=(1, 1))).match_index == 1
     answer = only(AppendResponse, host.persist())
     assert (answer.rejected, answer.match_index, answer.to) == (False, 2, 1)
 
 
-def test_duplicate_of_what_is_being_written_is_not_acknowledged() -> None:
+def test_duplicate_append_is_not_acknowledged_until_durable() -> None:
     host = follower(1, term=1)
     host.append(entry(1, 2), after=(1, 1))
     assert of(AppendResponse, host.append(entry(1, 2), after=(1, 1))) == []
     assert only(AppendResponse, host.persist()).match_index == 2
 
 
-def test_empty_request_behind_what_is_being_written_is_not_acknowledged() -> None:
+def test_empty_append_does_not_acknowledge_pending_write() -> None:
     host = follower(1, term=1)
     host.append(entry(1, 2), after=(1, 1))
     assert of(AppendResponse, host.append(after=(1, 2))) == []
     assert only(AppendResponse, host.persist()).match_index == 2
 
 
-def test_heartbeat_answer_speaks_of_the_flushed_cursor() -> None:
+def test_heartbeat_response_reports_only_durable_entries() -> None:
     host = follower(1, term=1)
     host.append(entry(1, 2), after=(1, 1))
     assert only(HeartbeatResponse, host.heartbeat()).match_index == 1
@@ -52,21 +54,22 @@ def test_heartbeat_answer_speaks_of_the_flushed_cursor() -> None:
     assert only(HeartbeatResponse, host.heartbeat()).match_index == 2
 
 
-def test_heartbeat_answer_says_nothing_of_a_log_not_verified_in_this_term() -> None:
+def test_heartbeat_response_omits_entries_unverified_in_this_term() -> None:
+    """The match index is 0 until an append from the current leader confirms a matching prefix."""
     host = follower(1, 1, term=2)
     assert only(HeartbeatResponse, host.heartbeat()).match_index == 0
     host.append(after=(1, 1))
     assert only(HeartbeatResponse, host.heartbeat()).match_index == 1
 
 
-def test_junk_behind_the_verified_part_is_not_acknowledged() -> None:
+def test_unverified_log_suffix_is_not_acknowledged() -> None:
     host = follower(1, 1, 1, term=2)
     answer = only(AppendResponse, host.append(after=(1, 1)))
     assert (answer.match_index, answer.last_index) == (1, 3)
 
 
 def test_short_duplicate_deletes_nothing_acknowledged() -> None:
-    """bug: truncate_on_append."""
+    """A follower with three entries receives a duplicate of the first and keeps all three (bug: truncate_on_append)."""
     host = follower(term=1)
     host.append(*log_of(1, 1, 1))
     host.persist()
@@ -77,9 +80,10 @@ def test_short_duplicate_deletes_nothing_acknowledged() -> None:
     assert len(host.disk.entries) == 3
 
 
-def test_rejection_never_points_below_what_was_acknowledged() -> None:
-    """The leader takes a rejection at or below its match for an old one. Here the log was found equal up to 2 without
-    being told that any of it is committed, what followed was lost, and the next request meets junk of term 1."""
+def test_conflict_index_stays_above_acknowledged_index() -> None:
+    """A follower acknowledges index 2 and then rejects an append at index 5. It must report conflict index 3,
+    because the leader ignores rejections at or below the match index as stale.
+    """
     host = follower(1, 1, 1, 1, 1, term=3)
     assert only(AppendResponse, host.append(after=(1, 2))).match_index == 2
     answer = only(AppendResponse, host.append(entry(2, 5), after=(2, 4)))
@@ -87,7 +91,7 @@ def test_rejection_never_points_below_what_was_acknowledged() -> None:
     assert answer.conflict_index == 3
 
 
-def test_progress_is_told_batch_by_batch() -> None:
+def test_each_durable_batch_is_acknowledged_separately() -> None:
     host = follower(1, term=1)
     host.append(entry(1, 2), after=(1, 1))
     host.append(entry(1, 3), after=(1, 2))
@@ -97,9 +101,10 @@ def test_progress_is_told_batch_by_batch() -> None:
     assert host.drain() == []
 
 
-def test_report_of_an_overwritten_batch_acknowledges_nothing_though_the_entry_came_back() -> None:
-    """bug: late_acknowledgement, the second half: (2, 2) is being written, is overwritten by (3, 2), and is brought
-    back."""
+def test_overwritten_batch_does_not_acknowledge_restored_entry() -> None:
+    """Entry 2 is overwritten and then restored while all three writes are pending. Only the last write may
+    acknowledge it (bug: late_acknowledgement).
+    """
     host = follower(1, term=2)
     host.append(entry(2, 2), after=(1, 1), sender=1)
     host.append(entry(3, 2), after=(1, 1), sender=3, term=3)
@@ -107,7 +112,7 @@ def test_report_of_an_overwritten_batch_acknowledges_nothing_though_the_entry_ca
     host.append(entry(2, 2), after=(1, 1), sender=1, term=4)
     assert len(host.writing) == 3
     left = host.persist_one()
-    # On the disk stands (2, 2), but what follows in the queue will overwrite it again.
+    # Entry 2 of term 2 is on disk, but the next queued batch will overwrite it.
     assert all(answer.match_index < 2 for answer in of(AppendResponse, left))
     assert host.core.status().flushed_index == 1
     left = host.persist_one()
@@ -115,7 +120,7 @@ def test_report_of_an_overwritten_batch_acknowledges_nothing_though_the_entry_ca
     assert only(AppendResponse, host.persist_one()).match_index == 2
 
 
-def test_answer_waits_until_the_term_is_durable() -> None:
+def test_responses_wait_until_new_term_is_durable() -> None:
     host = follower(1, term=1)
     assert host.append(after=(1, 1), term=5) == []
     assert host.heartbeat(term=5) == []
@@ -124,7 +129,7 @@ def test_answer_waits_until_the_term_is_durable() -> None:
     assert only(HeartbeatResponse, left).term == 5
 
 
-def test_answer_owed_to_an_old_leader_is_not_given_to_the_next() -> None:
+def test_pending_acknowledgement_is_dropped_when_leader_changes() -> None:
     host = follower(1, term=1)
     host.append(entry(1, 2), after=(1, 1), sender=1)
     host.heartbeat(sender=3, term=2)
@@ -140,7 +145,7 @@ def test_answer_owed_to_an_old_leader_is_not_given_to_the_next() -> None:
     ],
     ids=["too short", "another term", "empty"],
 )
-def test_rejection_says_where_to_try_next(terms, after, conflict) -> None:  # type: ignore[no-untyped-def]
+def test_append_rejection_reports_conflict_index_and_term(terms, after, conflict) -> None:  # type: ignore[no-untyped-def]
     host = follower(*terms, term=3)
     answer = only(AppendResponse, host.append(entry(3, after[1] + 1), after=after))
     assert answer.rejected
@@ -148,7 +153,7 @@ def test_rejection_says_where_to_try_next(terms, after, conflict) -> None:  # ty
     assert host.terms() == list(terms)
 
 
-def test_commit_index_stays_within_what_is_verified() -> None:
+def test_commit_index_does_not_exceed_verified_prefix() -> None:
     host = follower(1, 1, 1, term=2)
     host.append(after=(1, 2), commit=3)
     assert host.core.status().commit_index == 2
@@ -156,7 +161,7 @@ def test_commit_index_stays_within_what_is_verified() -> None:
     assert host.core.status().commit_index == 2
 
 
-def test_committed_entries_are_handed_out_only_when_durable_here() -> None:
+def test_committed_entries_are_applied_only_once_locally_durable() -> None:
     host = follower(1, term=1, commit=1)
     host.append(entry(1, 2), entry(1, 3), after=(1, 1), commit=3)
     assert [one.index for one in host.applied] == [1]
@@ -165,7 +170,8 @@ def test_committed_entries_are_handed_out_only_when_durable_here() -> None:
     assert host.core.status().applied_index == 3
 
 
-def test_committed_bytes_of_one_ready_are_bounded() -> None:
+def test_committed_bytes_per_ready_are_limited() -> None:
+    """With a 25-byte limit, five committed 10-byte entries are returned in batches of two, two and one."""
     host = follower(term=1, config=RaftConfig(committed_bytes_max=25))
     for index in range(1, 6):
         host.core.step(
@@ -186,8 +192,10 @@ def test_committed_bytes_of_one_ready_are_bounded() -> None:
     assert [size for size in sizes if size] == [2, 2, 1]
 
 
-def test_commit_hint_never_speaks_of_entries_that_are_not_durable() -> None:
-    """After a crash between hard state and entries the hint would call the overwritten tail committed."""
+def test_stored_commit_index_covers_only_durable_entries() -> None:
+    """The hard state must not mark replacement entries as committed before they are written. Otherwise, a crash
+    between the two writes would mark the old entries as committed.
+    """
     host = follower(1, 1, 1, term=2)
     host.append(entry(2, 2), entry(2, 3), after=(1, 1), commit=3)
     assert host.core.status().commit_index == 3
@@ -195,13 +203,16 @@ def test_commit_hint_never_speaks_of_entries_that_are_not_durable() -> None:
     assert hint is None or hint.commit <= 1
 
 
-def test_conflict_below_commit_ends_the_process() -> None:
+def test_conflict_with_committed_entry_is_fatal() -> None:
     host = follower(1, 1, term=2, commit=2)
     with pytest.raises(InvariantViolated, match="committed"):
         host.append(entry(2, 2), after=(1, 1))
 
 
-def test_request_that_begins_in_the_compacted_part_is_taken_from_there() -> None:
+def test_append_overlapping_compacted_prefix_is_accepted() -> None:
+    """A follower compacted through index 3 receives entries 1 to 4. It skips the first three and acknowledges index
+    4.
+    """
     host = follower(1, 1, 1, term=1, commit=3)
     host.persist()
     host.core.compact(meta(3, 1), keep_from=4)
@@ -214,7 +225,10 @@ def test_request_that_begins_in_the_compacted_part_is_taken_from_there() -> None
 # --- snapshots ------------------------------------------------------------------------------------------------------
 
 
-def test_snapshot_is_acknowledged_when_durable_and_applied_from_when_installed() -> None:
+def test_snapshot_is_acknowledged_once_durable() -> None:
+    """A follower receives a snapshot at index 10, then entry 11. It acknowledges the snapshot once it is durable,
+    and applies the entry after the installation.
+    """
     host = follower(1, 1, term=2)
     host.step(offer(host, meta(10, 2)))
     assert host.writing[0].install == meta(10, 2)
@@ -228,6 +242,7 @@ def test_snapshot_is_acknowledged_when_durable_and_applied_from_when_installed()
 
 
 def test_nothing_is_applied_while_a_snapshot_is_being_installed() -> None:
+    """Entry 11 is durable and committed, but is applied only once the host has installed the preceding snapshot."""
     host = follower(term=2)
     host.step(offer(host, meta(10, 2)))
     host.append(entry(2, 11), after=(2, 10), commit=11)
@@ -240,7 +255,8 @@ def test_nothing_is_applied_while_a_snapshot_is_being_installed() -> None:
     assert [one.index for one in host.applied] == [11]
 
 
-def test_snapshot_of_what_the_log_holds_only_commits_it() -> None:
+def test_snapshot_matching_log_only_advances_commit_index() -> None:
+    """The log already contains the snapshot's last entry. The follower commits up to it and installs nothing."""
     host = follower(1, 1, 1, term=1)
     left = host.step(offer(host, meta(2, 1)))
     assert host.writing == []
@@ -258,6 +274,7 @@ def test_old_snapshot_is_ignored() -> None:
 
 
 def test_snapshot_configuration_is_adopted() -> None:
+    """A follower adopts the voters of a snapshot, and drops a snapshot that has no voters."""
     host = follower(term=1)
     host.step(offer(host, meta(5, 1, Configuration((2, 1, 3)))))
     assert host.core.configuration.voters == (2, 1, 3)
@@ -265,26 +282,26 @@ def test_snapshot_configuration_is_adopted() -> None:
     assert host.core.dropped["bad_snapshot"] == 1
 
 
-# --- the two ends of a life -----------------------------------------------------------------------------------------
+# --- startup checks and write batches -------------------------------------------------------------------------------
 
 
-def test_log_ahead_of_the_durable_term_is_refused() -> None:
-    """bug: hard_state_not_durable: the term of an entry is durable before the entry."""
+def test_startup_rejects_log_ahead_of_durable_term() -> None:
+    """A term is persisted before its entries, so a later term in the log is invalid (bug: hard_state_not_durable)."""
     with pytest.raises(InvariantViolated, match="durable term"):
         follower(1, 2, term=1)
 
 
-def test_durable_commit_beyond_the_log_is_refused() -> None:
+def test_startup_rejects_commit_index_beyond_log() -> None:
     with pytest.raises(InvariantViolated, match="committed"):
         follower(1, term=1, commit=2)
 
 
-def test_report_of_a_batch_never_issued_is_refused() -> None:
+def test_completion_of_unknown_batch_is_fatal() -> None:
     with pytest.raises(InvariantViolated, match="issued"):
         Host().core.persisted(1)
 
 
-def test_hard_state_and_entries_are_one_batch_with_the_term_first() -> None:
+def test_new_term_and_its_entries_are_written_in_one_batch() -> None:
     host = follower(1, term=1)
     host.append(entry(4, 2), after=(1, 1), term=4)
     (batch,) = host.writing

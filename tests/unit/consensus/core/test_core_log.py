@@ -1,4 +1,4 @@
-"""The log alone: merging, what is durable, compaction."""
+"""The in-memory log: merging, durability tracking and compaction."""
 
 from collections.abc import Sequence
 
@@ -25,6 +25,7 @@ def terms(log: Log) -> list[int]:
 
 
 def issue(log: Log, number: int) -> tuple[Entry, ...]:
+    """Start write batch `number`, and return its entries."""
     return log.issue(number, bytes_max=ALL)[1]
 
 
@@ -43,7 +44,7 @@ def test_conflict_replaces_the_tail_and_nothing_else() -> None:
     assert [one.term for one in issue(log, 1)] == [3]
 
 
-def test_overlapping_append_hands_out_only_what_is_new() -> None:
+def test_overlapping_append_writes_only_new_entries() -> None:
     log = new_log(log_of(1, 1), None)
     log.merge(log_of(1, 1, 1, 1), commit_index=0)
     assert [one.index for one in issue(log, 1)] == [3, 4]
@@ -55,9 +56,10 @@ def test_committed_entries_are_never_truncated() -> None:
         log.merge((entry(2, 2),), commit_index=2)
 
 
-def test_batch_of_overwritten_entries_does_not_count_though_they_come_back() -> None:
-    """bug: late_acknowledgement: A is being written, B overwrites it, A comes back; the first write's report says
-    nothing about the last."""
+def test_overwritten_batch_does_not_advance_flushed_index() -> None:
+    """Batch 1 is overwritten while it is being written. Only the completions of the later batches advance the
+    flushed index (bug: late_acknowledgement).
+    """
     log = new_log(log_of(1), None)
     old, other = entry(2, 2, b"old"), entry(3, 2, b"other")
     again = (entry(3, 2, b"other"), entry(3, 3, b"more"))
@@ -68,20 +70,20 @@ def test_batch_of_overwritten_entries_does_not_count_though_they_come_back() -> 
     log.merge(again, commit_index=1)
     issue(log, 3)
     log.durable(1)
-    assert log.flushed == 1  # of batch 1 nothing stands in the log any more
+    assert log.flushed == 1  # All entries of batch 1 were overwritten.
     log.durable(2)
     assert log.flushed == 2
     log.durable(3)
     assert log.flushed == 3
 
 
-def test_truncation_takes_back_what_was_durable() -> None:
+def test_truncation_lowers_flushed_index() -> None:
     log = new_log(log_of(1, 2, 2), None)
     log.merge((entry(3, 2),), commit_index=1)
     assert log.flushed == 1
 
 
-def test_one_batch_is_bounded_in_bytes_but_never_empty() -> None:
+def test_batch_respects_byte_limit_but_holds_at_least_one_entry() -> None:
     log = new_log((), None)
     for index in range(1, 5):
         log.append(entry(1, index, bytes(10)))
@@ -105,13 +107,16 @@ def test_compaction_keeps_a_tail_and_the_term_before_it() -> None:
 
 
 @pytest.mark.parametrize("snapshot", [meta(2, 9), meta(7, 1)])
-def test_compaction_to_a_foreign_snapshot_is_refused(snapshot) -> None:  # type: ignore[no-untyped-def]
+def test_compaction_rejects_snapshot_that_does_not_match_log(snapshot) -> None:  # type: ignore[no-untyped-def]
     log = new_log(log_of(1, 1, 1), None)
     with pytest.raises(InvariantViolated):
         log.compact(snapshot, keep_from=1)
 
 
 def test_snapshot_counts_as_durable_only_when_its_record_is() -> None:
+    """After a snapshot is restored, an older batch's completion changes nothing. The flushed index advances when the
+    batch with the snapshot completes.
+    """
     log = new_log(log_of(1, 1), None)
     log.merge((entry(2, 3), entry(2, 4)), commit_index=2)
     issue(log, 1)
@@ -136,7 +141,7 @@ def test_snapshot_counts_as_durable_only_when_its_record_is() -> None:
     ],
     ids=["gap at the start", "gap", "falling term", "gap after the snapshot", "another history than the snapshot"],
 )
-def test_recovered_log_that_cannot_be_is_refused(entries, snapshot) -> None:  # type: ignore[no-untyped-def]
+def test_inconsistent_recovered_log_is_rejected(entries, snapshot) -> None:  # type: ignore[no-untyped-def]
     with pytest.raises(InvariantViolated):
         new_log(entries, snapshot)
 
@@ -152,7 +157,7 @@ def test_recovered_entries_may_begin_below_the_snapshot(entries, first, last) ->
 
 @settings(SEEDED)
 @given(st.lists(st.integers(0, 2), max_size=12), st.integers(0, 9))
-def test_start_of_term_is_what_a_search_finds(steps: list[int], term: int) -> None:
+def test_start_of_term_matches_linear_search(steps: list[int], term: int) -> None:
     found = [1 + sum(steps[: position + 1]) for position in range(len(steps))]
     log = new_log(log_of(*found), None)
     expected = next((index + 1 for index, one in enumerate(found) if one >= term), len(found) + 1)
@@ -161,8 +166,10 @@ def test_start_of_term_is_what_a_search_finds(steps: list[int], term: int) -> No
 
 @settings(SEEDED)
 @given(st.data())
-def test_flushed_speaks_of_what_stands_in_the_log(data: st.DataObject) -> None:
-    """Random appends, truncations and reports against a disk that writes the batches in order."""
+def test_log_matches_disk_up_to_flushed_index(data: st.DataObject) -> None:
+    """Appends, truncations and write completions occur in random order. Every entry up to the flushed index has the
+    same term on disk as in memory.
+    """
     log, disk = new_log((), None), []
     queue: list[tuple[int, tuple[Entry, ...]]] = []
     term = number = 0

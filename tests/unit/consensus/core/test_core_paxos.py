@@ -1,4 +1,7 @@
-"""Paxos phase 1, message by message (X1 durable-promises, X2 recover-before-leading, X3 one-donor)."""
+"""Paxos phase 1, message by message (X1 durable-promises, X2 recover-before-leading, X3 one-donor).
+
+Before it leads, a proposer fetches missing entries from the donor: the acceptor that promised the most up-to-date log.
+"""
 
 from dataclasses import replace
 from typing import Any
@@ -62,13 +65,15 @@ def relay(messages: Any, *hosts: Host) -> list[AnyMessage]:
 
 
 def exchange(messages: list[AnyMessage], *hosts: Host) -> None:
+    """Relay messages between `hosts` until none remain."""
     for _ in range(100):
         if not (messages := relay(messages, *hosts)):
             return
     raise AssertionError(f"the exchange does not end: {messages}")
 
 
-def test_proposers_of_one_round_have_different_ballots_and_the_higher_one_wins() -> None:
+def test_concurrent_proposers_use_distinct_ballots_and_higher_wins() -> None:
+    """Replicas 1 and 2 prepare ballots 1001 and 1002 at the same time. Replica 2 leads, and replica 1 follows."""
     one, two, three = (replica(number, 1) for number in (1, 2, 3))
     first, second = (of(VoteRequest, host.tick(ms))[:2] for host, ms in ((one, 300), (two, 450)))
     prepares = relay(relay([*first, *second], three), one, two)
@@ -78,6 +83,7 @@ def test_proposers_of_one_round_have_different_ballots_and_the_higher_one_wins()
 
 
 def test_an_acceptor_that_accepted_a_ballot_rejects_lower_ones() -> None:
+    """An acceptor stores an entry of ballot 2003 and restarts. It rejects ballot 1001 and reports 2003."""
     acceptor = replica(2, 1)
     acceptor.append(entry(2003, 2), after=(1, 1), term=2003, sender=3)
     acceptor.persist()
@@ -130,6 +136,7 @@ def test_promises_of_an_older_ballot_do_not_count() -> None:
 
 
 def test_the_log_of_the_highest_ballot_wins_over_the_longest() -> None:
+    """One acceptor has six entries of ballot 1, and another ends with ballot 3. All replicas adopt the latter log."""
     hosts = [replica(1, 1, configuration=FIVE), replica(2, *[1] * 6, configuration=FIVE)]
     hosts.append(replica(3, 1, 3, configuration=FIVE))
     exchange(prepare(*hosts), *hosts)
@@ -137,6 +144,9 @@ def test_the_log_of_the_highest_ballot_wins_over_the_longest() -> None:
 
 
 def test_a_proposer_neither_leads_nor_reads_before_it_has_recovered_the_log() -> None:
+    """A proposer needs three fetches to recover the log. It rejects proposals and reads until the last one
+    completes.
+    """
     proposer, donor = replica(1, 1), replica(2, *[1] * 7)
     messages = prepare(proposer, donor)
     for _ in range(3):
@@ -151,7 +161,8 @@ def test_a_proposer_neither_leads_nor_reads_before_it_has_recovered_the_log() ->
     assert proposer.core.status().ready_to_serve
 
 
-def test_recovered_entries_keep_their_ballots_and_are_chosen_only_with_the_no_op() -> None:
+def test_recovered_entries_keep_ballots_and_commit_with_no_op() -> None:
+    """A majority holds the recovered entries, but they commit only when it also holds the new leader's no-op."""
     proposer, donor = replica(1, 1), replica(2, 1, 2, 3)
     relay(relay(relay(prepare(proposer, donor), proposer), donor), proposer)
     assert (proposer.role, proposer.terms()) == (Role.LEADER, [1, 2, 3, 1001])
@@ -170,13 +181,14 @@ def test_recovered_entries_keep_their_ballots_and_are_chosen_only_with_the_no_op
         ((2, 2, 2), (1, 1, 1, 1, 1, 1, 3)),
     ],
 )
-def test_a_proposer_replaces_what_differs_from_the_best_log(own: tuple[int, ...], best: tuple[int, ...]) -> None:
+def test_proposer_replaces_entries_that_conflict_with_donor(own: tuple[int, ...], best: tuple[int, ...]) -> None:
     proposer, donor = replica(1, *own), replica(2, *best)
     exchange(prepare(proposer, donor), proposer, donor)
     assert proposer.terms() == [*best, 1001]
 
 
-def test_a_late_promiser_loses_its_longer_suffix() -> None:
+def test_longer_log_of_late_acceptor_is_truncated() -> None:
+    """A promise with a longer log arrives after the proposer has won. The leader overwrites the extra entries."""
     proposer, acceptor, late = replica(1, 1), replica(2, 1), replica(3, 1, 1, 1, 1)
     in_time, too_late = prepare(proposer, acceptor, late)
     exchange([in_time, too_late], proposer, acceptor, late)
@@ -190,6 +202,9 @@ def compacted_donor() -> Host:
 
 
 def test_a_compacted_prefix_is_recovered_from_the_donors_snapshot() -> None:
+    """The donor has compacted the entries that the proposer needs. The proposer waits for a slow snapshot, then
+    leads.
+    """
     proposer, donor = replica(1, 1), compacted_donor()
     assert not of(Suffix, relay(relay(prepare(proposer, donor), proposer), donor))
     assert donor.snapshots_asked == [1]
@@ -199,7 +214,8 @@ def test_a_compacted_prefix_is_recovered_from_the_donors_snapshot() -> None:
     assert (proposer.role, proposer.terms()) == (Role.LEADER, [1, 1, 1001])
 
 
-def test_a_proposer_that_cannot_recover_lets_others_try() -> None:
+def test_proposer_yields_when_recovery_stalls() -> None:
+    """The donor's snapshot transfer fails. The proposer abandons its recovery, and the donor becomes leader."""
     proposer, donor = replica(1, 1), compacted_donor()
     exchange(prepare(proposer, donor), proposer, donor)
     donor.core.snapshot_sent(1, None, ok=False)
@@ -225,7 +241,8 @@ def test_a_proposer_tries_another_donor_after_one_has_stalled() -> None:
     assert (proposer.role, proposer.terms(), donors) == (Role.LEADER, [1, 1, 1, 1001], [2, 3])
 
 
-def test_a_log_that_may_lack_a_chosen_entry_is_no_donor() -> None:
+def test_proposer_does_not_fall_back_to_outdated_donor() -> None:
+    """The best donor stalls, and the other acceptor may lack a chosen entry. The proposer becomes a follower."""
     proposer, donors = stalled_at_the_first_donor((1, 1, 3), (1, 2))
     assert (proposer.role, proposer.terms(), donors) == (Role.FOLLOWER, [1], [2])
 
@@ -238,6 +255,9 @@ def test_a_proposer_tries_another_donor_after_one_has_restarted() -> None:
 
 
 def test_promises_are_counted_again_under_a_recovered_configuration() -> None:
+    """The recovered log contains a joint configuration. The proposer leads only after a new voter has promised too,
+    and it recovers that voter's extra entry.
+    """
     joint = Configuration((1, 4, 5), outgoing=(1, 2, 3))
     log = [entry(1, 1), configuration_entry(1, 2, joint)]
     proposer = Host(1, disk=Disk(HardState(9), log[:1]), config=EAGER, protocol="paxos")
@@ -249,8 +269,10 @@ def test_promises_are_counted_again_under_a_recovered_configuration() -> None:
     assert (proposer.role, proposer.terms()[:4]) == (Role.LEADER, [1, 1, 1, 1001])
 
 
-def test_entries_of_a_restarted_donor_are_not_taken_for_the_promised_log() -> None:
-    """The promised log was never flushed, and the one on disk is older than the proposer's."""
+def test_proposer_ignores_entries_from_restarted_donor() -> None:
+    """The donor restarts before flushing the log that it promised, and then sends older entries. The proposer keeps
+    its own log and leads.
+    """
     proposer, donor = replica(1, 1, 3), replica(2, 1, 2, 2)
     prepare(proposer, donor)
     relay([proposer.message(Promise, sender=2, granted=True, last_term=5, last_index=2)], proposer)
@@ -271,6 +293,9 @@ def test_a_donor_that_promised_a_higher_ballot_ends_the_recovery() -> None:
 
 
 def test_acceptors_wait_for_a_long_recovery() -> None:
+    """A recovery takes about two seconds. The acceptor does not depose the proposer, which wins with its first
+    ballot.
+    """
     proposer, donor = replica(1, 1), replica(2, *[1] * 41)
     suffixes: list[AnyMessage] = []
     messages = prepare(proposer, donor)
@@ -290,6 +315,9 @@ def test_a_duplicated_response_causes_no_further_request() -> None:
 
 
 def test_a_proposer_with_a_lagging_disk_stops_fetching() -> None:
+    """A proposer stops fetching when its unwritten entries reach the limit. It resumes and leads after they are
+    written.
+    """
     config = replace(EAGER, inflight_bytes_max=12)
     proposer, donor = replica(1, 1, config=config), replica(2, *[1] * 9)
     messages = prepare(proposer, donor)
@@ -301,8 +329,10 @@ def test_a_proposer_with_a_lagging_disk_stops_fetching() -> None:
     assert proposer.role is Role.LEADER
 
 
-def test_an_ordinary_failover_fetches_nothing() -> None:
-    """The preferred replica lags and times out first. The one that is ahead leads sooner than its own timeout."""
+def test_up_to_date_replica_wins_ordinary_failover() -> None:
+    """The preferred replica lags and times out first. The up-to-date replica wins before its own timeout, so no
+    fetch is needed.
+    """
     cluster = Cluster(replica(1, 1, config=RaftConfig()), replica(3, 1, 1, config=RaftConfig()))
     cluster.down.add(2)
     cluster.run(400)
@@ -311,6 +341,7 @@ def test_an_ordinary_failover_fetches_nothing() -> None:
 
 @pytest.mark.parametrize(("protocol", "leaders"), [("raft", []), ("paxos", [5])])
 def test_a_lagging_hub_leads_only_under_paxos(protocol: str, leaders: list[int]) -> None:
+    """Only replica 5 can reach a majority, and its log is behind. Paxos elects it, whereas Raft elects no leader."""
     logs = {2: (1, 1), 3: (1, 1), 4: (1,), 5: (1,)}
     cluster = Cluster(*(follower(*log, replica=at, configuration=FIVE, protocol=protocol) for at, log in logs.items()))
     cluster.down.add(1)
@@ -320,6 +351,7 @@ def test_a_lagging_hub_leads_only_under_paxos(protocol: str, leaders: list[int])
 
 
 def test_only_a_transfer_overrides_a_live_leader() -> None:
+    """An acceptor with a live leader ignores a Prepare unless it is marked as a leadership transfer."""
     transferee, acceptor = replica(2, 1), replica(3, 1)
     for host in (transferee, acceptor):
         host.append(after=(1, 1))
@@ -328,7 +360,7 @@ def test_only_a_transfer_overrides_a_live_leader() -> None:
     assert only(Promise, relay([sent], acceptor)).granted
 
 
-def test_a_prepare_wakes_a_sleeping_acceptor() -> None:
+def test_prepare_wakes_quiescent_acceptor() -> None:
     acceptor = replica(2, 1, commit=1)
     acceptor.append(after=(1, 1))
     acceptor.heartbeat(commit=1, quiesce=True)

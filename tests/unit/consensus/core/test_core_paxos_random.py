@@ -1,4 +1,4 @@
-"""The random tests of membership changes, reads and everything at once, on Paxos."""
+"""Runs the random tests of membership changes, reads and combined faults on Paxos."""
 
 import pytest
 
@@ -14,19 +14,20 @@ def _on_paxos(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def first_and_long(values: range) -> list[object]:
+    """Return `values` as parameters, with all but the first marked `long`."""
     return [values[0], *(pytest.param(value, marks=pytest.mark.long) for value in values[1:])]
 
 
 @pytest.mark.parametrize("block", first_and_long(range(10)))
-def test_membership_changes(block: int) -> None:
-    churn.test_members_that_come_and_go_break_no_promise(block)
+def test_random_membership_changes_preserve_paxos_safety(block: int) -> None:
+    churn.test_random_membership_changes_preserve_safety(block)
 
 
 @pytest.mark.parametrize("first", first_and_long(range(0, 40, 10)))
-def test_everything_at_once(first: int) -> None:
-    everything.test_everything_at_once_breaks_no_promise(first)
+def test_combined_random_faults_preserve_paxos_safety(first: int) -> None:
+    everything.test_combined_random_faults_preserve_safety(first)
 
 
 @pytest.mark.parametrize("first", first_and_long(range(0, 200, 20)))
-def test_reads(first: int) -> None:
-    reads.test_reads_never_go_back(first)
+def test_paxos_reads_are_never_stale_under_random_faults(first: int) -> None:
+    reads.test_reads_are_never_stale_under_random_faults(first)

@@ -1,5 +1,7 @@
-"""Idle groups fall asleep, and wake whatever happens (C5 quiescence, bugs: leader_without_quorum_goes_on,
-quiesced_leader_protects_itself)."""
+"""Quiescence: an idle group stops sending heartbeats, and wakes when it has work (C5 quiescence).
+
+Covers these bugs: leader_without_quorum_goes_on, quiesced_leader_protects_itself.
+"""
 
 import pytest
 
@@ -32,24 +34,24 @@ from tests.unit.consensus.core.harness import (
 
 pytestmark = pytest.mark.usefixtures("scripted_protocol")
 
-SLEEPY = RaftConfig(quiesce_after_ms=200)
+QUIESCING = RaftConfig(quiesce_after_ms=200)
 
 
 def group(size: int = 3, configuration: Configuration | None = None) -> Cluster:
     configuration = configuration or Configuration(tuple(range(1, size + 1)))
     members = (*configuration.voters, *configuration.learners)
-    cluster = Cluster(*(Host(member, configuration, config=SLEEPY, disk=Disk()) for member in members))
+    cluster = Cluster(*(Host(member, configuration, config=QUIESCING, disk=Disk()) for member in members))
     cluster.elect()
     return cluster
 
 
-def asleep(cluster: Cluster) -> set[int]:
+def quiescent_replicas(cluster: Cluster) -> set[int]:
     return {replica for replica, host in cluster.hosts.items() if host.core.status().quiesced}
 
 
-def sleeping_follower() -> Host:
+def quiescent_follower() -> Host:
     """Replica 2 follows 1 in term 1 and holds three entries, all committed."""
-    host = follower(1, 1, 1, term=1, config=SLEEPY)
+    host = follower(1, 1, 1, term=1, config=QUIESCING)
     host.append(after=(1, 3), commit=3)
     host.heartbeat(commit=3, number=5, quiesce=True)
     host.persist()
@@ -58,8 +60,8 @@ def sleeping_follower() -> Host:
     return host
 
 
-def sleeping_leader() -> Host:
-    host = leader(1, config=SLEEPY)
+def quiescent_leader() -> Host:
+    host = leader(1, config=QUIESCING)
     for peer in (2, 3):
         host.match(peer, 2)
     host.persist()
@@ -71,13 +73,14 @@ def sleeping_leader() -> Host:
     return host
 
 
-# --- falling asleep -------------------------------------------------------------------------------------------------
+# --- becoming quiescent ---------------------------------------------------------------------------------------------
 
 
-def test_idle_group_falls_asleep_and_stays_so() -> None:
+def test_idle_group_stays_quiescent() -> None:
+    """An idle group sends no messages for ten seconds and keeps its leader."""
     cluster = group()
     sent: list[AnyMessage] = []
-    assert asleep(cluster) == {1, 2, 3}
+    assert quiescent_replicas(cluster) == {1, 2, 3}
     for _ in range(1000):
         for host in cluster.up():
             host.core.tick(10)
@@ -86,30 +89,31 @@ def test_idle_group_falls_asleep_and_stays_so() -> None:
     assert [host.replica for host in cluster.leaders()] == [1]
 
 
-def test_group_sleeps_only_when_it_is_configured_to() -> None:
+def test_quiescence_is_disabled_by_default() -> None:
     cluster = Cluster.of_size(3)
     cluster.elect()
     cluster.run(2000)
-    assert asleep(cluster) == set()
+    assert quiescent_replicas(cluster) == set()
 
 
 @pytest.mark.parametrize("lagging", [3, 4])
-def test_group_does_not_sleep_while_a_member_lacks_something(lagging: int) -> None:
-    """Learners are members: a leader asleep feeds nobody."""
+def test_group_does_not_quiesce_while_member_lags(lagging: int) -> None:
+    """A voter or learner is down and misses an entry. The group quiesces only after that member has caught up."""
     cluster = group(configuration=Configuration((1, 2, 3), (4,)))
-    assert asleep(cluster) == {1, 2, 3, 4}
+    assert quiescent_replicas(cluster) == {1, 2, 3, 4}
     cluster.down.add(lagging)
     cluster.leader().propose(b"a")
     cluster.run(2000)
-    assert asleep(cluster) <= {lagging}
+    assert quiescent_replicas(cluster) <= {lagging}
     cluster.down.clear()
     cluster.hosts[lagging].start()
     cluster.run(1500)
-    assert asleep(cluster) == {1, 2, 3, 4}
+    assert quiescent_replicas(cluster) == {1, 2, 3, 4}
 
 
-def test_leader_sleeps_only_when_everybody_answered() -> None:
-    host = leader(1, config=SLEEPY)
+def test_leader_quiesces_only_after_all_peers_respond() -> None:
+    """The leader proposes quiescence in a heartbeat, and stays active until both followers have responded."""
+    host = leader(1, config=QUIESCING)
     for peer in (2, 3):
         host.match(peer, 2)
     host.persist()
@@ -124,7 +128,8 @@ def test_leader_sleeps_only_when_everybody_answered() -> None:
     assert host.core.status().quiesced
 
 
-def test_follower_sleeps_only_on_what_it_holds() -> None:
+def test_follower_quiesces_only_with_matching_durable_log() -> None:
+    """A follower stays active if its log is shorter or longer than the leader's, unverified, or not yet durable."""
     cases = {
         "shorter": (follower(1, 1, term=1), 3),
         "longer": (follower(1, 1, 1, 1, term=1), 3),
@@ -142,7 +147,7 @@ def test_follower_sleeps_only_on_what_it_holds() -> None:
     assert lagging.core.status().quiesced
 
 
-def test_follower_does_not_sleep_while_it_reads_or_its_leader_is_not_connected() -> None:
+def test_follower_stays_active_with_pending_read_or_disconnected_leader() -> None:
     reading, cut = follower(1, term=1), follower(1, term=1)
     for host in (reading, cut):
         host.append(after=(1, 1), commit=1)
@@ -156,27 +161,29 @@ def test_follower_does_not_sleep_while_it_reads_or_its_leader_is_not_connected()
 # --- waking ---------------------------------------------------------------------------------------------------------
 
 
-def test_proposal_wakes_everybody() -> None:
+def test_proposal_wakes_all_replicas() -> None:
+    """A proposal wakes the group and reaches every replica. The group then quiesces again."""
     cluster = group()
     cluster.leader().propose(b"a")
     cluster.settle()
-    assert asleep(cluster) == set()
+    assert quiescent_replicas(cluster) == set()
     assert {host.core.status().last_index for host in cluster.up()} == {2}
     cluster.run(500)
-    assert asleep(cluster) == {1, 2, 3}
+    assert quiescent_replicas(cluster) == {1, 2, 3}
 
 
 @pytest.mark.parametrize("reader", [1, 2])
-def test_read_wakes_and_is_answered(reader: int) -> None:
+def test_read_succeeds_in_quiescent_group(reader: int) -> None:
+    """A read at the leader or a follower returns the commit index. The group then quiesces again."""
     cluster = group()
     cluster.hosts[reader].core.read(1)
     cluster.settle()
     assert [(one.index, one.refused) for one in cluster.hosts[reader].reads] == [(1, False)]
     cluster.run(1000)
-    assert asleep(cluster) == {1, 2, 3}
+    assert quiescent_replicas(cluster) == {1, 2, 3}
 
 
-def test_transfer_wakes_and_is_carried_out() -> None:
+def test_leadership_transfer_succeeds_in_quiescent_group() -> None:
     cluster = group()
     cluster.leader().core.transfer(3)
     cluster.settle()
@@ -185,7 +192,8 @@ def test_transfer_wakes_and_is_carried_out() -> None:
 
 @pytest.mark.parametrize("what", ["wake", "closed", "read", "stall"])
 def test_woken_leader_heartbeats_at_once(what: str) -> None:
-    host = sleeping_leader()
+    """A wake call, a closed connection, a read or a disk stall makes a quiescent leader send heartbeats immediately."""
+    host = quiescent_leader()
     if what == "wake":
         host.core.wake()
     elif what == "closed":
@@ -200,16 +208,17 @@ def test_woken_leader_heartbeats_at_once(what: str) -> None:
 
 
 def test_woken_follower_starts_a_fresh_timer() -> None:
-    """A hundred groups are woken at once: none of them campaigns at once."""
-    host = sleeping_follower()
+    """A woken follower waits a full election timeout, so waking many groups causes no burst of elections."""
+    host = quiescent_follower()
     assert host.tick(10_000) == []
     host.core.wake()
     assert host.tick(300 + 150 - 10) == []
     assert of(VoteRequest, host.tick(20)) != []
 
 
-def test_closed_connection_to_the_leader_wakes_and_hints() -> None:
-    host = sleeping_follower()
+def test_quiescent_follower_campaigns_when_leader_disconnects() -> None:
+    """Only the leader's closed connection wakes the follower, which then campaigns within 50 ms."""
+    host = quiescent_follower()
     host.core.connection(3, closed=True)
     assert host.core.status().quiesced
     host.core.connection(1, closed=True)
@@ -219,8 +228,9 @@ def test_closed_connection_to_the_leader_wakes_and_hints() -> None:
 
 @pytest.mark.parametrize("what", ["heartbeat", "entries", "commit", "vote", "pre-vote", "order", "restarted"])
 @raft_only
-def test_message_that_means_something_wakes_a_follower(what: str) -> None:
-    host = sleeping_follower()
+def test_new_activity_wakes_follower(what: str) -> None:
+    """A normal heartbeat, a new entry or commit index, an election message or a restarted leader ends quiescence."""
+    host = quiescent_follower()
     if what == "heartbeat":
         host.heartbeat(commit=3, number=6)
     elif what == "entries":
@@ -238,34 +248,37 @@ def test_message_that_means_something_wakes_a_follower(what: str) -> None:
     assert not host.core.status().quiesced
 
 
-def test_what_was_on_its_way_before_does_not_wake() -> None:
-    host = sleeping_follower()
+def test_delayed_messages_do_not_end_quiescence() -> None:
+    """Old heartbeats, duplicate entries and late responses wake neither a follower nor the leader."""
+    host = quiescent_follower()
     host.heartbeat(commit=2, number=4)
     host.append(entry(1, 3, b"1.3"), after=(1, 2), commit=3)
     host.heartbeat(commit=3, number=6, quiesce=True)
     assert host.core.status().quiesced
-    first = sleeping_leader()
+    first = quiescent_leader()
     first.answer_round(2, 1, match=2)
     first.match(3, 2)
     assert first.core.status().quiesced
 
 
 def test_restarted_member_wakes_the_leader() -> None:
-    host = sleeping_leader()
+    host = quiescent_leader()
     host.step(host.message(HeartbeatResponse, sender=2, incarnation=2, round=1, match_index=0))
     assert not host.core.status().quiesced
 
 
-# --- leadership that nobody confirms --------------------------------------------------------------------------------
+# --- unconfirmed leadership -----------------------------------------------------------------------------------------
 
 
-def test_quiesced_leader_asked_for_a_vote_protects_itself_only_once_confirmed() -> None:
-    """bug: quiesced_leader_protects_itself (etcd 6441): its clock stood still, so it believed in itself for ever."""
-    host = sleeping_leader()
+def test_woken_leader_rejects_votes_only_after_quorum_confirms_it() -> None:
+    """A quiescent leader's timers are stopped, so it may have lost its quorum unnoticed. It grants pre-votes until a
+    majority responds to a heartbeat (bug: quiesced_leader_protects_itself, etcd 6441).
+    """
+    host = quiescent_leader()
     ask = host.message(VoteRequest, sender=3, term=host.term + 1, pre=True, last_term=2, last_index=2)
     left = host.step(ask)
     (number,) = [beat.round for beat in of(Heartbeat, left, to=2)]
-    # The heartbeat leaves before the grant: a candidate that hears it follows again.
+    # The heartbeat is sent before the grant, so a candidate that receives it becomes a follower again.
     assert isinstance(left[0], Heartbeat)
     assert only(VoteResponse, left).granted
     host.answer_round(2, number, match=2)
@@ -276,15 +289,18 @@ def test_quiesced_leader_asked_for_a_vote_protects_itself_only_once_confirmed() 
 
 
 @raft_only
-def test_quiesced_leader_gives_way_to_a_candidate() -> None:
-    """bug: quiesced_leader_protects_itself."""
-    host = sleeping_leader()
+def test_quiescent_leader_steps_down_for_candidate() -> None:
+    """A quiescent leader grants a vote for a higher term and becomes a follower
+    (bug: quiesced_leader_protects_itself).
+    """
+    host = quiescent_leader()
     host.step(host.message(VoteRequest, sender=3, term=host.term + 1, pre=False, last_term=2, last_index=2))
     assert host.role is Role.FOLLOWER
     assert only(VoteResponse, host.persist()).granted
 
 
-def test_sleeping_group_whose_leader_died_elects_another() -> None:
+def test_quiescent_group_replaces_dead_leader_once_woken() -> None:
+    """The leader dies while the group is quiescent. The followers elect a new one only after their hosts wake them."""
     cluster = group()
     cluster.down.add(1)
     cluster.run(1000)
@@ -295,17 +311,20 @@ def test_sleeping_group_whose_leader_died_elects_another() -> None:
     assert len(cluster.leaders()) == 1
 
 
-def test_one_restarted_member_is_enough_to_wake_the_group() -> None:
+def test_restarted_follower_rejoins_quiescent_group() -> None:
+    """After a follower restarts, the group keeps its leader and all three replicas quiesce again."""
     cluster = group()
     cluster.hosts[3].start()
     cluster.run(3000)
     assert [host.replica for host in cluster.leaders()] == [1]
-    assert asleep(cluster) == {1, 2, 3}
+    assert quiescent_replicas(cluster) == {1, 2, 3}
 
 
-def test_sleeping_leader_that_lost_its_quorum_steps_down_once_woken() -> None:
-    """bug: leader_without_quorum_goes_on: check-quorum begins anew, with nothing left from before it slept."""
-    host = sleeping_leader()
+def test_woken_leader_without_quorum_steps_down() -> None:
+    """Responses from before quiescence do not count for check-quorum, so the leader steps down after one timeout
+    (bug: leader_without_quorum_goes_on).
+    """
+    host = quiescent_leader()
     host.core.connection(2, closed=True)
     host.tick(310)
     assert host.role is Role.FOLLOWER
@@ -313,8 +332,10 @@ def test_sleeping_leader_that_lost_its_quorum_steps_down_once_woken() -> None:
     assert of(Heartbeat, sent) == []
 
 
-def test_bridge_is_free_of_a_leader_without_a_quorum() -> None:
-    """bug: leader_without_quorum_goes_on (openraft 2080): 1 reaches only 2, whom all others reach."""
+def test_leader_that_reaches_only_one_follower_is_replaced() -> None:
+    """Leader 1 reaches only replica 2, while replicas 2 to 5 are fully connected. They elect a new leader
+    (bug: leader_without_quorum_goes_on, openraft 2080).
+    """
     cluster = Cluster.of_size(5)
     cluster.elect()
     for other in (3, 4, 5):
@@ -324,9 +345,10 @@ def test_bridge_is_free_of_a_leader_without_a_quorum() -> None:
     assert cluster.hosts[1].role is not Role.LEADER
 
 
-def test_leader_whom_nobody_answers_stops_renewing() -> None:
-    """bug: leader_without_quorum_goes_on: its heartbeats arrive, the answers don't; the others are free within two
-    timeouts."""
+def test_leader_that_receives_no_responses_is_replaced() -> None:
+    """Heartbeats arrive, but all responses are lost. The leader steps down, and replica 2 is elected
+    (bug: leader_without_quorum_goes_on).
+    """
     cluster = Cluster.of_size(3)
     cluster.elect()
     cluster.blocked = {(2, 1), (3, 1)}
@@ -335,11 +357,13 @@ def test_leader_whom_nobody_answers_stops_renewing() -> None:
     assert [host.replica for host in cluster.leaders()] == [2]
 
 
-def test_replica_that_left_is_told_by_sleepers_as_often_as_it_asks() -> None:
-    """No time passes here, so an answer that was lost would have been the last one."""
+def test_quiescent_replica_does_not_rate_limit_removal_notices() -> None:
+    """Every request from a removed replica gets a Removed response. Timers stop during quiescence, so a rate limit
+    would never expire and a lost notice would never be resent.
+    """
     without_4 = Configuration((1, 2, 3), next_replica=5)
     entries = [entry(1, 1), configuration_entry(1, 2, without_4)]
-    host = Host(2, Configuration((1, 2, 3, 4)), config=SLEEPY, disk=Disk(HardState(1, 0, 2), entries))
+    host = Host(2, Configuration((1, 2, 3, 4)), config=QUIESCING, disk=Disk(HardState(1, 0, 2), entries))
     host.append(after=(1, 2), commit=2)
     host.heartbeat(commit=2, number=5, quiesce=True)
     host.persist()

@@ -1,4 +1,4 @@
-"""Quorum arithmetic against the plainest version one could write (bug: leader_commits_alone)."""
+"""Quorum arithmetic, compared with naive reference implementations (bug: leader_commits_alone)."""
 
 import pytest
 from hypothesis import given, settings
@@ -19,7 +19,7 @@ from tests.unit.seeded import SEEDED
 
 
 def naive_quorum_index(matches: list[int]) -> int:
-    """The highest index so many voters reached that those who did not are fewer."""
+    """Return the highest index that more than half of the voters have reached."""
     best = 0
     for index in range(max(matches) + 1):
         reached = [match for match in matches if match >= index]
@@ -30,13 +30,13 @@ def naive_quorum_index(matches: list[int]) -> int:
 
 @settings(SEEDED)
 @given(st.lists(st.integers(0, 30), min_size=1, max_size=9))
-def test_quorum_index_is_what_counting_says(matches: list[int]) -> None:
+def test_quorum_index_matches_naive_count(matches: list[int]) -> None:
     assert quorum_index(matches) == naive_quorum_index(matches)
 
 
 @settings(SEEDED)
 @given(st.lists(st.integers(0, 30), min_size=1, max_size=9), st.randoms())
-def test_order_does_not_matter(matches: list[int], random) -> None:  # type: ignore[no-untyped-def]
+def test_quorum_index_is_independent_of_voter_order(matches: list[int], random) -> None:  # type: ignore[no-untyped-def]
     shuffled = list(matches)
     random.shuffle(shuffled)
     assert quorum_index(shuffled) == quorum_index(matches)
@@ -55,7 +55,8 @@ def test_two_majorities_share_a_member(voters: int) -> None:
     st.sets(st.integers(1, 9)),
     st.sets(st.integers(1, 9)),
 )
-def test_vote_outcome_is_what_counting_says(voters: set[int], granted: set[int], refused: set[int]) -> None:
+def test_vote_outcome_matches_naive_count(voters: set[int], granted: set[int], refused: set[int]) -> None:
+    """A vote is won with a majority, pending while a majority is still possible, and lost otherwise."""
     yes = voters & granted
     open_ = voters - granted - refused
     outcome = vote_outcome(voters, granted=granted, refused=refused)
@@ -67,13 +68,12 @@ def test_vote_outcome_is_what_counting_says(voters: set[int], granted: set[int],
         assert outcome is VoteOutcome.LOST
 
 
-def test_no_voters_have_no_quorum() -> None:
+def test_quorum_index_rejects_empty_voter_list() -> None:
     with pytest.raises(InvariantViolated, match="at least one voter"):
         quorum_index([])
 
 
-# --- of a configuration, joint or not, against counting by hand (bug: leader_commits_alone)
-# ----------------------------------------
+# --- simple and joint configurations (bug: leader_commits_alone) ----------------------------------------------------
 
 replicas = st.integers(1, 7)
 configurations = st.builds(
@@ -84,7 +84,7 @@ configurations = st.builds(
 
 
 def naive_has_quorum(configuration: Configuration, members: set[int]) -> bool:
-    """Of each of the two sets, those who agree are more than those who don't."""
+    """Return whether `members` contains a majority of the voters, and of the outgoing voters if there are any."""
     for voters in (configuration.voters, configuration.outgoing):
         if voters and len(set(voters) & members) <= len(set(voters) - members):
             return False
@@ -93,7 +93,7 @@ def naive_has_quorum(configuration: Configuration, members: set[int]) -> bool:
 
 @settings(SEEDED)
 @given(configurations, st.sets(st.integers(1, 9)))
-def test_a_joint_quorum_is_a_majority_of_both(configuration: Configuration, members: set[int]) -> None:
+def test_joint_quorum_needs_old_and_new_majorities(configuration: Configuration, members: set[int]) -> None:
     assert has_quorum(configuration, members) == naive_has_quorum(configuration, members)
 
 
@@ -113,9 +113,10 @@ def test_committed_index_is_the_highest_that_a_quorum_holds(
 
 @settings(SEEDED)
 @given(configurations, st.sets(st.integers(1, 9)), st.sets(st.integers(1, 9)))
-def test_election_outcome_is_what_counting_says_for_both(
+def test_joint_election_outcome_matches_naive_count(
     configuration: Configuration, granted: set[int], refused: set[int]
 ) -> None:
+    """An election is won with both majorities, pending while both are still possible, and lost otherwise."""
     outcome = election_outcome(configuration, granted=granted, refused=refused)
     if naive_has_quorum(configuration, granted):
         assert outcome is VoteOutcome.WON
@@ -128,7 +129,7 @@ def test_election_outcome_is_what_counting_says_for_both(
 @settings(SEEDED)
 @given(configurations, st.data())
 def test_quorums_of_adjacent_configurations_overlap(joint: Configuration, data: st.DataObject) -> None:
-    """Why the way leads through a joint configuration: its quorums meet those of the old one and of the new one."""
+    """Every quorum of a joint configuration intersects every quorum of the old and of the new configuration."""
     if not joint.outgoing:
         return
     everybody = sorted({*joint.voters, *joint.outgoing})

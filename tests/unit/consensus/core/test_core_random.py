@@ -1,7 +1,7 @@
-"""Cores on a network that loses, doubles and reorders, on disks that lag and crash; the safety properties after every
-event.
+"""Safety under random faults, and tests of the safety checker itself.
 
-A failing seed replays exactly: the seed is the test's parameter.
+The network drops, duplicates and reorders messages, disks lag, and replicas crash. The safety properties are checked
+after every event. The seed is a test parameter, and a failing seed replays exactly.
 """
 
 from itertools import combinations
@@ -21,11 +21,12 @@ from tests.unit.seeded import SEEDED
 
 @pytest.mark.parametrize(("seed", "size"), [(seed, 3 + 2 * (seed % 2)) for seed in range(16)])
 @pytest.mark.usefixtures("protocol")
-def test_random_faults_break_no_promise(seed: int, size: int) -> None:
+def test_random_faults_preserve_safety(seed: int, size: int) -> None:
+    """The invariants hold through 2,500 random events. Afterwards, the group converges on one leader and one log."""
     chaos = Chaos(seed, size)
     for _ in range(2500):
         chaos.event()
-    # After healing everything moves again, and everybody ends up with the same.
+    # Remove all faults and let the replicas converge.
     chaos.cut = set()
     for _ in range(400):
         for host in chaos.hosts.values():
@@ -48,7 +49,8 @@ def test_random_faults_break_no_promise(seed: int, size: int) -> None:
     assert statuses[0].commit_index == statuses[0].last_index
 
 
-def test_the_random_test_reaches_what_it_should() -> None:
+def test_random_faults_cover_expected_events() -> None:
+    """One long run includes many proposals and commits, several terms and a snapshot transfer."""
     chaos = Chaos(3, 3)
     for _ in range(6000):
         chaos.event()
@@ -58,10 +60,10 @@ def test_the_random_test_reaches_what_it_should() -> None:
     assert max(host.core.status().commit_index for host in chaos.hosts.values()) > 50
 
 
-# --- the checker notices --------------------------------------------------------------------------------------------
+# --- the safety checker ---------------------------------------------------------------------------------------------
 
 
-def test_checker_notices_two_leaders_of_a_term() -> None:
+def test_checker_detects_two_leaders_in_one_term() -> None:
     checker = SafetyChecker()
     one, two = (follower(1, replica=replica).lead() for replica in (1, 2))
     checker.check([one.core])
@@ -69,7 +71,7 @@ def test_checker_notices_two_leaders_of_a_term() -> None:
         checker.check([one.core, two.core])
 
 
-def test_checker_notices_logs_that_do_not_match() -> None:
+def test_checker_detects_different_payloads_at_same_term_and_index() -> None:
     checker = SafetyChecker()
     checker.check([follower(1, 1, replica=1).core])
     other = follower(replica=2, term=1)
@@ -78,7 +80,7 @@ def test_checker_notices_logs_that_do_not_match() -> None:
         checker.check([other.core])
 
 
-def test_checker_notices_another_history_below_the_same_entry() -> None:
+def test_checker_detects_different_prefixes_before_same_entry() -> None:
     checker = SafetyChecker()
     checker.check([follower(1, 2, 3, replica=1).core])
     other = follower(replica=2, term=3)
@@ -87,14 +89,14 @@ def test_checker_notices_another_history_below_the_same_entry() -> None:
         checker.check([other.core])
 
 
-def test_checker_notices_a_leader_without_a_committed_entry() -> None:
+def test_checker_detects_leader_missing_committed_entry() -> None:
     checker = SafetyChecker()
     checker.check([follower(1, 1, replica=1, commit=2).core])
     with pytest.raises(InvariantViolated, match="without entry 2"):
         checker.check([follower(1, replica=2).lead().core])
 
 
-def test_checker_notices_two_committed_entries_at_one_index() -> None:
+def test_checker_detects_two_committed_entries_at_one_index() -> None:
     checker = SafetyChecker()
     checker.check([follower(1, 1, replica=1, commit=2).core])
     with pytest.raises(InvariantViolated, match="elsewhere"):
@@ -112,13 +114,13 @@ def test_checker_allows_restarts() -> None:
 
 
 def with_configurations(replica: int, *configurations: Configuration, commit: int = 0, last_term: int = 1) -> Host:
-    """A replica whose log holds these from index 1 on, of term 1, the last of `last_term`."""
+    """Return a replica whose log holds `configurations`. The last entry has term `last_term`, and the others term 1."""
     terms = [*[1] * (len(configurations) - 1), last_term]
     entries = [configuration_entry(terms[at], at + 1, one) for at, one in enumerate(configurations)]
     return Host(replica, disk=Disk(HardState(last_term, 0, commit), entries))
 
 
-def test_checker_notices_configurations_that_follow_each_other_without_a_common_quorum() -> None:
+def test_checker_detects_consecutive_configurations_with_disjoint_quorums() -> None:
     checker = SafetyChecker()
     five = Configuration((1, 2, 3, 4, 5))
     checker.check([with_configurations(1, five, Configuration((1, 2, 3, 4))).core])
@@ -126,8 +128,10 @@ def test_checker_notices_configurations_that_follow_each_other_without_a_common_
         checker.check([with_configurations(1, five, Configuration((4, 5, 6))).core])
 
 
-def test_checker_notices_two_configurations_in_force_that_can_decide_apart() -> None:
-    """The bug of 2015 (bug: change_before_own_term): each goes together with what it follows, the two don't."""
+def test_checker_detects_concurrent_configurations_with_disjoint_quorums() -> None:
+    """Two configurations each overlap their common predecessor, but not each other. This is the Raft membership bug
+    found in 2015 (bug: change_before_own_term).
+    """
     checker = SafetyChecker()
     four = Configuration((1, 2, 3, 4))
     checker.check([with_configurations(1, four, commit=1).core])
@@ -145,7 +149,10 @@ def test_checker_allows_configurations_on_logs_that_cannot_win() -> None:
 
 @settings(SEEDED)
 @given(st.lists(st.sets(st.integers(1, 6), min_size=1), min_size=2, max_size=4))
-def test_overlap_of_quorums_is_what_trying_them_all_finds(parts: list[set[int]]) -> None:
+def test_quorums_overlap_agrees_with_exhaustive_search(parts: list[set[int]]) -> None:
+    """If `quorums_overlap` returns True, no disjoint quorums exist. For simple configurations, the converse holds
+    too.
+    """
     first = Configuration(tuple(parts[0]), outgoing=tuple(parts[2]) if len(parts) > 2 else ())
     other = Configuration(tuple(parts[1]), outgoing=tuple(parts[3]) if len(parts) > 3 else ())
     everybody = set().union(*parts)
@@ -154,5 +161,5 @@ def test_overlap_of_quorums_is_what_trying_them_all_finds(parts: list[set[int]])
     if quorums_overlap(first, other):
         assert not apart
     elif len(parts) == 2:
-        # With two electorates on a side it is a bound only: four majorities can be in each other's way.
+        # For joint configurations the function is conservative, so the converse is not checked.
         assert apart

@@ -1,7 +1,7 @@
-"""No read is told an index below what was committed anywhere before it was asked for; under pauses, partitions,
-transfers, lost, late and doubled messages, slow and stalled disks. And every read gets exactly one answer.
+"""Linearizable reads under random faults.
 
-A failing seed replays exactly: the seed is the test's parameter, or stands in the message.
+The faults are pauses, partitions, leadership transfers, slow or stalled disks, and lost, late or duplicated messages. A
+failure reports its seed, and `run_seed(seed)` replays it exactly.
 """
 
 import heapq
@@ -23,7 +23,7 @@ CONFIG = RaftConfig(
 
 
 class World:
-    """Virtual milliseconds; each message and each batch of a disk has a delay of its own."""
+    """A group that runs in virtual time. Each message and each disk write has its own random delay."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -48,12 +48,12 @@ class World:
         self.sequence = 0
         self.token = 0
         self.floors: dict[int, int] = {}
-        """Token -> the highest index committed anywhere when it was asked for."""
+        """Token -> the highest commit index of any replica when the read started."""
         self.answers: Counter[int] = Counter()
         self.seen = Counter[str]()
         self.checker = SafetyChecker(1)
 
-    # --- what happens -----------------------------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------------------------
 
     def run(self, elapsed_ms: int, *, faults: bool) -> None:
         for _ in range(elapsed_ms // STEP_MS):
@@ -65,7 +65,7 @@ class World:
                 if until > self.now_ms:
                     continue
                 if until:
-                    # Time passed for it all at once; what came meanwhile is looked at before or after that.
+                    # The process resumes. In half of the cases, its clock jumps before it handles queued messages.
                     del self.paused[member]
                     host.core.tick(1000 if self.random.random() < 0.5 else STEP_MS)
                     self.read(host)
@@ -149,8 +149,8 @@ class World:
                 floor = self.floors[answer.token]
                 if answer.index < floor:
                     raise AssertionError(
-                        f"at {self.now_ms} ms replica {member} was told {answer.index} for read {answer.token}; "
-                        f"{floor} was committed before it was asked"
+                        f"at {self.now_ms} ms replica {member} got index {answer.index} for read {answer.token}; "
+                        f"{floor} was committed before the read started"
                     )
         host.reads = []
 
@@ -183,7 +183,7 @@ class World:
                 host.core.connection(other, closed=False)
 
 
-def go(seed: int, elapsed_ms: int = 2000) -> World:
+def run_seed(seed: int, elapsed_ms: int = 2000) -> World:
     world = World(seed)
     try:
         world.run(elapsed_ms, faults=True)
@@ -193,26 +193,35 @@ def go(seed: int, elapsed_ms: int = 2000) -> World:
         raise AssertionError(f"seed {seed}: {error}") from error
     wrong = {token: world.answers[token] for token in world.floors if world.answers[token] != 1}
     if wrong:
-        raise AssertionError(f"seed {seed}: reads with another number of answers than one: {wrong}")
+        raise AssertionError(f"seed {seed}: reads without exactly one result: {wrong}")
     if not any(host.role is Role.LEADER for host in world.hosts.values()):
-        raise AssertionError(f"seed {seed}: nobody leads after healing")
+        raise AssertionError(f"seed {seed}: no leader after healing")
     return world
 
 
 @pytest.mark.parametrize("first", range(0, 200, 20))
-def test_reads_never_go_back(first: int) -> None:
+def test_reads_are_never_stale_under_random_faults(first: int) -> None:
+    """Every read gets exactly one result. A successful read's index covers all entries committed before it started."""
     for seed in range(first, first + 20):
-        go(seed)
+        run_seed(seed)
 
 
-def test_the_random_reads_reach_what_they_should() -> None:
+def test_random_reads_cover_expected_events() -> None:
+    """Across 20 seeds, each kind of read and event occurs more often than its coverage threshold."""
     seen: Counter[str] = Counter()
     for seed in range(1000, 1020):
-        world = go(seed)
+        world = run_seed(seed)
         seen += world.seen
         seen["terms"] += max(host.term for host in world.hosts.values())
         seen["refused"] += len(world.floors) - world.seen["elsewhere"] - world.seen["at the leader"]
-    assert all(seen[name] > least for name, least in REACHED.items()), seen
+    assert all(seen[name] > least for name, least in COVERAGE_THRESHOLDS.items()), seen
 
 
-REACHED = {"elsewhere": 100, "at the leader": 100, "transfers": 5, "asleep": 20, "terms": 40, "refused": 100}
+COVERAGE_THRESHOLDS = {
+    "elsewhere": 100,
+    "at the leader": 100,
+    "transfers": 5,
+    "asleep": 20,
+    "terms": 40,
+    "refused": 100,
+}

@@ -1,4 +1,4 @@
-"""Read indexes: which rounds confirm them, who may ask, and that everybody gets an answer."""
+"""ReadIndex: confirmation by heartbeat rounds, rejected reads, and reads forwarded by followers."""
 
 from collections import deque
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("scripted_protocol")
 LEARNING = Configuration((1, 2, 3), (4,))
 
 
-def serving(host: Host | None = None, **rest) -> Host:
+def serving_leader(host: Host | None = None, **rest) -> Host:
     """A leader whose no-op is committed."""
     host = host or leader(1, **rest)
     for peer in (2, 3):
@@ -32,10 +32,11 @@ def serving(host: Host | None = None, **rest) -> Host:
 
 
 def rounds(messages: list[AnyMessage]) -> list[int]:
+    """Return the round numbers of the heartbeats sent to replica 2."""
     return [one.round for one in of(Heartbeat, messages, to=2)]
 
 
-def ask(host: Host, token: int) -> list[AnyMessage]:
+def start_read(host: Host, token: int) -> list[AnyMessage]:
     host.core.read(token)
     return host.drain()
 
@@ -43,19 +44,21 @@ def ask(host: Host, token: int) -> list[AnyMessage]:
 # --- at the leader --------------------------------------------------------------------------------------------------
 
 
-def test_read_is_answered_with_the_commit_index_when_a_quorum_confirmed() -> None:
-    host = serving()
-    (number,) = rounds(ask(host, 7))
+def test_read_returns_commit_index_after_quorum_confirms() -> None:
+    host = serving_leader()
+    (number,) = rounds(start_read(host, 7))
     assert host.reads == []
     host.answer_round(2, number)
     assert host.reads == [ReadResult(7, 2)]
 
 
-def test_round_that_was_on_its_way_before_the_read_does_not_confirm_it() -> None:
-    """bug: read_rides_on_an_old_round: the leader slept between sending the round and reading its answers."""
-    host = serving()
+def test_round_sent_before_read_does_not_confirm_it() -> None:
+    """The leader may have paused since it sent an earlier round, so only a new round confirms a read
+    (bug: read_rides_on_an_old_round).
+    """
+    host = serving_leader()
     (before,) = rounds(host.tick(50))
-    (number,) = rounds(ask(host, 7))
+    (number,) = rounds(start_read(host, 7))
     host.answer_round(2, before)
     host.answer_round(3, before)
     assert host.reads == []
@@ -63,28 +66,29 @@ def test_round_that_was_on_its_way_before_the_read_does_not_confirm_it() -> None
     assert [one.token for one in host.reads] == [7]
 
 
-def test_reads_do_not_ride_on_old_confirmations() -> None:
-    """bug: read_rides_on_an_old_round."""
-    host = serving()
+def test_round_completed_before_read_does_not_confirm_it() -> None:
+    """A new read waits even though both peers have just confirmed the leader (bug: read_rides_on_an_old_round)."""
+    host = serving_leader()
     for number in rounds(host.tick(200)):
         host.answer_round(2, number)
         host.answer_round(3, number)
-    ask(host, 1)
+    start_read(host, 1)
     assert host.reads == []
 
 
-def test_answers_of_another_term_confirm_nothing() -> None:
-    """bug: read_confirmed_by_its_own_number: tokens are (term, round)."""
-    host = serving()
-    (number,) = rounds(ask(host, 1))
+def test_response_from_earlier_term_does_not_confirm_read() -> None:
+    """A response must match the term as well as the round number (bug: read_confirmed_by_its_own_number)."""
+    host = serving_leader()
+    (number,) = rounds(start_read(host, 1))
     host.answer_round(2, number, term=host.term - 1)
     assert host.reads == []
 
 
-def test_number_that_a_reader_chose_again_gets_no_old_answer() -> None:
-    """bug: read_confirmed_by_its_own_number (etcd 20418): the same token twice, and between them another leader was
-    elected."""
-    host = serving()
+def test_reused_read_token_needs_new_confirmation() -> None:
+    """A follower sends the same token twice. The first round does not confirm the second read, because the leader
+    may have changed in between (bug: read_confirmed_by_its_own_number, etcd 20418).
+    """
+    host = serving_leader()
     (number,) = rounds(host.step(host.message(ReadRequest, sender=3, token=1)))
     host.answer_round(2, number)
     assert only(ReadResponse, host.sent).index == 2
@@ -94,32 +98,35 @@ def test_number_that_a_reader_chose_again_gets_no_old_answer() -> None:
     assert of(ReadResponse, host.answer_round(2, number)) == []
 
 
-def test_reads_share_a_round_and_wait_for_the_one_under_way() -> None:
-    host = serving()
+def test_concurrent_reads_share_a_heartbeat_round() -> None:
+    """Two reads share one round. Two more arrive while it is in flight, and share the next round."""
+    host = serving_leader()
     host.core.read(1)
     host.core.read(2)
     (first,) = rounds(host.drain())
-    assert rounds(ask(host, 3)) == []
-    assert rounds(ask(host, 4)) == []
+    assert rounds(start_read(host, 3)) == []
+    assert rounds(start_read(host, 4)) == []
     (second,) = rounds(host.answer_round(2, first))
     assert [one.token for one in host.reads] == [1, 2]
     assert rounds(host.answer_round(3, second)) == []
     assert [one.token for one in host.reads] == [1, 2, 3, 4]
 
 
-def test_lost_round_is_made_good_by_the_next_heartbeat() -> None:
-    host = serving()
-    ask(host, 1)
-    ask(host, 2)
+def test_next_heartbeat_confirms_reads_after_lost_round() -> None:
+    host = serving_leader()
+    start_read(host, 1)
+    start_read(host, 2)
     (number,) = rounds(host.tick(50))
     host.answer_round(3, number)
     assert [one.token for one in host.reads] == [1, 2]
 
 
-def test_read_waits_for_an_entry_of_the_own_term() -> None:
-    """bug: read_before_own_commit (etcd 7331): a new leader does not know yet what is committed."""
+def test_read_waits_until_leader_commits_in_its_term() -> None:
+    """A new leader does not know the commit index, so a read waits until its no-op commits
+    (bug: read_before_own_commit, etcd 7331).
+    """
     host = leader(1, 1, commit=0)
-    for number in [*rounds(ask(host, 1)), *rounds(host.tick(100))]:
+    for number in [*rounds(start_read(host, 1)), *rounds(host.tick(100))]:
         host.answer_round(2, number)
         host.answer_round(3, number)
     assert (host.core.status().commit_index, host.reads) == (0, [])
@@ -130,20 +137,22 @@ def test_read_waits_for_an_entry_of_the_own_term() -> None:
     assert host.reads == [ReadResult(1, 3)]
 
 
-def test_one_voter_answers_at_once_but_not_before_its_no_op_is_durable() -> None:
+def test_single_voter_serves_reads_once_no_op_is_durable() -> None:
+    """The first read waits for the no-op's write. Later reads complete immediately."""
     host = Host(1, Configuration((1,)))
     host.tick(300)
     host.persist_one()
     assert host.role is Role.LEADER
-    ask(host, 1)
+    start_read(host, 1)
     assert host.reads == []
     host.persist()
     assert host.reads == [ReadResult(1, 1)]
-    ask(host, 2)
+    start_read(host, 2)
     assert host.reads[1:] == [ReadResult(2, 1)]
 
 
-def test_joint_configuration_needs_both_majorities() -> None:
+def test_read_in_joint_configuration_needs_both_majorities() -> None:
+    """All new voters confirm a read, but it completes only when a majority of the old voters confirms it too."""
     host = Host(1, Configuration((1, 4, 5), learners=(2, 3))).lead()
     (number,) = rounds(host.tick(50))
     for peer in (2, 3, 4, 5):
@@ -151,7 +160,7 @@ def test_joint_configuration_needs_both_majorities() -> None:
     host.persist()
     host.core.propose_membership(MembershipChange((1, 2, 3)))
     host.persist()
-    (number,) = rounds(ask(host, 1))
+    (number,) = rounds(start_read(host, 1))
     host.answer_round(2, number)
     host.answer_round(3, number)
     assert host.reads == []
@@ -159,43 +168,46 @@ def test_joint_configuration_needs_both_majorities() -> None:
     assert [one.token for one in host.reads] == [1]
 
 
-def test_learners_and_forgetful_replicas_confirm_nothing() -> None:
+def test_learner_does_not_confirm_read() -> None:
+    """Voter 2 is forgetful, and the learner's response does not count. The read completes when voter 3 responds."""
     host = Host(1, LEARNING).lead()
-    serving(host)
+    serving_leader(host)
     host.step(host.message(AppendResponse, sender=2, rejected=False, match_index=0, forgetful=True))
-    (number,) = rounds(ask(host, 1))
+    (number,) = rounds(start_read(host, 1))
     host.answer_round(4, number)
     assert host.reads == []
     host.answer_round(3, number)
     assert [one.token for one in host.reads] == [1]
 
 
-def test_age_counts_from_when_the_round_was_sent() -> None:
-    """R3 bounded-reads."""
-    host = serving()
-    (number,) = rounds(ask(host, 1))
+def test_read_age_counts_from_start_of_round() -> None:
+    """A read that is confirmed 30 ms after its round was sent has an age of 30 ms (R3 bounded-reads)."""
+    host = serving_leader()
+    (number,) = rounds(start_read(host, 1))
     host.tick(30)
     host.answer_round(2, number)
     assert host.reads == [ReadResult(1, 2, age_ms=30)]
 
 
-# --- ends -----------------------------------------------------------------------------------------------------------
+# --- rejected reads -------------------------------------------------------------------------------------------------
 
 
-def test_reads_are_refused_when_leadership_is_lost() -> None:
-    host = serving()
-    ask(host, 1)
-    ask(host, 2)
+def test_pending_reads_are_rejected_when_leadership_is_lost() -> None:
+    host = serving_leader()
+    start_read(host, 1)
+    start_read(host, 2)
     host.heartbeat(sender=2, term=host.term + 1)
     assert host.reads == [ReadResult(1, refused=True), ReadResult(2, refused=True)]
 
 
-def test_reads_are_refused_while_leadership_is_handed_over() -> None:
-    """bug: read_before_own_commit (openraft 1747): those that wait, and new ones, even when a quorum confirms."""
-    host = serving()
-    (number,) = rounds(ask(host, 1))
+def test_reads_are_rejected_during_leadership_transfer() -> None:
+    """Pending, new and forwarded reads are all rejected, even if a quorum confirms the leader
+    (bug: read_before_own_commit, openraft 1747).
+    """
+    host = serving_leader()
+    (number,) = rounds(start_read(host, 1))
     host.core.transfer(2)
-    ask(host, 2)
+    start_read(host, 2)
     host.step(host.message(ReadRequest, sender=3, token=5))
     for beat in [number, *rounds(host.tick(50))]:
         host.answer_round(2, beat)
@@ -204,20 +216,21 @@ def test_reads_are_refused_while_leadership_is_handed_over() -> None:
     assert only(ReadResponse, host.sent, to=3).refused
 
 
-def test_unconfirmed_reads_are_refused_when_no_quorum_answers() -> None:
-    host = serving()
-    ask(host, 1)
+def test_pending_read_is_rejected_when_no_quorum_responds() -> None:
+    host = serving_leader()
+    start_read(host, 1)
     for _ in range(60):
         host.tick(10)
     assert host.role is Role.FOLLOWER
     assert host.reads == [ReadResult(1, refused=True)]
 
 
-def test_reads_wait_for_a_quorum_that_answers_later_than_an_election_timeout() -> None:
-    """It hears the leader and answers, only long after: seed 700034, a leader whose links were clogged, which nobody
-    had a reason to depose, and which refused every read."""
-    host = serving()
-    late: deque[int] = deque(rounds(ask(host, 1)))
+def test_read_waits_for_quorum_slower_than_election_timeout() -> None:
+    """A read succeeds although its confirmation takes 550 ms. In seed 700034, a leader with congested links kept its
+    leadership but rejected every read.
+    """
+    host = serving_leader()
+    late: deque[int] = deque(rounds(start_read(host, 1)))
     for _ in range(10):
         late.extend(rounds(host.tick(50)))
     while late:
@@ -226,10 +239,10 @@ def test_reads_wait_for_a_quorum_that_answers_later_than_an_election_timeout() -
     assert host.reads == [ReadResult(1, 2, age_ms=550)]
 
 
-def test_a_read_that_nothing_comes_of_is_refused_in_the_end() -> None:
-    """Answers to older rounds keep the leader in its place."""
-    host = serving()
-    (lost,) = rounds(ask(host, 1))
+def test_unconfirmed_read_times_out() -> None:
+    """Responses to an older round keep the leader in office but do not confirm the read. It is rejected after 3 s."""
+    host = serving_leader()
+    (lost,) = rounds(start_read(host, 1))
     for _ in range(299):
         host.tick(10)
         host.answer_round(2, lost - 1)
@@ -238,9 +251,11 @@ def test_a_read_that_nothing_comes_of_is_refused_in_the_end() -> None:
     assert host.reads == [ReadResult(1, refused=True)]
 
 
-def test_reads_beyond_the_bound_are_refused_one_by_one() -> None:
-    """bug: reads_dropped_in_silence."""
-    host = serving(config=RaftConfig(reads_max=3))
+def test_each_read_above_limit_is_rejected() -> None:
+    """With three reads pending, every further local or forwarded read gets a rejection
+    (bug: reads_dropped_in_silence).
+    """
+    host = serving_leader(config=RaftConfig(reads_max=3))
     host.step(host.message(ReadRequest, sender=3, token=9))
     for token in range(1, 6):
         host.core.read(token)
@@ -250,64 +265,70 @@ def test_reads_beyond_the_bound_are_refused_one_by_one() -> None:
     assert [(one.to, one.refused) for one in of(ReadResponse, left)] == [(2, True)]
 
 
-# --- through other replicas -----------------------------------------------------------------------------------------
+# --- forwarded reads ------------------------------------------------------------------------------------------------
 
 
-def test_follower_asks_its_leader() -> None:
+def test_follower_forwards_read_to_leader() -> None:
+    """A follower returns the index from the leader's response, and ignores a second response to the same read."""
     host = follower(1, term=1)
     host.heartbeat()
-    asked = only(ReadRequest, ask(host, 7))
-    assert (asked.to, asked.term) == (1, 1)
-    host.step(host.message(ReadResponse, sender=1, token=asked.token, index=5, age_ms=3))
+    request = only(ReadRequest, start_read(host, 7))
+    assert (request.to, request.term) == (1, 1)
+    host.step(host.message(ReadResponse, sender=1, token=request.token, index=5, age_ms=3))
     assert host.reads == [ReadResult(7, 5, 3)]
-    host.step(host.message(ReadResponse, sender=1, token=asked.token, index=9))
+    host.step(host.message(ReadResponse, sender=1, token=request.token, index=9))
     assert len(host.reads) == 1
 
 
-def test_a_forwarded_read_names_no_term_that_is_not_durable() -> None:
-    """A stalled disk, then a power cut: a replica spoke in term 4 and came back in term 3 (simulator, seed 5034)."""
+def test_read_is_forwarded_only_once_term_is_durable() -> None:
+    """A follower delays a read request until its new term is on disk. In simulator seed 5034, a replica sent a
+    request in term 4, lost power, and restarted in term 3.
+    """
     host = follower(1, term=1)
     host.heartbeat(term=4)
-    assert of(ReadRequest, ask(host, 7)) == []
+    assert of(ReadRequest, start_read(host, 7)) == []
     assert only(ReadRequest, of(ReadRequest, host.persist())).term == host.disk.hard_state.term == 4
 
 
-def test_replica_without_a_leader_refuses_at_once() -> None:
+def test_replica_without_leader_rejects_read_immediately() -> None:
     host = follower(1)
-    assert ask(host, 7) == []
+    assert start_read(host, 7) == []
     assert host.reads == [ReadResult(7, refused=True)]
 
 
-def test_forwarded_numbers_never_come_again_in_a_later_life() -> None:
-    """bug: read_confirmed_by_its_own_number: an answer to the life before, long on its way."""
+def test_forwarded_read_tokens_are_not_reused_after_restart() -> None:
+    """A late response to a read from before the restart does not complete a new read
+    (bug: read_confirmed_by_its_own_number).
+    """
     host = follower(1, term=1)
     host.heartbeat()
-    before = only(ReadRequest, ask(host, 1))
+    before = only(ReadRequest, start_read(host, 1))
     host.start()
     host.heartbeat()
-    after = only(ReadRequest, ask(host, 1))
+    after = only(ReadRequest, start_read(host, 1))
     assert before.token != after.token
     host.step(host.message(ReadResponse, sender=1, token=before.token, index=1))
     assert host.reads == []
 
 
-def test_who_does_not_lead_refuses_forwarded_reads() -> None:
+def test_follower_rejects_forwarded_read() -> None:
     host = follower(1, term=2)
     host.heartbeat()
     assert only(ReadResponse, host.step(host.message(ReadRequest, sender=3, token=1))).refused
 
 
-def test_reads_of_an_earlier_term_are_refused_with_the_present_one() -> None:
-    host = serving()
+def test_read_from_earlier_term_is_rejected_with_current_term() -> None:
+    host = serving_leader()
     answer = only(ReadResponse, host.step(host.message(ReadRequest, sender=3, token=1, term=1)))
     assert (answer.refused, answer.term) == (True, host.term)
 
 
 @pytest.mark.parametrize("end", ["timeout", "new leader", "closed", "campaign"])
-def test_forwarded_reads_end(end: str) -> None:
+def test_forwarded_read_is_rejected_on_timeout_or_leader_loss(end: str) -> None:
+    """A forwarded read fails if it times out, the leader changes or disconnects, or the follower campaigns."""
     host = follower(1, term=1)
     host.heartbeat()
-    ask(host, 7)
+    start_read(host, 7)
     if end == "timeout":
         for _ in range(300):
             host.tick(10)
@@ -323,7 +344,8 @@ def test_forwarded_reads_end(end: str) -> None:
 
 
 @pytest.mark.parametrize("reader", [1, 2, 4])
-def test_everybody_reads_what_was_committed_before(reader: int) -> None:
+def test_read_on_any_replica_covers_earlier_commits(reader: int) -> None:
+    """After entry 2 commits, a read at the leader, a follower or a learner returns index 2."""
     cluster = Cluster(*(Host(replica, LEARNING, disk=Disk()) for replica in (1, 2, 3, 4)))
     cluster.elect()
     cluster.leader().propose(b"a")
@@ -334,7 +356,8 @@ def test_everybody_reads_what_was_committed_before(reader: int) -> None:
     assert host.reads == [ReadResult(5, 2)]
 
 
-def test_deposed_leader_answers_no_read() -> None:
+def test_deposed_leader_rejects_reads() -> None:
+    """A partitioned leader receives one read before it is replaced and one after. It rejects both."""
     cluster = Cluster.of_size(3)
     first = cluster.elect()
     cluster.cut(first.replica)

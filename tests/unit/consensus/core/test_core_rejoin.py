@@ -1,5 +1,7 @@
-"""A replica that may have forgotten what it acknowledged counts for nothing until it is filled again (W7
-forgetful-replicas)."""
+"""Forgetful replicas, which may have lost acknowledged entries (W7 forgetful-replicas).
+
+Such a replica counts toward no quorum until the leader has resynchronized it.
+"""
 
 import pytest
 
@@ -23,28 +25,31 @@ pytestmark = pytest.mark.usefixtures("scripted_protocol")
 
 
 def forgetful(*terms: int, term: int = 3, vote: int = 0, commit: int = 4, replica: int = 2) -> Host:
-    """In term 3 it knew four committed entries; what is left of its log has these terms."""
+    """Return a forgetful replica whose surviving log entries have the given terms."""
     return Host(replica, disk=Disk(HardState(term, vote, commit), list(log_of(*terms)), forgetful=True))
 
 
-def answer(host: Host, last_index: int, **changes) -> list:  # type: ignore[no-untyped-def]
+def deliver_rejoin_response(host: Host, last_index: int, **changes) -> list:  # type: ignore[no-untyped-def]
     fields = {"sender": 1, "last_index": last_index, "for_incarnation": host.disk.incarnation, **changes}
     return host.step(host.message(RejoinResponse, **fields))
 
 
-def clearing(host: Host) -> bool:
-    """Whether a batch that ends the mark waits to be written."""
+def is_clearing_flag(host: Host) -> bool:
+    """Return whether a pending batch clears the forgetful flag."""
     host.drain()
     return any(ready.clear_forgetful for ready in host.writing)
 
 
-# --- what it may not do ---------------------------------------------------------------------------------------------
+# --- restrictions ---------------------------------------------------------------------------------------------------
 
 
-def test_its_log_may_end_before_what_it_knew_to_be_committed() -> None:
+def test_forgetful_replica_starts_with_log_shorter_than_commit_index() -> None:
+    """Two of four committed entries survive. A forgetful replica starts, whereas a normal one raises
+    InvariantViolated.
+    """
     host = forgetful(1, 1)
     assert host.core.status().forgetful
-    # Nothing of it is taken for committed before a leader confirms it.
+    # No entry counts as committed until a leader confirms it.
     assert host.core.status().commit_index == 0
     assert host.persist() == []
     assert host.applied == []
@@ -53,7 +58,7 @@ def test_its_log_may_end_before_what_it_knew_to_be_committed() -> None:
 
 
 @raft_only
-def test_it_does_not_vote() -> None:
+def test_forgetful_replica_does_not_vote() -> None:
     host = forgetful()
     for pre in (True, False):
         left = host.step(host.message(VoteRequest, sender=1, term=4, pre=pre, last_index=9, last_term=3))
@@ -61,7 +66,7 @@ def test_it_does_not_vote() -> None:
     assert host.core.status().vote == 0
 
 
-def test_it_does_not_campaign() -> None:
+def test_forgetful_replica_does_not_campaign() -> None:
     assert forgetful().tick(5000) == []
     host = forgetful()
     host.heartbeat(sender=1)
@@ -69,14 +74,15 @@ def test_it_does_not_campaign() -> None:
     assert of(VoteRequest, host.tick(5000)) == []
 
 
-def test_it_confirms_no_read() -> None:
+def test_forgetful_replica_rejects_reads() -> None:
     host = forgetful()
     host.heartbeat(sender=1)
     host.core.read(7)
     assert [(one.token, one.refused) for one in host.core.ready().reads] == [(7, True)]
 
 
-def test_every_answer_says_so() -> None:
+def test_forgetful_replica_flags_every_response() -> None:
+    """All append and heartbeat responses carry the forgetful flag, including rejections."""
     host = forgetful()
     left = host.append(*log_of(1, 2, 3, 3), sender=1) + host.heartbeat(sender=1) + host.persist()
     left += host.heartbeat(sender=3, term=1)
@@ -86,107 +92,114 @@ def test_every_answer_says_so() -> None:
     assert all(one.forgetful for one in answers)
 
 
-# --- how it comes back ----------------------------------------------------------------------------------------------
+# --- rejoining ------------------------------------------------------------------------------------------------------
 
 
-def test_without_a_leader_it_stays_forgetful_whatever_is_left() -> None:
-    """Nothing at all was left, term 0 too: the empty answer of nobody fitted it (simulated seed 550696)."""
+def test_empty_replica_stays_forgetful_without_leader() -> None:
+    """A replica with an empty log in term 0 stays forgetful and denies pre-votes. In simulator seed 550696, it
+    mistook the absence of a rejoin response for a match.
+    """
     host = forgetful(term=0, commit=0)
     host.tick(1000)
-    assert not clearing(host)
+    assert not is_clearing_flag(host)
     left = host.step(host.message(VoteRequest, sender=1, term=1, pre=True, last_index=0, last_term=0))
     assert not only(VoteResponse, left + host.persist()).granted
     assert host.core.status().forgetful
 
 
-def test_it_counts_again_once_it_holds_what_the_leader_named() -> None:
+def test_replica_rejoins_once_leaders_last_index_is_durable() -> None:
+    """The leader reports last index 4. The replica persists entries up to 4, then durably clears its forgetful flag."""
     host = forgetful(1, 2)
-    (asked,) = of(RejoinRequest, host.heartbeat(sender=1))
-    assert (asked.to, asked.term, asked.incarnation) == (1, 3, host.disk.incarnation)
-    answer(host, 4)
-    assert not clearing(host)
+    (request,) = of(RejoinRequest, host.heartbeat(sender=1))
+    assert (request.to, request.term, request.incarnation) == (1, 3, host.disk.incarnation)
+    deliver_rejoin_response(host, 4)
+    assert not is_clearing_flag(host)
     host.append(entry(3, 3), entry(3, 4), after=(2, 2), sender=1)
-    assert not clearing(host)  # held, but not durable yet
+    assert not is_clearing_flag(host)  # The entries are not durable yet.
     host.persist_one()
-    assert clearing(host)
-    assert host.core.status().forgetful  # that is not durable yet either
+    assert is_clearing_flag(host)
+    assert host.core.status().forgetful  # The cleared flag is not durable yet.
     left = host.persist()
     assert not host.core.status().forgetful
-    # The leader hears of it at once.
+    # The replica notifies the leader immediately.
     assert [(one.match_index, one.forgetful) for one in of(AppendResponse, left)] == [(4, False)]
     assert not host.disk.forgetful
     host.start()
     assert not host.core.status().forgetful
 
 
-def test_entries_need_not_be_committed_to_count() -> None:
+def test_rejoin_does_not_require_entries_to_be_committed() -> None:
+    """A replica that holds the leader's three entries rejoins although only the first is committed."""
     host = forgetful()
     host.heartbeat(sender=1)
     host.append(*log_of(1, 2, 3), sender=1, commit=1)
-    answer(host, 3)
+    deliver_rejoin_response(host, 3)
     host.persist()
     assert not host.core.status().forgetful
     assert host.core.status().commit_index == 1
 
 
-def test_a_snapshot_fills_it_too() -> None:
+def test_replica_rejoins_from_snapshot() -> None:
+    """A snapshot at index 5 and one entry reach the leader's last index. The replica rejoins once they are durable."""
     host = forgetful()
     host.heartbeat(sender=1)
-    answer(host, 6)
+    deliver_rejoin_response(host, 6)
     host.step(offer(host, meta(5, 3)))
     host.append(entry(3, 6), after=(3, 5), sender=1)
-    assert not clearing(host)
+    assert not is_clearing_flag(host)
     host.persist()
     assert not host.core.status().forgetful
 
 
-def test_it_asks_again_until_it_is_answered() -> None:
+def test_rejoin_request_is_repeated_until_leader_responds() -> None:
     host = forgetful()
     for _ in range(2):
         assert of(RejoinRequest, host.heartbeat(sender=1))
-    answer(host, 4)
+    deliver_rejoin_response(host, 4)
     assert of(RejoinRequest, host.heartbeat(sender=1)) == []
 
 
-def test_what_is_left_of_its_own_log_counts_only_when_verified() -> None:
+def test_surviving_entries_count_for_rejoin_only_once_verified() -> None:
+    """The surviving log is long enough, but the replica rejoins only after an append confirms that it matches."""
     host = forgetful(1, 2, 3, 3)
     host.heartbeat(sender=1)
-    answer(host, 4)
-    assert not clearing(host)
+    deliver_rejoin_response(host, 4)
+    assert not is_clearing_flag(host)
     host.append(after=(3, 4), sender=1)
-    assert clearing(host)
+    assert is_clearing_flag(host)
 
 
-def test_an_answer_to_an_earlier_life_or_of_another_leader_ends_nothing() -> None:
+def test_stale_rejoin_responses_are_ignored() -> None:
+    """A response for an earlier incarnation, from a non-leader or from an earlier term does not clear the flag."""
     host = forgetful()
     host.heartbeat(sender=1)
     host.append(*log_of(1, 2, 3, 3), sender=1)
     host.persist()
-    answer(host, 4, for_incarnation=host.disk.incarnation - 1)
-    answer(host, 4, sender=3)
-    answer(host, 4, term=2)
-    assert not clearing(host)
+    deliver_rejoin_response(host, 4, for_incarnation=host.disk.incarnation - 1)
+    deliver_rejoin_response(host, 4, sender=3)
+    deliver_rejoin_response(host, 4, term=2)
+    assert not is_clearing_flag(host)
     assert host.core.dropped["stale_rejoin"] == 2
 
 
-def test_another_leader_is_asked_anew() -> None:
-    """Its log is another one, and nothing is verified against it yet."""
+def test_rejoin_restarts_when_leader_changes() -> None:
+    """A new leader has a different log, so the replica requests its last index and catches up to that instead."""
     host = forgetful()
     host.heartbeat(sender=1)
-    answer(host, 4)
+    deliver_rejoin_response(host, 4)
     host.heartbeat(sender=3, term=4)
     left = host.persist()
     assert of(RejoinRequest, left, to=3)
     host.append(*log_of(1, 2, 3, 3), sender=3, term=4)
     host.persist()
-    assert not clearing(host)
-    answer(host, 5, sender=3)
+    assert not is_clearing_flag(host)
+    deliver_rejoin_response(host, 5, sender=3)
     host.append(entry(4, 5), after=(3, 4), sender=3, term=4)
     host.persist()
     assert not host.core.status().forgetful
 
 
-def test_its_term_is_durable_before_it_asks() -> None:
+def test_rejoin_request_waits_until_term_is_durable() -> None:
     host = forgetful()
     assert of(RejoinRequest, host.heartbeat(sender=1, term=5)) == []
     assert only(RejoinRequest, host.persist()).term == 5
@@ -195,15 +208,15 @@ def test_its_term_is_durable_before_it_asks() -> None:
 # --- at the leader --------------------------------------------------------------------------------------------------
 
 
-def test_only_a_leader_names_its_last_index() -> None:
+def test_only_leader_responds_to_rejoin_request() -> None:
     host = leader(1, replica=1)
-    (told,) = of(RejoinResponse, host.step(host.message(RejoinRequest, sender=2, incarnation=7)))
-    assert (told.last_index, told.for_incarnation) == (2, 7)
+    (response,) = of(RejoinResponse, host.step(host.message(RejoinRequest, sender=2, incarnation=7)))
+    assert (response.last_index, response.for_incarnation) == (2, 7)
     host = forgetful(replica=3)
     assert host.step(host.message(RejoinRequest, sender=2)) == []
 
 
-def says(host: Host, sender: int, match: int, *, forgetful: bool, incarnation: int = 1) -> list:
+def deliver_heartbeat_response(host: Host, sender: int, match: int, *, forgetful: bool, incarnation: int = 1) -> list:
     return host.step(
         host.message(
             HeartbeatResponse,
@@ -216,71 +229,77 @@ def says(host: Host, sender: int, match: int, *, forgetful: bool, incarnation: i
     )
 
 
-def test_what_a_forgetful_replica_holds_commits_nothing_until_it_counts_again() -> None:
+def test_forgetful_acknowledgement_does_not_count_for_commit() -> None:
+    """An entry commits only when the peer that holds it reports that it is no longer forgetful."""
     host = leader(1, replica=1)
-    says(host, 2, 2, forgetful=True)
+    deliver_heartbeat_response(host, 2, 2, forgetful=True)
     assert host.core.status().commit_index == 0
-    says(host, 2, 2, forgetful=False)
+    deliver_heartbeat_response(host, 2, 2, forgetful=False)
     assert host.core.status().commit_index == 2
-    # An answer that was overtaken changes nothing.
+    # A delayed forgetful flag from the same incarnation is ignored.
     host.propose(b"x")
     host.persist()
-    says(host, 2, 2, forgetful=True)
-    says(host, 2, 3, forgetful=True)
+    deliver_heartbeat_response(host, 2, 2, forgetful=True)
+    deliver_heartbeat_response(host, 2, 3, forgetful=True)
     assert host.core.status().commit_index == 3
 
 
-def test_in_a_new_life_it_may_be_forgetful_again() -> None:
+def test_restarted_peer_can_become_forgetful_again() -> None:
+    """A healthy peer restarts as forgetful. Its acknowledgements no longer advance the commit index."""
     host = leader(1, replica=1)
-    says(host, 2, 2, forgetful=False)
-    says(host, 2, 0, forgetful=True, incarnation=2)
+    deliver_heartbeat_response(host, 2, 2, forgetful=False)
+    deliver_heartbeat_response(host, 2, 0, forgetful=True, incarnation=2)
     host.propose(b"x")
     host.persist()
-    says(host, 2, 3, forgetful=True, incarnation=2)
+    deliver_heartbeat_response(host, 2, 3, forgetful=True, incarnation=2)
     assert host.core.status().commit_index == 2
 
 
-def test_a_forgetful_replica_is_no_sign_of_life_for_check_quorum() -> None:
+def test_forgetful_replica_does_not_count_for_check_quorum() -> None:
     host = leader(1, replica=1)
     for _ in range(14):
         host.tick(50)
-        says(host, 2, 1, forgetful=True)
+        deliver_heartbeat_response(host, 2, 1, forgetful=True)
     assert host.role is not Role.LEADER
 
 
 def test_a_forgetful_learner_is_not_promoted() -> None:
     host = Host(1, Configuration((1, 2, 3), learners=(4,), next_replica=5)).lead()
     for peer in (2, 3):
-        says(host, peer, 1, forgetful=False)
-    says(host, 4, 1, forgetful=True)
+        deliver_heartbeat_response(host, peer, 1, forgetful=False)
+    deliver_heartbeat_response(host, 4, 1, forgetful=True)
     host.persist()
     with pytest.raises(MembershipRefused, match="learner 4 may have lost"):
         host.core.propose_membership(MembershipChange((1, 2, 3, 4)))
 
 
-# --- together -------------------------------------------------------------------------------------------------------
+# --- complete groups ------------------------------------------------------------------------------------------------
 
 
-def test_a_damaged_follower_is_refilled_while_the_group_goes_on() -> None:
+def test_corrupted_follower_is_resynchronized() -> None:
+    """One follower loses its log while the other is down, so a new entry stays uncommitted. Once all replicas run,
+    the follower rejoins and the entry commits.
+    """
     cluster = Cluster.of_size(3)
     first = cluster.elect()
     first.propose(b"a", b"b")
     cluster.settle()
-    (hurt, other) = [host for host in cluster.up() if host is not first]
-    hurt.disk.damage()
-    hurt.start()
+    (corrupted, other) = [host for host in cluster.up() if host is not first]
+    corrupted.disk.damage()
+    corrupted.start()
     cluster.down.add(other.replica)
     first.propose(b"c")
     cluster.settle()
-    # One that counts is no majority, although two hold it.
+    # The leader and a forgetful follower are not a majority.
     assert first.core.status().commit_index == first.core.status().last_index - 1
     cluster.down.clear()
     cluster.run(300)
-    assert not hurt.core.status().forgetful
-    assert hurt.core.status().commit_index == first.core.status().last_index
+    assert not corrupted.core.status().forgetful
+    assert corrupted.core.status().commit_index == first.core.status().last_index
 
 
-def test_a_forgetful_majority_elects_nobody() -> None:
+def test_forgetful_majority_elects_no_leader() -> None:
+    """Two of three replicas lose their logs, and all restart. No leader is elected, and both stay forgetful."""
     cluster = Cluster.of_size(3)
     first = cluster.elect()
     first.propose(b"a")
@@ -294,8 +313,10 @@ def test_a_forgetful_majority_elects_nobody() -> None:
     assert sum(host.core.status().forgetful for host in cluster.up()) == 2
 
 
-def test_an_acknowledged_entry_survives_the_loss_of_its_only_other_copy() -> None:
-    """1 and 2 hold the entry; 2 forgets it. 3, which never had it, must not win with 2's vote."""
+def test_committed_entry_survives_loss_of_one_of_two_copies() -> None:
+    """Replicas 1 and 2 hold an entry, then 1 goes down and 2 loses its log. Replica 3 cannot win an election, and
+    all replicas get the entry when replica 1 returns.
+    """
     cluster = Cluster(*(Host(replica, THREE) for replica in (1, 2, 3)))
     cluster.hosts[1].core.tick(300)
     cluster.settle()

@@ -1,4 +1,4 @@
-"""A leader's side: windows, conflicts, lost requests, lives of peers, and what counts for commit."""
+"""Log replication at the leader: flow control, conflicts, lost requests, peer restarts and commit rules."""
 
 import pytest
 
@@ -26,6 +26,7 @@ pytestmark = pytest.mark.usefixtures("scripted_protocol")
 
 
 def reject(host: Host, sender: int, *, index: int, term: int = 0, incarnation: int = 1) -> list[AppendRequest]:
+    """Deliver an append rejection from `sender`, and return the requests that the leader sends back."""
     answer = host.message(
         AppendResponse,
         sender=sender,
@@ -42,8 +43,8 @@ def indexes(requests: list[AppendRequest]) -> list[list[int]]:
     return [[one.index for one in request.entries] for request in requests]
 
 
-def replicating(*terms: int, **rest) -> Host:  # type: ignore[no-untyped-def]
-    """A leader whose peers hold its whole log, no-op included."""
+def replicating_leader(*terms: int, **rest) -> Host:  # type: ignore[no-untyped-def]
+    """Return a leader whose peers hold its entire log, including the no-op."""
     host = leader(*terms, **rest)
     for peer in (2, 3):
         host.match(peer, host.core.status().last_index)
@@ -56,6 +57,7 @@ def replicating(*terms: int, **rest) -> Host:  # type: ignore[no-untyped-def]
 
 @raft_only
 def test_new_leader_heartbeats_and_probes_with_its_no_op() -> None:
+    """On winning, a leader sends heartbeats to both peers and probes with an append that holds only its no-op."""
     host = follower(1, 1, replica=1)
     host.tick(300)
     for pre in (True, False):
@@ -67,34 +69,35 @@ def test_new_leader_heartbeats_and_probes_with_its_no_op() -> None:
             assert [one.kind for one in request.entries] == [EntryKind.NOOP]
 
 
-def test_entries_go_out_in_parallel_with_the_own_write() -> None:
-    host = replicating(1)
+def test_leader_sends_entries_in_parallel_with_local_write() -> None:
+    host = replicating_leader(1)
     left = host.propose(b"a")
     assert len(host.writing) == 1
     assert {one.to for one in of(AppendRequest, left)} == {2, 3}
 
 
-def test_proposals_that_come_together_travel_together() -> None:
-    host = replicating(1)
+def test_simultaneous_proposals_share_one_append() -> None:
+    host = replicating_leader(1)
     assert indexes(of(AppendRequest, host.propose(b"a", b"b", b"c"), to=2)) == [[3, 4, 5]]
 
 
 def test_requests_are_pipelined() -> None:
-    host = replicating(1)
+    host = replicating_leader(1)
     for payload in (b"a", b"b", b"c"):
         host.propose(payload)
     requests = of(AppendRequest, host.sent, to=2)
     assert [(one.previous_index, len(one.entries)) for one in requests] == [(2, 1), (3, 1), (4, 1)]
 
 
-def test_one_request_is_bounded_in_bytes_but_carries_a_larger_entry_alone() -> None:
-    host = replicating(1, config=RaftConfig(append_bytes_max=100, probe_bytes_max=100))
+def test_appends_respect_byte_limit_and_oversized_entry_is_sent_alone() -> None:
+    host = replicating_leader(1, config=RaftConfig(append_bytes_max=100, probe_bytes_max=100))
     left = host.propose(bytes(60), bytes(60), bytes(30), bytes(500), bytes(1))
     assert indexes(of(AppendRequest, left, to=2)) == [[3], [4, 5], [6], [7]]
 
 
-def test_window_is_bounded_in_messages_and_moves_with_answers() -> None:
-    host = replicating(1, config=RaftConfig(inflight_messages_max=2))
+def test_inflight_window_limits_message_count() -> None:
+    """With a window of two messages, the leader sends the remaining entries only after an acknowledgement."""
+    host = replicating_leader(1, config=RaftConfig(inflight_messages_max=2))
     for _ in range(5):
         host.propose(b"x")
     assert indexes(of(AppendRequest, host.sent, to=2)) == [[3], [4]]
@@ -102,18 +105,21 @@ def test_window_is_bounded_in_messages_and_moves_with_answers() -> None:
     assert indexes(of(AppendRequest, host.match(2, 4), to=2)) == []
 
 
-def test_window_is_bounded_in_bytes() -> None:
+def test_inflight_window_limits_bytes() -> None:
+    """Two 60-byte entries fill a 100-byte window. The next two are sent after an acknowledgement."""
     config = RaftConfig(inflight_bytes_max=100, append_bytes_max=100, probe_bytes_max=0)
-    host = replicating(1, config=config)
+    host = replicating_leader(1, config=config)
     for _ in range(4):
         host.propose(bytes(60))
     assert indexes(of(AppendRequest, host.sent, to=2)) == [[3], [4]]
     assert indexes(of(AppendRequest, host.match(2, 4), to=2)) == [[5], [6]]
 
 
-def test_nothing_in_flight_is_sent_again_when_its_beginning_is_acknowledged() -> None:
-    """bug: resend_in_flight."""
-    host = replicating(1)
+def test_partial_acknowledgement_does_not_resend_inflight_entries() -> None:
+    """A peer acknowledges the first of three entries in flight. The leader resends none of them
+    (bug: resend_in_flight).
+    """
+    host = replicating_leader(1)
     for payload in (b"a", b"b", b"c"):
         host.propose(payload)
     host.sent.clear()
@@ -124,26 +130,29 @@ def test_nothing_in_flight_is_sent_again_when_its_beginning_is_acknowledged() ->
     assert indexes(of(AppendRequest, host.sent, to=2)) == [[6]]
 
 
-def test_silence_is_answered_by_a_question_behind_everything_sent() -> None:
-    host = replicating(1)
+def test_leader_sends_empty_append_to_silent_peer() -> None:
+    """After 150 ms without an acknowledgement, the leader checks for lost entries with an empty append at its last
+    index.
+    """
+    host = replicating_leader(1)
     host.propose(b"a")
     host.propose(b"b")
-    (question,) = of(AppendRequest, host.tick(150), to=2)
-    assert (question.previous_index, question.entries) == (4, ())
-    # What was lost is then sent again from where the peer says.
+    (empty_append,) = of(AppendRequest, host.tick(150), to=2)
+    assert (empty_append.previous_index, empty_append.entries) == (4, ())
+    # The leader resends the lost entries from the peer's conflict index.
     assert indexes(reject(host, 2, index=3)) == [[3, 4]]
 
 
-def test_reopened_connection_is_such_a_silence() -> None:
-    host = replicating(1)
+def test_leader_sends_empty_append_after_reconnection() -> None:
+    host = replicating_leader(1)
     host.propose(b"a")
     host.core.connection(2, closed=False)
-    (question,) = of(AppendRequest, host.drain(), to=2)
-    assert (question.previous_index, question.entries) == (3, ())
+    (empty_append,) = of(AppendRequest, host.drain(), to=2)
+    assert (empty_append.previous_index, empty_append.entries) == (3, ())
 
 
-def test_one_gap_leads_to_one_resend_however_many_rejections_it_makes() -> None:
-    host = replicating(1)
+def test_repeated_rejections_of_one_gap_cause_one_resend() -> None:
+    host = replicating_leader(1)
     for payload in (b"a", b"b", b"c"):
         host.propose(payload)
     assert indexes(reject(host, 2, index=3)) == [[3, 4, 5]]
@@ -151,23 +160,23 @@ def test_one_gap_leads_to_one_resend_however_many_rejections_it_makes() -> None:
     assert reject(host, 2, index=3) == []
 
 
-def test_settled_rejection_is_ignored() -> None:
-    host = replicating(1)
+def test_rejection_below_match_index_is_ignored() -> None:
+    host = replicating_leader(1)
     host.propose(b"a")
     host.match(2, 3)
     assert reject(host, 2, index=2) == []
     assert host.core.status().match[2] == 3
 
 
-def test_lost_probe_is_repeated_after_a_heartbeat_answer() -> None:
+def test_lost_probe_is_repeated_after_heartbeat_response() -> None:
     host = leader(1)
     assert of(AppendRequest, host.tick(60)) == []
     left = host.step(host.message(HeartbeatResponse, sender=2, round=1, match_index=0))
     assert indexes(of(AppendRequest, left, to=2)) == [[2]]
 
 
-def test_probe_carries_no_heavy_payload() -> None:
-    host = replicating(1, config=RaftConfig(probe_bytes_max=10))
+def test_probe_omits_entries_above_probe_size_limit() -> None:
+    host = replicating_leader(1, config=RaftConfig(probe_bytes_max=10))
     host.propose(bytes(100))
     (probe,) = reject(host, 2, index=3)
     assert (probe.previous_index, probe.entries) == (2, ())
@@ -177,12 +186,13 @@ def test_probe_carries_no_heavy_payload() -> None:
 # --- conflicts ------------------------------------------------------------------------------------------------------
 
 
-def test_conflict_steps_back_a_whole_term() -> None:
+def test_leader_skips_entire_conflicting_term() -> None:
+    """After a rejection, the leader uses the conflict term to probe directly at the last entry that can match."""
     host = leader(1, 1, 1, 4, 4, 5, 5)
-    # The peer has 1 1 1 2 2 2 2: nothing of ours with its term 2.
+    # The peer has terms 1 1 1 2 2 2 2. The leader has no entry of term 2.
     (probe,) = reject(host, 2, index=4, term=2)
     assert (probe.previous_index, probe.previous_term) == (3, 1)
-    # The peer has 1 1 1 4 4 4 4: we share two of its term 4.
+    # The peer has terms 1 1 1 4 4 4 4. The leader shares its first two entries of term 4.
     (probe,) = reject(host, 3, index=4, term=4)
     assert (probe.previous_index, probe.previous_term) == (5, 4)
 
@@ -206,8 +216,8 @@ def test_short_log_is_resumed_at_its_end() -> None:
         (1, 1, 1, 4, 4, 4, 4, 4, 4, 4, 4),
     ],
 )
-def test_any_log_is_brought_into_line(theirs: tuple[int, ...]) -> None:
-    """The logs of figure 7, more or less."""
+def test_divergent_follower_log_converges_to_leader(theirs: tuple[int, ...]) -> None:
+    """A follower starts with a log like those in figure 7 of the Raft paper. It adopts and applies the leader's log."""
     ours = (1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
     one, two, three = (follower(*log, replica=k, term=8) for k, log in ((1, ours), (2, theirs), (3, ours)))
     cluster = Cluster(one, two, three)
@@ -218,11 +228,11 @@ def test_any_log_is_brought_into_line(theirs: tuple[int, ...]) -> None:
     assert [found.index for found in two.applied] == list(range(1, 13))
 
 
-# --- answers that must not count ------------------------------------------------------------------------------------
+# --- responses that must not count ----------------------------------------------------------------------------------
 
 
 def test_late_acknowledgement_of_an_earlier_term_does_not_count() -> None:
-    """bug: late_acknowledgement, the first half: it was said of another log."""
+    """The acknowledgement refers to another leader's log, so the match index stays 0 (bug: late_acknowledgement)."""
     host = leader(1, 1)
     host.match(2, 3, term=host.term - 1)
     assert host.core.status().match[2] == 0
@@ -235,9 +245,9 @@ def test_match_beyond_the_log_is_dropped() -> None:
     assert host.core.dropped["match_beyond_log"] == 1
 
 
-def test_restarted_peer_is_forgotten_and_its_earlier_life_ignored() -> None:
-    """C4 incarnations."""
-    host = replicating(1)
+def test_peer_restart_resets_match_index() -> None:
+    """A new incarnation resets the peer's match index, and responses from the old one are ignored (C4 incarnations)."""
+    host = replicating_leader(1)
     host.propose(b"a")
     assert host.core.status().match[2] == 2
     host.step(host.message(HeartbeatResponse, sender=2, incarnation=2, round=1, match_index=0))
@@ -248,7 +258,7 @@ def test_restarted_peer_is_forgotten_and_its_earlier_life_ignored() -> None:
     assert host.core.status().match[2] == 3
 
 
-def test_learners_are_served_but_do_not_count() -> None:
+def test_learner_receives_entries_but_does_not_count_for_commit() -> None:
     configuration = Configuration((1, 2, 3), (4,))
     host = follower(1, replica=1, configuration=configuration).lead()
     host.match(4, 2)
@@ -262,7 +272,7 @@ def test_learners_are_served_but_do_not_count() -> None:
 
 
 def test_leader_counts_itself_only_when_its_own_write_is_durable() -> None:
-    host = replicating(1)
+    host = replicating_leader(1)
     host.propose(b"a")
     host.match(2, 3)
     assert host.core.status().commit_index == 2
@@ -270,8 +280,11 @@ def test_leader_counts_itself_only_when_its_own_write_is_durable() -> None:
     assert host.core.status().commit_index == 3
 
 
-def test_majority_of_others_commits_what_the_leader_has_not_written_but_does_not_apply_it() -> None:
-    host = replicating(1)
+def test_leader_commits_before_local_write_but_applies_after() -> None:
+    """Both followers acknowledge an entry that the leader is still writing. It commits, but is applied only once
+    written.
+    """
+    host = replicating_leader(1)
     host.propose(b"a")
     host.match(2, 3)
     host.match(3, 3)
@@ -282,7 +295,8 @@ def test_majority_of_others_commits_what_the_leader_has_not_written_but_does_not
 
 
 def test_commit_is_announced_at_once_to_peers_with_nothing_in_flight() -> None:
-    host = replicating(1)
+    """Each peer gets one empty append with the new commit index as soon as it has acknowledged all entries."""
+    host = replicating_leader(1)
     host.propose(b"a")
     host.persist()
     left = host.match(2, 3)
@@ -293,8 +307,9 @@ def test_commit_is_announced_at_once_to_peers_with_nothing_in_flight() -> None:
     assert of(AppendRequest, host.match(3, 3)) == []
 
 
-def test_a_commit_waits_for_the_next_entries_or_for_its_time_to_be_told() -> None:
-    host = replicating(1, config=RaftConfig(announce_ms=20))
+def test_commit_announcement_waits_for_next_append_or_timer() -> None:
+    """With `announce_ms=20`, the commit index is sent with the next entries, or separately after 20 ms."""
+    host = replicating_leader(1, config=RaftConfig(announce_ms=20))
     host.propose(b"a")
     host.persist()
     assert of(AppendRequest, host.match(2, 3) + host.match(3, 3)) == []
@@ -308,8 +323,11 @@ def test_a_commit_waits_for_the_next_entries_or_for_its_time_to_be_told() -> Non
     assert of(AppendRequest, host.tick(20)) == []
 
 
-def test_a_stream_of_entries_carries_its_commits_and_the_last_is_announced_later() -> None:
-    host = replicating(1, config=RaftConfig(announce_ms=1))
+def test_steady_proposals_suppress_separate_commit_announcements() -> None:
+    """After 16 commits in quick succession, the leader sends the commit index only with new entries. When proposals
+    pause, it announces the last commit and resumes prompt announcements.
+    """
+    host = replicating_leader(1, config=RaftConfig(announce_ms=1))
 
     def commit() -> None:
         (request,) = of(AppendRequest, host.propose(b"a"), to=2)
@@ -328,47 +346,52 @@ def test_a_stream_of_entries_carries_its_commits_and_the_last_is_announced_later
         assert len(of(AppendRequest, host.tick(10), to=2)) == 1
 
 
-def beats(host: Host) -> set[int]:
-    """Who gets a heartbeat when the next one is due."""
+def next_heartbeat_recipients(host: Host) -> set[int]:
+    """Advance one heartbeat interval, and return the peers that were sent a heartbeat."""
     return {one.to for one in of(Heartbeat, host.tick(host.config.heartbeat_ms))}
 
 
-def heard(config: RaftConfig | None = None) -> Host:
-    """A leader whose peers hold its whole log, and have answered a heartbeat."""
-    host = replicating(1, config=config)
-    assert beats(host) == {2, 3}
+def confirmed_leader(config: RaftConfig | None = None) -> Host:
+    """Return a leader whose peers hold its entire log and have responded to a heartbeat."""
+    host = replicating_leader(1, config=config)
+    assert next_heartbeat_recipients(host) == {2, 3}
     for peer in (2, 3):
         host.step(host.message(HeartbeatResponse, sender=peer, round=2, match_index=host.core.status().last_index))
     return host
 
 
-def test_peer_that_holds_what_was_sent_since_the_last_heartbeat_goes_without_the_next_one() -> None:
-    host = heard()
+def test_acknowledged_append_replaces_next_heartbeat() -> None:
+    """A peer that acknowledged an entry sent in this interval is skipped for one heartbeat."""
+    host = confirmed_leader()
     host.propose(b"a")
     host.match(2, host.core.status().last_index)
-    assert beats(host) == {3}
-    assert beats(host) == {2, 3}, "nothing was exchanged since"
+    assert next_heartbeat_recipients(host) == {3}
+    assert next_heartbeat_recipients(host) == {2, 3}, "heartbeats must resume after an idle interval"
 
 
-def test_no_heartbeat_is_left_out_where_few_fit_into_an_election_timeout() -> None:
-    host = heard(RaftConfig(heartbeat_ms=150, election_timeout_ms=300))
+def test_heartbeat_is_not_skipped_when_election_timeout_is_short() -> None:
+    host = confirmed_leader(RaftConfig(heartbeat_ms=150, election_timeout_ms=300))
     host.propose(b"a")
     for peer in (2, 3):
         host.match(peer, host.core.status().last_index)
-    assert beats(host) == {2, 3}, "with the next one they would hear nothing for a whole timeout"
+    assert next_heartbeat_recipients(host) == {2, 3}, "a skipped heartbeat could cause an election timeout"
 
 
-def test_late_acknowledgement_of_what_was_sent_before_the_last_heartbeat_replaces_none() -> None:
-    host = heard()
+def test_late_acknowledgement_does_not_replace_heartbeat() -> None:
+    """A peer acknowledges an entry sent before the last heartbeat. It still gets the next heartbeat."""
+    host = confirmed_leader()
     host.propose(b"a")
-    assert beats(host) == {2, 3}
+    assert next_heartbeat_recipients(host) == {2, 3}
     host.match(2, host.core.status().last_index)
-    assert beats(host) == {2, 3}
+    assert next_heartbeat_recipients(host) == {2, 3}
 
 
 @pytest.mark.parametrize("why", ["connection", "pre-vote"])
-def test_peer_that_may_take_the_leader_for_lost_gets_heartbeats_until_it_answers_one(why: str) -> None:
-    host = heard()
+def test_peer_that_suspects_leader_gets_heartbeats_until_it_responds(why: str) -> None:
+    """After a peer disconnects or requests a pre-vote, appends replace none of its heartbeats until it responds to
+    one.
+    """
+    host = confirmed_leader()
     if why == "connection":
         host.core.connection(2, closed=True)
     else:
@@ -378,32 +401,33 @@ def test_peer_that_may_take_the_leader_for_lost_gets_heartbeats_until_it_answers
         host.propose(b"%d" % number)
         for peer in (2, 3):
             host.match(peer, host.core.status().last_index)
-        assert beats(host) == {2}
+        assert next_heartbeat_recipients(host) == {2}
     host.step(host.message(HeartbeatResponse, sender=2, round=4, match_index=host.core.status().last_index))
     host.propose(b"more")
     host.match(2, host.core.status().last_index)
-    assert beats(host) == {3}
+    assert next_heartbeat_recipients(host) == {3}
 
 
-def test_read_is_confirmed_by_peers_that_just_exchanged_entries() -> None:
-    host = heard()
+def test_heartbeat_is_not_skipped_while_read_is_pending() -> None:
+    host = confirmed_leader()
     host.core.read(7)
     host.drain()
     host.propose(b"a")
     for peer in (2, 3):
         host.match(peer, host.core.status().last_index)
-    assert beats(host) == {2, 3}
+    assert next_heartbeat_recipients(host) == {2, 3}
 
 
-def test_heartbeat_tells_no_more_than_the_receiver_holds() -> None:
+def test_heartbeat_commit_index_is_capped_at_peer_match_index() -> None:
     host = leader(1)
     host.match(2, 2)
     assert {one.to: one.commit for one in of(Heartbeat, host.tick(50))} == {2: 2, 3: 0}
 
 
-def test_uncommitted_bytes_are_bounded_and_come_back() -> None:
-    host = replicating(1, config=RaftConfig(uncommitted_bytes_max=100))
-    host.propose(bytes(500))  # larger than the bound, but alone
+def test_commit_frees_room_under_uncommitted_limit() -> None:
+    """Proposals above the 100-byte limit raise Busy. After a commit, the leader accepts another 100 bytes."""
+    host = replicating_leader(1, config=RaftConfig(uncommitted_bytes_max=100))
+    host.propose(bytes(500))  # A single entry may exceed the limit.
     with pytest.raises(Busy) as caught:
         host.propose(b"x")
     assert (caught.value.uncommitted_bytes, caught.value.uncommitted_bytes_max) == (500, 100)
@@ -415,7 +439,7 @@ def test_uncommitted_bytes_are_bounded_and_come_back() -> None:
 
 
 def test_uncommitted_bytes_of_earlier_terms_count_too() -> None:
-    """bug: follower_memory_unbounded."""
+    """A new leader raises Busy until the entries that it inherited are committed (bug: follower_memory_unbounded)."""
     host = follower(1, 1, replica=1, config=RaftConfig(uncommitted_bytes_max=8)).lead()
     with pytest.raises(Busy):
         host.propose(bytes(3))
@@ -423,7 +447,10 @@ def test_uncommitted_bytes_of_earlier_terms_count_too() -> None:
     host.propose(bytes(3))
 
 
-def test_only_a_leader_takes_proposals_and_only_commands() -> None:
+def test_propose_rejects_non_leader_and_internal_entry_kinds() -> None:
+    """A follower raises NotLeader with the leader's ID. A leader raises ValueError for configuration and no-op
+    entries.
+    """
     host = follower(1, replica=2)
     host.heartbeat(sender=3)
     with pytest.raises(NotLeader) as caught:
@@ -438,9 +465,12 @@ def test_only_a_leader_takes_proposals_and_only_commands() -> None:
 
 
 def test_peer_behind_the_log_gets_a_snapshot() -> None:
-    host = replicating(1, 1, 1)
+    """A restarted peer needs compacted entries. The leader sends a snapshot, and resumes appends only after it
+    arrives.
+    """
+    host = replicating_leader(1, 1, 1)
     host.core.compact(meta(4, 2), keep_from=5)
-    host.core.compact(meta(3, 1), keep_from=1)  # an older one changes nothing
+    host.core.compact(meta(3, 1), keep_from=1)  # An older snapshot is ignored.
     assert reject(host, 3, index=1) == []
     host.step(host.message(HeartbeatResponse, sender=3, incarnation=2, round=1, match_index=0))
     assert reject(host, 3, index=1, incarnation=2) == []
@@ -452,8 +482,8 @@ def test_peer_behind_the_log_gets_a_snapshot() -> None:
     assert (probe.previous_index, indexes([probe])) == (4, [[5]])
 
 
-def test_failed_transfer_is_tried_again_after_a_sign_of_life() -> None:
-    host = replicating(1)
+def test_failed_snapshot_is_retried_after_heartbeat_response() -> None:
+    host = replicating_leader(1)
     host.core.compact(meta(2, 2), keep_from=3)
     host.step(host.message(HeartbeatResponse, sender=3, incarnation=2, round=1, match_index=0))
     reject(host, 3, index=1, incarnation=2)
@@ -464,8 +494,10 @@ def test_failed_transfer_is_tried_again_after_a_sign_of_life() -> None:
     assert host.snapshots_asked == [3, 3]
 
 
-def test_purged_log_reaches_an_empty_peer_without_a_proposal() -> None:
-    """bug: reset_follower_waits_for_proposal."""
+def test_wiped_peer_gets_snapshot_without_new_proposal() -> None:
+    """A peer restarts with an empty disk after compaction. The idle leader starts a snapshot transfer
+    (bug: reset_follower_waits_for_proposal).
+    """
     cluster = Cluster.of_size(3)
     lead = cluster.elect()
     lead.propose(b"x")
@@ -479,15 +511,15 @@ def test_purged_log_reaches_an_empty_peer_without_a_proposal() -> None:
     assert lead.snapshots_asked == [3]
 
 
-def test_compaction_beyond_what_is_applied_is_refused() -> None:
-    host = replicating(1)
+def test_compaction_beyond_applied_index_is_rejected() -> None:
+    host = replicating_leader(1)
     host.propose(b"x")
     with pytest.raises(InvariantViolated, match="applied"):
         host.core.compact(meta(3, 2), keep_from=1)
 
 
-def test_deposed_leader_forgets_its_peers() -> None:
-    host = replicating(1)
+def test_deposed_leader_discards_peer_progress() -> None:
+    host = replicating_leader(1)
     host.append(entry(9, 3), after=(2, 2), term=9, sender=2)
     assert (host.role, host.core.status().match) == (Role.FOLLOWER, {})
     host.match(3, 2)

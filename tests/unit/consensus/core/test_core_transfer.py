@@ -1,4 +1,7 @@
-"""Leadership handed over: on order, in time, or not at all; and by a leader whose disk stands still."""
+"""Leadership transfer, both on request and when the leader's disk stalls.
+
+The leader sends CampaignNow (TimeoutNow in the Raft dissertation) to its successor, the transferee.
+"""
 
 import random
 
@@ -24,18 +27,19 @@ def settled(host: Host, *, match: int | None = None) -> Host:
     return host
 
 
-def orders(messages: list[AnyMessage]) -> list[tuple[int, int]]:
+def campaign_requests(messages: list[AnyMessage]) -> list[tuple[int, int]]:
+    """Return the (recipient, last index) of each CampaignNow message."""
     return [(one.to, one.last_index) for one in of(CampaignNow, messages)]
 
 
-# --- who can lead ---------------------------------------------------------------------------------------------------
+# --- eligible transferees -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("to", "why"),
     [(1, "already the leader"), (4, "learner"), (9, "not a member"), (0, "not a member"), (3, "not connected")],
 )
-def test_transfer_is_refused_with_the_reason(to: int, why: str) -> None:
+def test_transfer_to_ineligible_replica_is_rejected_with_reason(to: int, why: str) -> None:
     host = Host(1, LEARNING).lead()
     host.core.connection(3, closed=True)
     assert why in host.core.transfer_problem(to)
@@ -44,7 +48,7 @@ def test_transfer_is_refused_with_the_reason(to: int, why: str) -> None:
     assert host.core.status().transferee == 0
 
 
-def test_transfer_to_a_silent_replica_is_refused() -> None:
+def test_transfer_to_unresponsive_replica_is_rejected() -> None:
     host = leader(1)
     for _ in range(6):
         host.tick(50)
@@ -54,19 +58,19 @@ def test_transfer_to_a_silent_replica_is_refused() -> None:
     host.core.transfer(3)
 
 
-def test_transfer_to_a_forgetful_replica_is_refused() -> None:
+def test_transfer_to_forgetful_replica_is_rejected() -> None:
     host = leader(1)
     host.step(host.message(AppendResponse, sender=2, rejected=False, match_index=0, forgetful=True))
     with pytest.raises(TransferRefused, match="may have lost"):
         host.core.transfer(2)
 
 
-def test_only_a_leader_hands_over() -> None:
+def test_follower_cannot_transfer_leadership() -> None:
     with pytest.raises(NotLeader):
         follower(1).core.transfer(1)
 
 
-def test_a_second_transfer_is_refused_and_the_same_one_is_not() -> None:
+def test_pending_transfer_can_be_repeated_but_not_redirected() -> None:
     host = leader(1)
     host.core.transfer(2)
     host.core.transfer(2)
@@ -74,36 +78,40 @@ def test_a_second_transfer_is_refused_and_the_same_one_is_not() -> None:
         host.core.transfer(3)
 
 
-# --- the order ------------------------------------------------------------------------------------------------------
+# --- CampaignNow ----------------------------------------------------------------------------------------------------
 
 
-def test_order_is_given_once_the_transferee_has_flushed_the_last_entry() -> None:
-    """bug: transferee_obeys_at_once."""
+def test_campaign_now_waits_until_transferee_has_flushed_log() -> None:
+    """The leader sends CampaignNow only after the transferee acknowledges its last entry
+    (bug: transferee_obeys_at_once).
+    """
     host = settled(leader(1))
     host.propose(b"a", b"b")
     host.core.transfer(2)
-    assert orders(host.persist()) == []
-    assert orders(host.match(2, 3)) == []
-    assert orders(host.match(2, 4) + host.drain()) == [(2, 4)]
+    assert campaign_requests(host.persist()) == []
+    assert campaign_requests(host.match(2, 3)) == []
+    assert campaign_requests(host.match(2, 4) + host.drain()) == [(2, 4)]
 
 
-def test_order_waits_a_while_for_the_own_state_machine() -> None:
-    """Who proposed here hears the outcome here."""
+def test_campaign_now_waits_briefly_for_leader_to_apply() -> None:
+    """The leader waits about 150 ms to apply its pending entries, so that their clients can get results. Then it
+    sends CampaignNow anyway.
+    """
     host = settled(leader(1))
     host.propose(b"a")
     host.core.transfer(2)
-    assert orders(host.match(2, 3)) == []  # committed by 2 and 3, not durable here
+    assert campaign_requests(host.match(2, 3)) == []  # The entry is not durable on the leader, so it cannot be applied.
     host.match(3, 3)
-    assert orders(host.tick(140)) == []
-    assert orders(host.tick(20)) == [(2, 3)]
+    assert campaign_requests(host.tick(140)) == []
+    assert campaign_requests(host.tick(20)) == [(2, 3)]
 
 
-def test_order_is_repeated_in_case_it_was_lost() -> None:
+def test_campaign_now_is_resent_periodically() -> None:
     host = settled(leader(1))
     host.core.transfer(2)
-    assert orders(host.drain()) == [(2, 2)]
-    assert orders(host.tick(40)) == []
-    assert orders(host.tick(20)) == [(2, 2)]
+    assert campaign_requests(host.drain()) == [(2, 2)]
+    assert campaign_requests(host.tick(40)) == []
+    assert campaign_requests(host.tick(20)) == [(2, 2)]
 
 
 @raft_only
@@ -116,8 +124,10 @@ def test_transferee_campaigns_at_once_without_a_pre_vote() -> None:
     assert [(one.to, one.pre, one.transfer) for one in asked] == [(1, False, True), (3, False, True)]
 
 
-def test_transferee_that_has_not_flushed_ignores_the_order() -> None:
-    """bug: transferee_obeys_at_once: it holds the entry in memory only."""
+def test_transferee_ignores_campaign_now_until_log_is_durable() -> None:
+    """A transferee whose last entry is only in memory stays a follower. After the write, the same message makes it
+    campaign (bug: transferee_obeys_at_once).
+    """
     host = follower(1, 1, term=1)
     host.append(entry(1, 3), after=(1, 2))
     order = host.message(CampaignNow, sender=1, last_index=3)
@@ -128,15 +138,15 @@ def test_transferee_that_has_not_flushed_ignores_the_order() -> None:
     assert host.role is Role.CANDIDATE
 
 
-def test_transferee_that_never_compared_its_log_ignores_the_order() -> None:
-    """It has as many entries, but perhaps not the leader's."""
+def test_transferee_with_unverified_log_ignores_campaign_now() -> None:
+    """The follower's log is long enough, but no append has confirmed that it matches the leader's."""
     host = follower(1, 1, term=3)
     host.heartbeat()
     host.step(host.message(CampaignNow, sender=1, last_index=2))
     assert host.role is Role.FOLLOWER
 
 
-def test_learner_and_stalled_replica_ignore_the_order() -> None:
+def test_learner_and_stalled_replica_ignore_campaign_now() -> None:
     learner = Host(4, LEARNING, disk=Disk())
     stalled = follower(1)
     stalled.core.storage(stalled=True)
@@ -148,7 +158,8 @@ def test_learner_and_stalled_replica_ignore_the_order() -> None:
 
 
 @raft_only
-def test_voter_does_not_protect_a_leader_that_hands_over() -> None:
+def test_voter_with_live_leader_grants_transfer_vote() -> None:
+    """A follower with a live leader ignores a normal vote request, but grants one that has the transfer flag."""
     host = follower(1, term=1)
     host.heartbeat()
     request = host.message(VoteRequest, sender=3, term=2, pre=False, last_term=1, last_index=1)
@@ -159,7 +170,8 @@ def test_voter_does_not_protect_a_leader_that_hands_over() -> None:
 
 
 @raft_only
-def test_later_candidacies_are_not_by_order() -> None:
+def test_transfer_flag_is_not_reused_in_later_election() -> None:
+    """A transferee loses its election and later campaigns after a timeout. Its new requests have no transfer flag."""
     host = follower(1, term=1)
     host.append(after=(1, 1))
     host.step(host.message(CampaignNow, sender=1, last_index=1))
@@ -170,10 +182,10 @@ def test_later_candidacies_are_not_by_order() -> None:
     assert {one.transfer for one in of(VoteRequest, host.persist())} == {False}
 
 
-# --- meanwhile ------------------------------------------------------------------------------------------------------
+# --- during a transfer ----------------------------------------------------------------------------------------------
 
 
-def test_proposals_are_refused_while_leadership_is_handed_over() -> None:
+def test_proposals_are_rejected_during_transfer() -> None:
     host = settled(leader(1))
     host.core.transfer(2)
     with pytest.raises(Busy, match="transferred to replica 2") as caught:
@@ -182,7 +194,8 @@ def test_proposals_are_refused_while_leadership_is_handed_over() -> None:
     assert host.core.status().last_index == 2
 
 
-def test_transfer_is_given_up_within_one_election_timeout() -> None:
+def test_transfer_is_aborted_after_one_election_timeout() -> None:
+    """The transferee never catches up. After 300 ms, the leader cancels the transfer and accepts proposals again."""
     host = settled(leader(1))
     host.propose(b"a")
     host.core.transfer(2)
@@ -195,8 +208,8 @@ def test_transfer_is_given_up_within_one_election_timeout() -> None:
     host.propose(b"b")
 
 
-def test_the_observable_state_shows_a_hand_over_and_its_end() -> None:
-    """Whatever began and ended it: hosts look at everything else only when the observable state changed."""
+def test_observable_state_changes_when_transfer_starts_and_ends() -> None:
+    """Hosts read the full status only when `observable_state` changes, so it must reflect automatic transfers too."""
     host = settled(leader(1))
     before = host.core.observable_state()
     host.core.storage(stalled=True)
@@ -210,16 +223,17 @@ def test_the_observable_state_shows_a_hand_over_and_its_end() -> None:
     assert host.core.observable_state() == before
 
 
-def test_transferee_that_dies_in_the_middle_ends_the_transfer() -> None:
+def test_transfer_is_aborted_when_transferee_disconnects() -> None:
     host = settled(leader(1))
     host.core.transfer(2)
     host.core.connection(2, closed=True)
     host.tick(10)
     assert (host.core.status().transferee, host.role) == (0, Role.LEADER)
-    assert orders(host.tick(200)) == []
+    assert campaign_requests(host.tick(200)) == []
 
 
-def test_new_leader_is_led_by_order_within_one_round_of_messages() -> None:
+def test_transfer_completes_without_waiting_for_timers() -> None:
+    """Message delivery alone makes replica 3 the leader and commits its no-op."""
     cluster = Cluster.of_size(3)
     first = cluster.elect()
     first.core.transfer(3)
@@ -230,6 +244,7 @@ def test_new_leader_is_led_by_order_within_one_round_of_messages() -> None:
 
 
 def test_transfer_brings_the_transferee_up_to_date_first() -> None:
+    """The transferee misses five entries during a partition. It becomes leader only after it has received them."""
     cluster = Cluster.of_size(3)
     first = cluster.elect()
     cluster.blocked = {(1, 3)}
@@ -245,7 +260,8 @@ def test_transfer_brings_the_transferee_up_to_date_first() -> None:
     assert len(cluster.hosts[3].terms()) == 7
 
 
-def test_transferee_killed_after_the_order_leaves_the_group_a_leader() -> None:
+def test_group_recovers_when_transferee_dies_during_transfer() -> None:
+    """The transferee dies after CampaignNow is sent. The group still has a leader that can commit entries."""
     cluster = Cluster.of_size(3)
     first = cluster.elect()
     first.core.transfer(3)
@@ -258,7 +274,7 @@ def test_transferee_killed_after_the_order_leaves_the_group_a_leader() -> None:
     assert leader_now.core.status().commit_index == leader_now.core.status().last_index
 
 
-def test_two_voters_and_learners_can_hand_over() -> None:
+def test_transfer_succeeds_with_two_voters_and_a_learner() -> None:
     configuration = Configuration((1, 2), (3,))
     cluster = Cluster(*(Host(replica, configuration) for replica in (1, 2, 3)))
     cluster.elect().core.transfer(2)
@@ -266,22 +282,24 @@ def test_two_voters_and_learners_can_hand_over() -> None:
     assert [host.replica for host in cluster.leaders()] == [2]
 
 
-# --- a disk that stands still ---------------------------------------------------------------------------------------
+# --- stalled disks --------------------------------------------------------------------------------------------------
 
 
-def test_stalled_leader_hands_over_to_who_has_most() -> None:
-    """bug: stalled_leader_stays."""
+def test_stalled_leader_transfers_to_most_up_to_date_peer() -> None:
+    """The leader's disk stalls. It chooses replica 3, which has the highest match index (bug: stalled_leader_stays)."""
     host = settled(leader(1))
     host.propose(b"a", b"b")
     host.match(2, 3)
     host.match(3, 4)
     host.core.storage(stalled=True)
     assert host.core.status().transferee == 3
-    assert orders(host.drain()) == [(3, 4)]
+    assert campaign_requests(host.drain()) == [(3, 4)]
 
 
-def test_group_goes_on_without_the_stalled_leaders_disk() -> None:
-    """bug: stalled_leader_stays: nothing becomes durable at the leader any more, heartbeats go on."""
+def test_group_replaces_leader_with_stalled_disk() -> None:
+    """The leader can send heartbeats but cannot write. Replica 2 takes over and commits the log
+    (bug: stalled_leader_stays).
+    """
     cluster = Cluster.of_size(3)
     first = cluster.elect()
     first.propose(b"a")
@@ -300,7 +318,7 @@ def test_group_goes_on_without_the_stalled_leaders_disk() -> None:
     assert second.core.status().commit_index == second.core.status().last_index
 
 
-def test_stalled_leader_steps_down_when_nobody_takes_over() -> None:
+def test_stalled_leader_steps_down_when_transfer_times_out() -> None:
     host = settled(leader(1))
     host.core.storage(stalled=True)
     for _ in range(40):
@@ -310,7 +328,7 @@ def test_stalled_leader_steps_down_when_nobody_takes_over() -> None:
     assert host.role is Role.FOLLOWER
 
 
-def test_stalled_leader_with_nobody_in_reach_steps_down() -> None:
+def test_stalled_leader_without_connected_peers_steps_down() -> None:
     host = settled(leader(1))
     for peer in (2, 3):
         host.core.connection(peer, closed=True)
@@ -319,7 +337,8 @@ def test_stalled_leader_with_nobody_in_reach_steps_down() -> None:
 
 
 @pytest.mark.parametrize("voters", [(1,), (1, 2)])
-def test_stalled_leader_without_which_there_is_no_quorum_leads_on(voters: tuple[int, ...]) -> None:
+def test_stalled_leader_stays_when_every_quorum_needs_it(voters: tuple[int, ...]) -> None:
+    """With one or two voters, no quorum exists without the stalled leader, so it starts no transfer."""
     host = Host(1, Configuration(voters)).lead()
     host.core.storage(stalled=True)
     for _ in range(20):
@@ -338,8 +357,10 @@ def test_stalled_replica_does_not_campaign_until_its_disk_is_back() -> None:
     assert of(VoteRequest, host.tick(1000)) != []
 
 
-def test_stalled_leader_that_those_who_are_left_need_keeps_trying() -> None:
-    """3 is down and 2 lacks entries: if 1 stepped down, which does not campaign, nobody could win."""
+def test_stalled_leader_stays_until_only_live_peer_catches_up() -> None:
+    """Replica 3 is down and replica 2 lags, so no replica could win an election. The stalled leader stays, and
+    transfers leadership once replica 2 has caught up.
+    """
     host = settled(leader(1))
     host.propose(b"a", b"b")
     host.core.connection(3, closed=True)
@@ -352,10 +373,11 @@ def test_stalled_leader_that_those_who_are_left_need_keeps_trying() -> None:
     host.match(2, 4)
     host.tick(100)
     assert host.core.status().transferee == 2
-    assert orders(host.sent)[-1] == (2, 4)
+    assert campaign_requests(host.sent)[-1] == (2, 4)
 
 
-def test_disk_that_stands_still_again_hands_over_again() -> None:
+def test_second_disk_stall_starts_new_transfer() -> None:
+    """A brief stall starts a transfer that times out. When the disk stalls again, the leader starts another."""
     host = settled(leader(1))
     for stalled in (True, False):
         host.core.storage(stalled=stalled)
@@ -368,8 +390,10 @@ def test_disk_that_stands_still_again_hands_over_again() -> None:
     assert (host.role, host.core.status().transferee) == (Role.LEADER, 2)
 
 
-def test_a_distrusted_leader_that_is_needed_tries_every_voter() -> None:
-    """Replicas 1 and 2 are distrusted and ahead of replica 3, and the other two are down (X4 sound-log-is-usable)."""
+def test_distrusted_leader_transfers_to_only_trusted_voter() -> None:
+    """Replicas 1 and 2 are distrusted but ahead of replica 3, and the other two are down. Replica 3 receives their
+    entries and becomes leader (X4 sound-log-is-usable).
+    """
     five = Configuration((1, 2, 3, 4, 5))
     logs = {1: (1, 1), 2: (1, 1), 3: (1,)}
     cluster = Cluster(

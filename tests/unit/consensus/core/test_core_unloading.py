@@ -1,4 +1,4 @@
-"""Which payloads leave memory, and what is asked of the log on disk instead."""
+"""Unloading: the core drops entry payloads from memory, and the host reads them from disk when they are needed."""
 
 import pytest
 
@@ -35,18 +35,19 @@ def loaded(host: Host) -> list[int]:
     return [one.index for one in found if one is not None and one.kind is EntryKind.NORMAL and not one.stored_bytes]
 
 
-def led(config: RaftConfig, count: int = 8) -> Host:
-    """A leader with a no-op at 1, and ten bytes each from 2 on; the others hold nothing yet."""
+def leader_with_entries(config: RaftConfig, count: int = 8) -> Host:
+    """Return a leader with a no-op and `count` ten-byte entries, none of which a peer has acknowledged."""
     host = leader(config=config)
     host.propose(*[TEN] * count)
     host.persist()
     return host
 
 
-def test_a_follower_leaves_what_it_applied_and_nothing_else() -> None:
+def test_follower_unloads_only_applied_entries() -> None:
+    """A follower applies four of six entries. Only the payloads of the last two stay in memory."""
     host = follower(1, 1, term=1)
     host.append(*(entry(1, index, TEN) for index in range(3, 7)), after=(1, 2), commit=4)
-    assert loaded(host) == [3, 4, 5, 6], "1 and 2 were durable before"
+    assert loaded(host) == [3, 4, 5, 6], "entries 1 and 2 were already durable and applied"
     host.persist()
     assert host.core.status().applied_index == 4
     assert loaded(host) == [5, 6]
@@ -54,20 +55,21 @@ def test_a_follower_leaves_what_it_applied_and_nothing_else() -> None:
     assert host.core.uncommitted_bytes() == 20, "sizes stay known"
 
 
-def test_a_leader_keeps_what_is_not_applied() -> None:
-    host = led(NOTHING_KEPT)
+def test_leader_keeps_unapplied_entries_in_memory() -> None:
+    host = leader_with_entries(NOTHING_KEPT)
     assert loaded(host) == list(range(2, 10))
     host.match(2, 5)
     assert host.core.status().applied_index == 5
     assert loaded(host) == [6, 7, 8, 9]
 
 
-def test_a_leader_keeps_what_a_member_that_answers_lacks_up_to_the_bound() -> None:
-    host = led(RaftConfig(unloaded_after_bytes=45))
+def test_leader_keeps_payloads_for_lagging_peer_up_to_limit() -> None:
+    """The leader keeps up to 45 bytes of applied entries for a responsive peer, and unloads them as it catches up."""
+    host = leader_with_entries(RaftConfig(unloaded_after_bytes=45))
     host.match(3, 1)
     host.match(2, 9)
     assert host.core.status().applied_index == 9
-    assert loaded(host) == [6, 7, 8, 9], "45 bytes of the log's end, in whole entries"
+    assert loaded(host) == [6, 7, 8, 9], "only the last four entries fit in 45 bytes"
     host.match(3, 8)
     host.tick(10)
     assert loaded(host) == [9]
@@ -76,8 +78,9 @@ def test_a_leader_keeps_what_a_member_that_answers_lacks_up_to_the_bound() -> No
     assert loaded(host) == []
 
 
-def test_a_member_that_does_not_answer_keeps_nothing_in_memory() -> None:
-    host = led(RaftConfig())
+def test_leader_keeps_no_payloads_for_unresponsive_peer() -> None:
+    """The leader unloads the entries that a peer lacks once that peer has been silent for 300 ms."""
+    host = leader_with_entries(RaftConfig())
     host.match(3, 1)
     host.match(2, 9)
     assert loaded(host) == list(range(2, 10))
@@ -87,7 +90,8 @@ def test_a_member_that_does_not_answer_keeps_nothing_in_memory() -> None:
         host.answer_round(2, host.core._replication.round, match=9)
 
 
-def test_who_is_far_behind_is_sent_what_was_left_within_a_window_of_its_own() -> None:
+def test_unloaded_entries_use_separate_inflight_window() -> None:
+    """A lagging peer is sent at most 40 bytes from disk at a time, although the normal window is 200 bytes."""
     config = RaftConfig(
         unloaded_after_bytes=0,
         append_bytes_max=20,
@@ -95,7 +99,7 @@ def test_who_is_far_behind_is_sent_what_was_left_within_a_window_of_its_own() ->
         inflight_bytes_max=200,
         inflight_stored_bytes_max=40,
     )
-    host = led(config, count=20)
+    host = leader_with_entries(config, count=20)
     host.match(2, 21)
     assert loaded(host) == []
     host.match(3, 0, incarnation=2)
@@ -113,9 +117,9 @@ def test_who_is_far_behind_is_sent_what_was_left_within_a_window_of_its_own() ->
     assert [one.index for request in requests for one in request.entries] == [6, 7]
 
 
-def test_the_core_itself_asks_for_them() -> None:
-    """What the harness reads back for others is without payload, and says how long it is."""
-    host = led(NOTHING_KEPT, count=3)
+def test_core_emits_unloaded_entries_with_size_and_checksum() -> None:
+    """The core's append request has empty payloads with the original sizes and checksums, for the host to load."""
+    host = leader_with_entries(NOTHING_KEPT, count=3)
     host.match(2, 4)
     progress = host.core._replication.progress[3]
     progress.probe(2)
@@ -130,7 +134,8 @@ def test_the_core_itself_asks_for_them() -> None:
     assert [one.crc for one in request.entries] == [sum(TEN)] * 3
 
 
-def test_a_cluster_goes_on_with_nothing_in_memory() -> None:
+def test_follower_catches_up_from_unloaded_entries() -> None:
+    """A follower misses 30 entries, which the leader unloads. After it returns, all replicas have applied all 30."""
     cluster = Cluster(*(Host(replica, THREE, config=NOTHING_KEPT) for replica in (1, 2, 3)))
     cluster.hosts[1].core.tick(300)
     cluster.settle()
@@ -148,7 +153,7 @@ def test_a_cluster_goes_on_with_nothing_in_memory() -> None:
         assert loaded(host) == []
 
 
-def test_configurations_stay() -> None:
+def test_configuration_entries_are_not_unloaded() -> None:
     host = follower(1, term=1)
     host.append(configuration_entry(1, 2, THREE), entry(1, 3, TEN), after=(1, 1), commit=3)
     host.persist()
@@ -160,20 +165,21 @@ def test_configurations_stay() -> None:
 
 @pytest.mark.parametrize("kind", EntryKind)
 @pytest.mark.parametrize("length", [0, 10])
-def test_nothing_that_stays_refers_to_the_frame_it_came_in(kind: EntryKind, length: int) -> None:
-    """A no-op is a view of nothing, which holds a frame of megabytes all the same."""
+def test_unloaded_entry_releases_its_receive_buffer(kind: EntryKind, length: int) -> None:
+    """Even the empty payload of a no-op is a view that could keep a frame of megabytes alive."""
     frame = bytearray(1000)
-    came = Entry(1, 1, kind, memoryview(frame)[5 : 5 + length].toreadonly(), 0)
-    kept = came.left_out()
+    received = Entry(1, 1, kind, memoryview(frame)[5 : 5 + length].toreadonly(), 0)
+    kept = received.left_out()
     assert len(kept.payload) + kept.stored_bytes == length
-    del came
+    del received
     frame.clear()  # BufferError while anything refers to it
     assert kept.left_out() == kept
 
 
-def test_what_recovery_left_on_disk_is_applied_sent_and_overwritten_like_the_rest() -> None:
-    whole = log_of(1, 1, 1, 1)
-    disk = Disk(HardState(1, 0, 2), [one.left_out() for one in whole])
+def test_recovered_unloaded_entries_can_be_applied_and_overwritten() -> None:
+    """A replica starts with four unloaded entries. It applies the first two, and a new leader replaces the rest."""
+    originals = log_of(1, 1, 1, 1)
+    disk = Disk(HardState(1, 0, 2), [one.left_out() for one in originals])
     host = Host(2, disk=disk)
     assert loaded(host) == []
     host.persist()
@@ -182,14 +188,15 @@ def test_what_recovery_left_on_disk_is_applied_sent_and_overwritten_like_the_res
     other = [entry(2, index, TEN) for index in (3, 4, 5)]
     host.heartbeat(term=2)
     host.append(*other, after=(1, 2), term=2, commit=3)
-    assert loaded(host) == [3, 4, 5], "what took their place is whole until it is durable and applied"
+    assert loaded(host) == [3, 4, 5], "the new entries must stay loaded until they are durable and applied"
     host.persist()
     assert loaded(host) == [4, 5]
     assert disk.entries[2:] == other
 
 
 @pytest.mark.parametrize("term", [1, 2])
-def test_a_snapshot_takes_the_place_of_what_was_left(term: int) -> None:
+def test_snapshot_restore_resets_unloaded_index(term: int) -> None:
+    """A snapshot at index 2 replaces four unloaded entries. New entries 3 and 4 can be unloaded only once durable."""
     log = Log([one.left_out() for one in log_of(1, 1, 1, 1)], None, Membership(1, THREE))
     assert log.unloaded == 4
     log.restore(meta(2, term), commit_index=0)
