@@ -1,7 +1,7 @@
-"""A cluster of real runtimes, cores, logs and snapshot files in one thread: virtual clock, network and disks in memory.
+"""A single-threaded cluster of real runtimes, with a virtual clock and an in-memory network and disks.
 
-Nothing happens by itself: `run(ms)` lets time pass in ticks, and after each tick delivers, writes and applies until
-all is quiet.
+Nothing happens automatically. `run(ms)` advances time in ticks, and completes all pending deliveries, writes and jobs
+after each tick.
 """
 
 import random
@@ -38,7 +38,7 @@ class Clock:
 
 
 class Journal:
-    """A state machine that remembers every command: applied twice or lost is easy to see."""
+    """A state machine that records every command, so that tests can detect lost and duplicated ones."""
 
     def __init__(self) -> None:
         self.commands: list[bytes] = []
@@ -65,7 +65,7 @@ class Journal:
 
 
 class Listener:
-    """Writes down what it hears."""
+    """A group listener that records its callbacks."""
 
     def __init__(self) -> None:
         self.events: list[tuple[Any, ...]] = []
@@ -105,7 +105,7 @@ class Listener:
 
 
 class Writer:
-    """`LogWriter`: writes when told to."""
+    """A `LogWriter` that writes only when `work` is called. Set `held` to stall it."""
 
     def __init__(self, wal: LogStore) -> None:
         self.wal = wal
@@ -156,7 +156,7 @@ class Writer:
 
 
 class WorkerThreads:
-    """`WorkerThreads`: works when told to, a job at a time."""
+    """Mock worker threads. Each call of `work` runs one job per thread, except on the threads named in `held`."""
 
     def __init__(self) -> None:
         self.queues: dict[str, deque[tuple[Callable[[], Any], Callable[[Any], None]]]] = {}
@@ -188,12 +188,14 @@ class Node:
     snapshots: SnapshotFiles
     extra: dict[int, tuple[GroupHandle, Journal, Listener]] = field(default_factory=dict)
     configurations: list[tuple[Configuration, bool]] = field(default_factory=list)
-    """What the group's owner was told of."""
+    """The (configuration, committed) arguments of each `on_configuration` call."""
 
 
 class Cluster:
-    """`nodes` nodes with one group (1) whose replicas carry their node's number; with more `groups` (2, 3, ...) in
-    `Node.extra`, whose preferred leaders are spread."""
+    """A cluster whose nodes each host one replica of group 1, with the node ID as its replica ID.
+
+    Any further groups are in `Node.extra`. Their preferred leaders are spread across the nodes.
+    """
 
     GROUP = 1
 
@@ -207,7 +209,7 @@ class Cluster:
     ) -> None:
         self.machine = machine
         self.wal_options: dict[str, int] = {}
-        """Others than the usual, of nodes that are started from now on."""
+        """Extra `WalOptions` for nodes that start after this is set."""
         self.groups = groups
         self.clock = Clock()
         self.network = MemoryNetwork()
@@ -223,7 +225,7 @@ class Cluster:
             self.network.connect(node)
 
     def start(self, node: NodeId) -> Node:
-        """A new life of a node on what its disk holds."""
+        """Start a new incarnation of a node from its disk."""
         disk = self.disks[node]
         identity = Identity(cluster=CLUSTER, node=node, node_uuid=bytes([node]) * 16)
         wal, recovery = Wal.open(
@@ -253,7 +255,7 @@ class Cluster:
         return self.nodes[node]
 
     def _add_group(self, node: NodeId) -> None:
-        """The replica of the bootstrap, or the one that an order made here in an earlier life."""
+        """Start the node's bootstrap replica, or the replica that an earlier incarnation created."""
         here = self.nodes[node]
         made = here.runtime.creations.get(self.GROUP)
         if made is None and (node not in self.members or here.runtime.deleted(self.GROUP, node)):
@@ -269,12 +271,12 @@ class Cluster:
         )
 
     def join(self, node: NodeId) -> Node:
-        """A node more, without replicas."""
+        """Add a node that has no replicas."""
         self.disks[node] = MemoryFileSystem()
         return self.restart(node)
 
     def create(self, node: NodeId, replica: ReplicaId, configuration: Configuration) -> list[CreateOutcome]:
-        """Order a replica of the group on that node; its handle is `Node.handle` once it is there."""
+        """Request a new replica on `node`. Once it is created, its handle is in `Node.handle`."""
         here, outcomes = self.nodes[node], list[CreateOutcome]()
 
         def done(outcome: CreateOutcome) -> None:
@@ -308,7 +310,7 @@ class Cluster:
         self.nodes[node].extra[group] = (handle, machine, listener)
 
     def handles(self) -> list[GroupHandle]:
-        """Of all groups, on all nodes that are up."""
+        """Return the handles of all groups on all running nodes."""
         return [handle for node in self.nodes.values() for handle in node.runtime.groups.values()]
 
     def restart(self, node: NodeId) -> Node:
@@ -317,13 +319,13 @@ class Cluster:
         return started
 
     def kill(self, node: NodeId) -> None:
-        """kill -9: what was written stays in the page cache."""
+        """Simulate kill -9: unsynced writes survive in the page cache."""
         del self.nodes[node]
         self.disks[node].kill()
         self.network.leave(node)
 
     def crash(self, node: NodeId) -> None:
-        """Power is gone: what was not synced is lost."""
+        """Simulate a power failure: unsynced writes may be lost."""
         del self.nodes[node]
         self.disks[node].crash(random.Random(7))
         self.network.leave(node)
@@ -337,7 +339,7 @@ class Cluster:
                 worked |= node.threads.work()
             if not worked:
                 return
-        raise AssertionError("it never gets quiet")
+        raise AssertionError("the cluster did not become idle")
 
     def tick(self, ms: int = 10) -> None:
         self.clock.now += ms
@@ -350,12 +352,12 @@ class Cluster:
             self.tick()
 
     def until(self, condition: Callable[[], bool], ms: int = 5000) -> int:
-        """Let time pass until it holds; returns how long it took."""
+        """Advance time until `condition` is true, and return the elapsed milliseconds."""
         for waited in range(0, ms, 10):
             if condition():
                 return waited
             self.tick()
-        raise AssertionError(f"not within {ms} ms")
+        raise AssertionError(f"the condition was not met within {ms} ms")
 
     def leader(self) -> Node:
         found: list[Node] = []
@@ -372,13 +374,13 @@ class Cluster:
         return [node for node in self.nodes.values() if node is not leader]
 
     def propose(self, payload: bytes, at: Node | None = None) -> list[Outcome]:
-        """Returns the list that the outcome will be in."""
+        """Propose a command, and return the list to which its outcome will be appended."""
         outcomes: list[Outcome] = []
         (at or self.leader()).handle.propose(payload, crc32c(payload), outcomes.append)
         return outcomes
 
     def commit(self, *payloads: bytes) -> None:
-        """Propose and see them applied everywhere that is up."""
+        """Propose commands, and run long enough for all running nodes to apply them."""
         for payload in payloads:
             self.propose(payload)
         self.quiet()

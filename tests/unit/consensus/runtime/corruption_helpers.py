@@ -1,4 +1,4 @@
-"""Helpers shared with test_runtime_damage.py."""
+"""Helpers that stop a node and corrupt its write-ahead log."""
 
 from paramserver.consensus.storage.wal.records import Kind, find_headers
 from paramserver.consensus.storage.wal.segments import segment_numbers, segment_path
@@ -6,7 +6,7 @@ from tests.unit.consensus.runtime.cluster import Cluster
 
 
 def rot(cluster: Cluster, number: int, kind: Kind, *, last: bool = False) -> None:
-    """A bit of a payload of that kind flips in the newest segment of the node, which is down."""
+    """Flip a payload bit in the first or last record of type `kind` on the stopped node `number`."""
     disk = cluster.disks[number]
     hits = [
         (segment_path("wal", segment), header)
@@ -19,6 +19,6 @@ def rot(cluster: Cluster, number: int, kind: Kind, *, last: bool = False) -> Non
 
 
 def stop(cluster: Cluster, number: int) -> None:
-    """A clean stop, so that the last batch is covered: damage of it is no tear."""
+    """Stop a node cleanly, so that recovery cannot mistake corruption of its last batch for a torn write."""
     cluster.nodes[number].writer.wal.close()  # type: ignore[attr-defined]
     cluster.kill(number)

@@ -1,4 +1,4 @@
-"""Helpers shared with test_runtime_members.py."""
+"""Helpers that create, reconfigure and delete replicas in a test cluster."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from paramserver.consensus.runtime.interface import (
 from tests.unit.consensus.runtime.cluster import Cluster, Node
 
 LATER = 65536
-"""The first id of a replica made later."""
+"""The first ID for replicas that are created after bootstrap."""
 
 
 def home(replica: int, node: int) -> Home:
@@ -19,17 +19,19 @@ def home(replica: int, node: int) -> Home:
 
 
 def learner_of(*voters: int, replica: int = LATER, node: int = 4) -> Configuration:
+    """Return a configuration with the given voters and one learner."""
     return Configuration(voters, (replica,), homes=(home(replica, node),), next_replica=replica + 1)
 
 
 def change(cluster: Cluster, voters: tuple[int, ...], learners: tuple[int, ...] = (), *homes: Home) -> list[Outcome]:
+    """Propose a membership change, and return the list to which its outcome will be appended."""
     outcomes: list[Outcome] = []
     cluster.leader().handle.propose_membership(MembershipChange(voters, learners, homes), outcomes.append)
     return outcomes
 
 
 def with_a_learner() -> tuple[Cluster, Node]:
-    """Three voters, and a learner on node 4 that caught up."""
+    """Return a cluster with three voters, and its node 4, which hosts an up-to-date learner."""
     cluster = Cluster()
     cluster.commit(b"one", b"two")
     joined = cluster.join(4)

@@ -1,4 +1,4 @@
-"""Helpers shared with test_runtime_snapshots.py."""
+"""Helpers that set up clusters in which a follower needs a snapshot."""
 
 from paramserver.consensus.runtime import RuntimeOptions
 from tests.unit.consensus.runtime.cluster import Cluster, Node
@@ -7,11 +7,15 @@ SMALL = RuntimeOptions(snapshot_log_bytes_min=2000, keep_bytes_max=0)
 
 
 def numbered(count: int, start: int = 0, size: int = 50) -> list[bytes]:
+    """Return `count` distinct commands, each a number followed by `size` bytes of padding."""
     return [b"%d" % number + b"." * size for number in range(start, start + count)]
 
 
 def behind(options: RuntimeOptions = SMALL, count: int = 200, size: int = 50) -> tuple[Cluster, Node, int]:
-    """A cluster whose third node missed so much that the others compacted it away; (cluster, leader, third)."""
+    """Kill a follower, and commit until the entries that it needs are compacted.
+
+    Returns the cluster, its leader and the ID of the killed node.
+    """
     cluster = Cluster(options=options)
     cluster.commit(b"first")
     leader = cluster.leader()
@@ -24,4 +28,5 @@ def behind(options: RuntimeOptions = SMALL, count: int = 200, size: int = 50) ->
 
 
 def agree(cluster: Cluster) -> bool:
+    """Return whether all running nodes have applied the same commands."""
     return len({tuple(node.machine.commands) for node in cluster.nodes.values()}) == 1

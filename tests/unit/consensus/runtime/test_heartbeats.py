@@ -1,4 +1,7 @@
-"""One heartbeat a pair of nodes; groups that sleep cost a hash; whatever matters wakes them (C5 quiescence)."""
+"""Coalesced heartbeats between nodes, and waking of quiescent groups (C5 quiescence).
+
+A node heartbeat has one row per active group and a single hash for all quiescent groups.
+"""
 
 import random
 from collections import Counter
@@ -26,31 +29,31 @@ from paramserver.consensus.transport.interface import (
 from tests.unit.consensus.runtime.cluster import Cluster, Node
 
 IDLE = 3000
-"""After so long idle groups sleep."""
+"""The time in milliseconds after which idle groups are quiescent."""
 
 
-def asleep(cluster: Cluster) -> bool:
+def all_quiescent(cluster: Cluster) -> bool:
     return all(handle.asleep is not None for handle in cluster.handles())
 
 
-def put_to_sleep(cluster: Cluster) -> None:
-    cluster.until(lambda: asleep(cluster), ms=10_000)
+def wait_for_quiescence(cluster: Cluster) -> None:
+    cluster.until(lambda: all_quiescent(cluster), ms=10_000)
     cluster.run(200)
 
 
 def counted_call(name: str, counts: Counter[str]) -> Any:
-    was = getattr(RaftCore, name)
+    original = getattr(RaftCore, name)
 
     def counted(self: RaftCore, *args: Any, **named: Any) -> Any:
         counts[name] += 1
-        return was(self, *args, **named)
+        return original(self, *args, **named)
 
     return counted
 
 
 @contextmanager
 def counting(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Counter[str]]:
-    """Counts ticks of cores and what is sent, by kind."""
+    """Count calls into the cores, and sent messages by type."""
     counts: Counter[str] = Counter()
     send = cluster.network.send
 
@@ -67,21 +70,22 @@ def counting(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Coun
     monkeypatch.undo()
 
 
-# --- what it costs --------------------------------------------------------------------------------------------------
+# --- message counts -------------------------------------------------------------------------------------------------
 
 
-def test_a_hundred_idle_groups_cost_a_hash_a_pair(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quiescent_groups_send_only_node_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For ten seconds, 100 quiescent groups cause no calls into their cores and no per-group messages."""
     cluster = Cluster(groups=100)
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
     with counting(cluster, monkeypatch) as counts:
         cluster.run(10_000)
-    # Leaders are spread over all three nodes: six directions, a beat and its answer every 100 ms.
+    # Every node leads some groups, so all six directions carry a heartbeat and a response every 100 ms.
     assert counts == {"sends": 1200, "NodeHeartbeat": 600, "NodeHeartbeatAnswer": 600}
-    assert asleep(cluster)
+    assert all_quiescent(cluster)
 
 
-def test_groups_that_are_awake_share_their_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without sleep: the same number of messages for a hundred groups as for three."""
+def test_active_groups_share_node_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With quiescence disabled, 60 groups send the same number of messages as three."""
     counted = []
     for groups in (3, 60):
         cluster = Cluster(groups=groups, options=RuntimeOptions(raft=replace(default_raft(), quiesce_after_ms=0)))
@@ -93,30 +97,32 @@ def test_groups_that_are_awake_share_their_heartbeats(monkeypatch: pytest.Monkey
     assert counted[0] == counted[1] == {"sends": 240, "Heartbeat": 0, "NodeHeartbeat": 120, "NodeHeartbeatAnswer": 120}
 
 
-def test_groups_asleep_change_nothing_for_a_long_time() -> None:
+def test_quiescent_groups_stay_stable() -> None:
+    """Over 30 seconds, no quiescent group wakes or changes its leader."""
     cluster = Cluster(groups=7)
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
     before = [handle.leader() for handle in cluster.handles()]
     cluster.run(30_000)
-    assert asleep(cluster)
+    assert all_quiescent(cluster)
     assert [handle.leader() for handle in cluster.handles()] == before
     assert all(node.runtime.heartbeats.woken == 0 for node in cluster.nodes.values())
 
 
-# --- what wakes -----------------------------------------------------------------------------------------------------
+# --- waking ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_proposal_wakes_its_group_and_no_other() -> None:
+def test_proposal_wakes_only_its_own_group() -> None:
+    """A proposal to one of four quiescent groups is applied on every node. The other three stay quiescent."""
     cluster = Cluster(groups=4)
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
     leader = cluster.leader()
     outcomes = cluster.propose(b"hello", at=leader)
-    cluster.run(20)  # followers hear of the commit at a tick
+    cluster.run(20)  # Followers learn of the commit on a later tick.
     assert isinstance(outcomes[0], Committed)
     groups = {handle.group for handle in cluster.handles() if handle.asleep is None}
     assert groups == {1}
     assert all(node.machine.commands == [b"hello"] for node in cluster.nodes.values())
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
 
 
 def leads(node: Node, group: int) -> bool:
@@ -124,9 +130,10 @@ def leads(node: Node, group: int) -> bool:
     return core is not None and core.role is Role.LEADER
 
 
-def test_a_dead_leader_of_groups_asleep_is_replaced_at_once() -> None:
+def test_quiescent_groups_replace_killed_leader_quickly() -> None:
+    """Every quiescent group that the killed node led has a new leader within 200 ms."""
     cluster = Cluster(groups=6)
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
     victim = cluster.leader().runtime.node
     led = {group for group in range(1, 7) if leads(cluster.nodes[victim], group)}
     cluster.kill(victim)
@@ -137,10 +144,12 @@ def test_a_dead_leader_of_groups_asleep_is_replaced_at_once() -> None:
 
 
 @pytest.mark.parametrize("cut", ["leader", "follower"])
-def test_a_silent_node_wakes_the_groups_it_concerns(cut: str) -> None:
-    """Nothing closed: only the beats stay away."""
+def test_silent_node_wakes_affected_groups(cut: str) -> None:
+    """A node is partitioned without any connection closing. The missing heartbeats wake the group, which changes its
+    leader only if the leader was the partitioned node.
+    """
     cluster = Cluster()
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
     leader = cluster.leader()
     silent = leader if cut == "leader" else cluster.followers()[0]
     for node in cluster.members:
@@ -150,47 +159,49 @@ def test_a_silent_node_wakes_the_groups_it_concerns(cut: str) -> None:
     cluster.until(lambda: all(node.handle.asleep is None for node in others if cut == "leader" or node is leader), 500)
     if cut == "leader":
         cluster.until(lambda: any(node.handle.ready_to_serve for node in others), ms=1500)
-        # The old one hears from nobody, and stops saying that it leads (bug: leader_without_quorum_goes_on).
+        # The old leader gets no responses and steps down (bug: leader_without_quorum_goes_on).
         cluster.until(lambda: not leads(leader, 1), ms=1500)
     else:
         assert cluster.leader() is leader
     cluster.network.heal()
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
 
 
-def test_a_new_life_of_a_node_wakes_what_slept_with_it() -> None:
+def test_node_restart_wakes_its_quiescent_groups() -> None:
+    """The leader's node restarts during quiescence. The group elects a leader and commits a new command."""
     cluster = Cluster(groups=3)
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
     victim = cluster.leader().runtime.node
-    # So quick, and so quiet, that nobody sees a connection close.
+    # Restart the node without closing any connection.
     del cluster.nodes[victim]
     cluster.disks[victim].kill()
     cluster.start(victim)
     cluster.until(lambda: len({handle.leader() for handle in cluster.handles() if handle.group == 1}) == 1, ms=2000)
     cluster.commit(b"after")
     assert all(node.machine.commands == [b"after"] for node in cluster.nodes.values())
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
 
 
-def test_a_group_that_is_awake_on_one_side_only_is_found_by_its_hash() -> None:
-    """A follower woke by itself (here: because its owner said so) and would campaign; the leader sleeps on."""
+def test_hash_mismatch_wakes_leader_of_active_follower() -> None:
+    """Only a follower is woken. The hash mismatch wakes its leader in time to prevent an election."""
     cluster = Cluster(groups=5)
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
     follower = cluster.followers()[0]
     before = follower.handle.leader()
     with follower.runtime.input():
         follower.handle.wake()
     cluster.run(350)
     assert follower.handle.leader() == before
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
     assert follower.handle.leader() == before
     woken = Counter({node.runtime.node: node.runtime.heartbeats.woken for node in cluster.nodes.values()})
     assert sum(woken.values()) == 1
 
 
-def test_a_leader_that_woke_and_whose_beats_are_lost_is_found_by_its_hash() -> None:
+def test_followers_wake_after_woken_leaders_heartbeats_are_lost() -> None:
+    """The leader wakes during a brief partition. Its followers wake within 200 ms after the partition heals."""
     cluster = Cluster()
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
     leader = cluster.leader()
     for node in cluster.followers():
         cluster.network.cut(leader.runtime.node, node.runtime.node)
@@ -199,30 +210,31 @@ def test_a_leader_that_woke_and_whose_beats_are_lost_is_found_by_its_hash() -> N
     cluster.network.heal()
     cluster.run(200)
     assert all(node.handle.asleep is None for node in cluster.nodes.values())
-    put_to_sleep(cluster)
+    wait_for_quiescence(cluster)
 
 
-def test_a_process_that_slept_does_not_wake_what_still_hears() -> None:
+def test_short_process_pause_wakes_no_groups() -> None:
+    """A node pauses for 180 ms while heartbeats queue up. It records a stall, and all groups stay quiescent."""
     cluster = Cluster(groups=4)
-    put_to_sleep(cluster)
-    sleeper = cluster.nodes.pop(2)
+    wait_for_quiescence(cluster)
+    paused = cluster.nodes.pop(2)
     cluster.network.held.add((2, Channel.CONTROL))
     cluster.run(180)
-    # It goes on; the beats that came meanwhile are read before time counts (C1 timing).
-    cluster.nodes[2] = sleeper
-    sleeper.runtime.tick()
+    # On resuming, the node reads the queued heartbeats before it counts the elapsed time (C1 timing).
+    cluster.nodes[2] = paused
+    paused.runtime.tick()
     cluster.network.release()
     cluster.run(1000)
-    assert sleeper.runtime.stalls == 1
-    assert asleep(cluster)
+    assert paused.runtime.stalls == 1
+    assert all_quiescent(cluster)
     assert all(node.runtime.heartbeats.woken == 0 for node in cluster.nodes.values())
 
 
-# --- the parts ------------------------------------------------------------------------------------------------------
+# --- the Heartbeats class in isolation ------------------------------------------------------------------------------
 
 
 class Rig:
-    """Heartbeats of one node, without groups."""
+    """The `Heartbeats` of one node, without real groups."""
 
     def __init__(self) -> None:
         self.woken: list[int] = []
@@ -231,6 +243,7 @@ class Rig:
         )
 
     def leave(self, node: NodeId, *envelopes: Envelope) -> list[Envelope]:
+        """Return the envelopes that are sent to `node` after coalescing."""
         out = self.parts.packed(node, envelopes)
         self.parts.sent()
         return out
@@ -250,7 +263,7 @@ def row(group: int, commit: int = 9) -> AsleepRow:
     return AsleepRow(group, 1, 2, 3, commit)
 
 
-def test_hashes_are_of_content_not_of_order() -> None:
+def test_hash_depends_on_rows_but_not_their_order() -> None:
     rows = [row(group) for group in range(20)]
     shuffled = list(rows)
     random.Random(1).shuffle(shuffled)
@@ -259,14 +272,14 @@ def test_hashes_are_of_content_not_of_order() -> None:
     assert hash_of([]) == 0
 
 
-def test_between_beats_a_heartbeat_leaves_by_itself() -> None:
+def test_heartbeat_between_intervals_is_sent_uncoalesced() -> None:
     rig = Rig()
     assert not rig.parts.tick(10, owed_ms=0)
     assert rig.leave(2, heartbeat(1)) == [heartbeat(1)]
 
 
-def test_a_group_in_the_rows_is_not_in_the_hash_on_either_side() -> None:
-    """A leader says "sleep" in its rows and sleeps itself a beat later."""
+def test_group_with_heartbeat_row_is_excluded_from_both_hashes() -> None:
+    """A follower quiesces one interval before its leader. The hashes still match, so neither side wakes a group."""
     leader, follower = Rig(), Rig()
     leader.parts.watch(2, row(1), led=True)
     for group in (1, 2):
@@ -282,17 +295,20 @@ def test_a_group_in_the_rows_is_not_in_the_hash_on_either_side() -> None:
     assert leader.woken == follower.woken == []
 
 
-def test_a_difference_is_asked_for_listed_and_named() -> None:
+def test_hash_mismatch_wakes_only_differing_groups() -> None:
+    """The follower reports a mismatch, and the leader lists its quiescent groups. Each side wakes only those that
+    differ.
+    """
     leader, follower = Rig(), Rig()
     for group in (1, 2, 3):
         leader.parts.watch(2, row(group), led=True)
     for differs in (row(1), row(2, commit=8), row(4)):
         follower.parts.watch(1, differs, led=False)
     follower.parts.handle_heartbeat(1, leader.beat(2))
-    asked = follower.leave(1)[0].message
-    assert isinstance(asked, NodeHeartbeatAnswer)
-    assert (asked.differs, asked.differing) == (True, ())
-    leader.parts.handle_answer(2, asked)
+    mismatch = follower.leave(1)[0].message
+    assert isinstance(mismatch, NodeHeartbeatAnswer)
+    assert (mismatch.differs, mismatch.differing) == (True, ())
+    leader.parts.handle_answer(2, mismatch)
     assert leader.woken == []
     listed = leader.beat(2)
     assert listed.asleep_rows == (row(1), row(2), row(3))
@@ -306,14 +322,14 @@ def test_a_difference_is_asked_for_listed_and_named() -> None:
     assert not leader.beat(2).listed
 
 
-def test_who_leads_nothing_any_more_needs_no_list() -> None:
+def test_follower_wakes_when_leader_reports_no_quiescent_groups() -> None:
     follower = Rig()
     follower.parts.watch(1, row(1), led=False)
     follower.parts.handle_heartbeat(1, NodeHeartbeat(incarnation=1, rows=(heartbeat(7),)))
     assert follower.woken == [1]
 
 
-def test_answers_of_groups_become_rows_only_when_a_beat_was_heard() -> None:
+def test_responses_are_coalesced_only_after_node_heartbeat() -> None:
     rig = Rig()
     echo = Envelope(1, HeartbeatResponse(sender=2, to=1, term=3, incarnation=1, round=1, match_index=0), b"note")
     assert rig.leave(1, echo) == [echo]
@@ -321,7 +337,7 @@ def test_answers_of_groups_become_rows_only_when_a_beat_was_heard() -> None:
     assert rig.leave(1, echo) == [Envelope(0, NodeHeartbeatAnswer(incarnation=1, rows=(echo,)))]
 
 
-def test_more_rows_than_fit_leave_one_by_one() -> None:
+def test_heartbeats_above_row_limit_are_sent_separately() -> None:
     rig = Rig()
     assert rig.parts.tick(50, owed_ms=0)
     first, *rest = rig.leave(2, *(heartbeat(group) for group in range(ROWS_MAX + 3)))
@@ -330,7 +346,8 @@ def test_more_rows_than_fit_leave_one_by_one() -> None:
     assert rest == [heartbeat(group) for group in range(ROWS_MAX, ROWS_MAX + 3)]
 
 
-def test_silence_is_measured_only_while_something_sleeps() -> None:
+def test_silence_timer_starts_when_group_quiesces() -> None:
+    """Earlier silence does not count. A group wakes after its peer has been silent for 300 ms of quiescence."""
     rig = Rig()
     for _ in range(20):
         rig.parts.tick(50, owed_ms=0)
@@ -342,7 +359,7 @@ def test_silence_is_measured_only_while_something_sleeps() -> None:
     assert rig.woken == [1]
 
 
-def test_names_of_groups_that_are_not_led_here_wake_nobody() -> None:
+def test_differing_groups_not_led_here_are_ignored() -> None:
     rig = Rig()
     rig.parts.watch(2, row(1), led=True)
     rig.parts.handle_answer(2, NodeHeartbeatAnswer(incarnation=1, differing=tuple(range(2, 4000))))

@@ -1,5 +1,4 @@
-"""NodeRuntime drives cores, disks and worker threads; every proposal gets one outcome; stalls and closed
-connections."""
+"""`NodeRuntime`: proposal outcomes, batching, failover, process pauses and invalid messages."""
 
 import pytest
 
@@ -14,6 +13,7 @@ from tests.unit.consensus.runtime.cluster import Cluster, Journal, Listener
 
 
 def test_three_nodes_elect_replicate_and_apply_everywhere() -> None:
+    """A proposal returns Committed with the state machine's result, and all three nodes apply it."""
     cluster = Cluster()
     leader = cluster.leader()
     outcomes = cluster.propose(b"one")
@@ -24,7 +24,7 @@ def test_three_nodes_elect_replicate_and_apply_everywhere() -> None:
     assert leader.listener.of("leading") == [("leading", leader.handle.leader()[2])]
 
 
-def test_a_single_node_serves_alone() -> None:
+def test_single_node_commits_proposal() -> None:
     cluster = Cluster(nodes=1)
     outcomes = cluster.propose(b"alone")
     cluster.quiet()
@@ -36,7 +36,8 @@ def test_the_preferred_replica_leads_first() -> None:
     assert cluster.leader().runtime.node == 1
 
 
-def test_leading_is_told_once_the_no_op_is_applied_and_not_before() -> None:
+def test_leading_callback_waits_until_no_op_is_applied() -> None:
+    """While the apply thread is blocked, the new leader's listener is not called. Afterwards it is called once."""
     cluster = Cluster()
     for node in cluster.nodes.values():
         node.threads.held.add("apply")
@@ -49,7 +50,7 @@ def test_leading_is_told_once_the_no_op_is_applied_and_not_before() -> None:
     assert len(leader.listener.of("leading")) == 1
 
 
-def test_a_proposal_elsewhere_is_refused_with_the_leader() -> None:
+def test_follower_rejects_proposal_with_leader_hint() -> None:
     cluster = Cluster()
     leader = cluster.leader()
     follower = cluster.followers()[0]
@@ -57,7 +58,7 @@ def test_a_proposal_elsewhere_is_refused_with_the_leader() -> None:
     assert outcomes == [Refused(leader.runtime.node, leader.handle.leader()[2])]
 
 
-def test_proposals_at_the_bound_are_refused_as_busy() -> None:
+def test_proposal_above_pending_limit_is_rejected_as_busy() -> None:
     cluster = Cluster(options=RuntimeOptions(proposals_max=2))
     leader = cluster.leader()
     outcomes = [cluster.propose(b"x", at=leader) for _ in range(3)]
@@ -67,8 +68,10 @@ def test_proposals_at_the_bound_are_refused_as_busy() -> None:
     assert all(len(outcome) == 1 for outcome in outcomes)
 
 
-def test_a_state_machine_that_lags_holds_up_who_proposes_and_who_sends() -> None:
-    """The log can't be released before its entries are applied, so it must not grow for ever before they are."""
+def test_lagging_state_machine_applies_backpressure() -> None:
+    """With its apply thread blocked, a follower drops appends and a leader rejects proposals as busy. This limits
+    the log, which cannot be compacted before it is applied.
+    """
     cluster = Cluster(options=RuntimeOptions(applying_bytes_max=20_000))
     leader, follower = cluster.leader(), cluster.followers()[0]
     follower.threads.held.add("apply")
@@ -88,23 +91,24 @@ def test_a_state_machine_that_lags_holds_up_who_proposes_and_who_sends() -> None
     for _ in range(30):
         outcomes.append(cluster.propose(bytes(1000), at=leader))
         cluster.quiet()
-    refused = [outcome[0] for outcome in outcomes if outcome]
-    assert refused == [Refused(leader.runtime.node, leader.handle.leader()[2], busy=True)] * len(refused)
-    assert 5 <= len(refused) <= 15
+    rejections = [outcome[0] for outcome in outcomes if outcome]
+    assert rejections == [Refused(leader.runtime.node, leader.handle.leader()[2], busy=True)] * len(rejections)
+    assert 5 <= len(rejections) <= 15
     leader.threads.held.clear()
     cluster.run(100)
     cluster.commit(b"on")
     assert leader.machine.commands[-1] == b"on"
 
 
-def test_a_command_that_fits_no_frame_is_refused() -> None:
+def test_oversized_proposal_is_rejected() -> None:
     cluster = Cluster(options=RuntimeOptions(proposal_bytes_max=10))
     leader = cluster.leader()
     assert cluster.propose(bytes(11), at=leader) == [Refused(0, leader.handle.leader()[2])]
     assert leader.runtime.dropped["proposal_too_long"] == 1
 
 
-def test_very_many_tiny_commands_travel_in_bounded_requests() -> None:
+def test_burst_of_tiny_commands_is_replicated() -> None:
+    """All nodes apply 10,000 empty commands that were proposed in one batch."""
     cluster = Cluster()
     leader = cluster.leader()
     with leader.runtime.input():
@@ -114,7 +118,10 @@ def test_very_many_tiny_commands_travel_in_bounded_requests() -> None:
     assert all(len(node.machine.commands) == 10_000 for node in cluster.nodes.values())
 
 
-def test_proposals_of_a_leader_that_lost_its_quorum_become_unknown_once() -> None:
+def test_proposals_at_partitioned_leader_get_one_unknown_outcome() -> None:
+    """Each pending proposal returns Unknown when the leader steps down, and gets no second outcome after the
+    partition.
+    """
     cluster = Cluster()
     leader = cluster.leader()
     for node in cluster.members:
@@ -131,7 +138,8 @@ def test_proposals_of_a_leader_that_lost_its_quorum_become_unknown_once() -> Non
     assert len(states) == 1
 
 
-def test_stopping_gives_what_waits_an_unknown_outcome_and_ignores_late_reports() -> None:
+def test_stop_completes_pending_proposal_as_unknown() -> None:
+    """Stopping also rejects new proposals. A write that completes afterwards produces no second outcome."""
     cluster = Cluster()
     leader = cluster.leader()
     outcomes = cluster.propose(b"x", at=leader)
@@ -144,6 +152,7 @@ def test_stopping_gives_what_waits_an_unknown_outcome_and_ignores_late_reports()
 
 
 def test_committed_entries_are_applied_in_one_job() -> None:
+    """Fifty entries that commit together produce one job on the apply thread and one `applied` callback."""
     cluster = Cluster()
     leader = cluster.leader()
     cluster.quiet()
@@ -158,7 +167,7 @@ def test_committed_entries_are_applied_in_one_job() -> None:
     assert len(leader.listener.of("applied")[-1][1]) == 50
 
 
-def test_what_one_input_causes_travels_in_one_send_a_peer() -> None:
+def test_batched_proposals_cause_one_send_per_peer() -> None:
     cluster = Cluster()
     leader = cluster.leader()
     sent = []
@@ -171,7 +180,8 @@ def test_what_one_input_causes_travels_in_one_send_a_peer() -> None:
     assert {channel for _, channel, _ in sent} == {Channel.BULK}
 
 
-def test_messages_leave_while_the_disk_still_writes_and_answers_do_not() -> None:
+def test_entries_are_sent_before_write_and_outcome_waits_for_it() -> None:
+    """A leader with a blocked disk replicates and commits an entry, but returns Committed only after its own write."""
     cluster = Cluster()
     leader = cluster.leader()
     for node in cluster.nodes.values():
@@ -181,7 +191,7 @@ def test_messages_leave_while_the_disk_still_writes_and_answers_do_not() -> None
     cluster.quiet()
     assert cluster.network.delivered > before
     assert outcomes == []
-    # The entry is durable on both followers, not on the leader: a majority, so it is committed, but not applied here.
+    # The entry becomes durable on both followers, so it commits. The leader cannot apply it yet.
     for node in cluster.followers():
         node.writer.held = False
     cluster.quiet()
@@ -192,7 +202,8 @@ def test_messages_leave_while_the_disk_still_writes_and_answers_do_not() -> None
     assert isinstance(outcomes[0], Committed)
 
 
-def test_a_killed_leader_is_replaced_through_the_hint_long_before_the_timeout() -> None:
+def test_killed_leader_is_replaced_before_election_timeout() -> None:
+    """The closed connections trigger an election within 100 ms. The old leader catches up after a restart."""
     cluster = Cluster()
     leader = cluster.leader()
     cluster.commit(b"before")
@@ -207,7 +218,8 @@ def test_a_killed_leader_is_replaced_through_the_hint_long_before_the_timeout() 
     assert {tuple(node.machine.commands) for node in cluster.nodes.values()} == {(b"before", b"after")}
 
 
-def test_a_restarted_node_applies_its_log_again_once() -> None:
+def test_log_is_replayed_exactly_once_after_power_failure() -> None:
+    """All nodes lose power. After the restart, each state machine holds the 20 committed commands in order."""
     cluster = Cluster()
     cluster.commit(*(b"%d" % number for number in range(20)))
     for node in list(cluster.nodes):
@@ -223,19 +235,20 @@ def test_a_restarted_node_applies_its_log_again_once() -> None:
 # --- stalls (C1 timing) ----------------------------------------------------------------------------------------------
 
 
-def test_after_a_stall_the_inbox_is_read_before_anybody_campaigns() -> None:
+def test_resumed_follower_reads_messages_before_campaigning() -> None:
+    """A follower pauses for five seconds while heartbeats queue up. It resumes without causing an election."""
     cluster = Cluster()
     leader = cluster.leader()
     term = leader.handle.leader()[2]
-    sleeper = cluster.followers()[0]
-    # The sleeper's process stops; the others go on, and what they send it waits.
-    del cluster.nodes[sleeper.runtime.node]
-    cluster.network.held |= {(sleeper.runtime.node, channel) for channel in Channel}
+    paused = cluster.followers()[0]
+    # Pause the follower. The other nodes keep running, and their messages to it are queued.
+    del cluster.nodes[paused.runtime.node]
+    cluster.network.held |= {(paused.runtime.node, channel) for channel in Channel}
     cluster.run(5000)
-    cluster.nodes[sleeper.runtime.node] = sleeper
-    sleeper.runtime.tick()
-    assert sleeper.runtime.stalls == 1
-    assert sleeper.handle.status().core.role is Role.FOLLOWER
+    cluster.nodes[paused.runtime.node] = paused
+    paused.runtime.tick()
+    assert paused.runtime.stalls == 1
+    assert paused.handle.status().core.role is Role.FOLLOWER
     cluster.network.release()
     cluster.quiet()
     cluster.run(1000)
@@ -243,28 +256,29 @@ def test_after_a_stall_the_inbox_is_read_before_anybody_campaigns() -> None:
     assert leader.handle.leader()[2] == term
 
 
-def test_a_stall_counts_as_one_timeout_when_nothing_was_heard() -> None:
+def test_long_pause_counts_as_one_election_timeout() -> None:
+    """An isolated follower's clock jumps by 60 s. It campaigns only after the rest of its randomized timeout."""
     cluster = Cluster()
     leader = cluster.leader()
-    sleeper = cluster.followers()[0]
+    paused = cluster.followers()[0]
     for node in list(cluster.nodes):
-        if cluster.nodes[node] is not sleeper:
-            cluster.network.cut(node, sleeper.runtime.node)
+        if cluster.nodes[node] is not paused:
+            cluster.network.cut(node, paused.runtime.node)
     cluster.clock.now += 60_000
-    sleeper.runtime.tick()
-    assert sleeper.handle.status().core.role is Role.FOLLOWER
+    paused.runtime.tick()
+    assert paused.handle.status().core.role is Role.FOLLOWER
     cluster.clock.now += 10
-    sleeper.runtime.tick()
-    # One timeout, not sixty seconds: the replica in second place waits 150 ms and its spread longer.
-    assert sleeper.handle.status().core.role is Role.FOLLOWER
+    paused.runtime.tick()
+    # The second voter waits an extra 150 ms plus jitter, so its timer has not expired yet.
+    assert paused.handle.status().core.role is Role.FOLLOWER
     for _ in range(31):
         cluster.clock.now += 10
-        sleeper.runtime.tick()
-    assert sleeper.handle.status().core.role is Role.PRE_CANDIDATE
+        paused.runtime.tick()
+    assert paused.handle.status().core.role is Role.PRE_CANDIDATE
     assert leader.handle.status().core.role is Role.LEADER
 
 
-def test_time_goes_on_even_if_every_tick_comes_late() -> None:
+def test_election_starts_even_if_every_tick_is_late() -> None:
     cluster = Cluster()
     cluster.until(lambda: True)
     for _ in range(20):
@@ -272,11 +286,11 @@ def test_time_goes_on_even_if_every_tick_comes_late() -> None:
     assert any(node.handle.status().core.term > 0 for node in cluster.nodes.values())
 
 
-# --- strangers (bad input: messages of strangers)
-# -------------------------------------------------------------------------------
+# --- unknown senders (bad input: messages of strangers) -------------------------------------------------------------
 
 
-def test_messages_for_other_groups_or_from_replicas_of_other_nodes_are_counted_and_dropped() -> None:
+def test_message_for_unknown_group_or_from_wrong_node_is_dropped() -> None:
+    """Each such heartbeat is counted by reason, and its higher term is not adopted."""
     cluster = Cluster()
     follower = cluster.followers()[0]
     term = follower.handle.leader()[2]
@@ -290,7 +304,10 @@ def test_messages_for_other_groups_or_from_replicas_of_other_nodes_are_counted_a
 
 
 @pytest.mark.parametrize("change", [{"term": 2**64 - 1}, {"to": 9}, {"sender": 8}])
-def test_impossible_messages_change_nothing(change: dict[str, int]) -> None:
+def test_invalid_vote_request_changes_nothing(change: dict[str, int]) -> None:
+    """A request with an out-of-range term, a wrong recipient or an unknown sender leaves the core's status
+    unchanged.
+    """
     cluster = Cluster()
     follower = cluster.followers()[0]
     before = follower.handle.status().core
@@ -304,7 +321,10 @@ def test_impossible_messages_change_nothing(change: dict[str, int]) -> None:
 # --- notes, connections, listeners ----------------------------------------------------------------------------------
 
 
-def test_notes_reach_the_leader_with_the_answers() -> None:
+def test_follower_notes_reach_leader_with_responses() -> None:
+    """A note is application data attached to a follower's responses. The leader's listener receives each follower's
+    note.
+    """
     cluster = Cluster()
     leader = cluster.leader()
     for node in cluster.followers():
@@ -315,7 +335,7 @@ def test_notes_reach_the_leader_with_the_answers() -> None:
     }
 
 
-def test_a_note_that_is_too_long_is_not_sent_and_counted() -> None:
+def test_oversized_note_is_dropped_and_counted() -> None:
     cluster = Cluster()
     leader = cluster.leader()
     follower = cluster.followers()[0]
@@ -325,7 +345,8 @@ def test_a_note_that_is_too_long_is_not_sent_and_counted() -> None:
     assert leader.listener.notes == []
 
 
-def test_an_exception_of_a_listener_is_fatal() -> None:
+def test_listener_exception_is_fatal() -> None:
+    """An exception in the `leading` callback propagates and is passed to the fatal-error handler once."""
     cluster = Cluster(nodes=1)
     node = cluster.nodes[1]
     seen: list[BaseException] = []
@@ -340,7 +361,8 @@ def test_an_exception_of_a_listener_is_fatal() -> None:
     assert len(seen) == 1
 
 
-def test_a_damaged_group_does_not_run_and_says_why() -> None:
+def test_corrupted_group_does_not_start_and_reports_reason() -> None:
+    """Recovery reports corruption. The group has no core, exposes the reason in `problem`, and rejects proposals."""
     cluster = Cluster(nodes=1)
     recovery = Recovery(incarnation=1, groups={}, damage="segment 7: record at 4096 does not verify")
     node = cluster.nodes[1]
@@ -365,15 +387,15 @@ def test_a_damaged_group_does_not_run_and_says_why() -> None:
     assert outcomes == [Refused(0, 0)]
 
 
-def test_all_options_are_checked_at_once() -> None:
+def test_options_validation_reports_all_problems() -> None:
     problems = RuntimeOptions(tick_ms=0, transfers_max=-1).validate()
     assert [problem.split()[0] for problem in problems] == ["tick_ms", "transfers_max"]
     assert RuntimeOptions(stall_ms=5).validate()
     assert RuntimeOptions().validate() == []
 
 
-def test_only_what_carries_payload_is_bulk() -> None:
+def test_appends_use_bulk_channel_and_heartbeats_use_control() -> None:
     assert channel_of(Heartbeat(sender=1, to=2, term=1, incarnation=1, commit=0, round=0)) is Channel.CONTROL
-    # Empty ones too: append requests stay in order.
+    # Empty appends use the bulk channel too, so that all appends stay in order.
     request = AppendRequest(sender=1, to=2, term=1, incarnation=1, previous_index=0, previous_term=0, commit=0)
     assert channel_of(request) is Channel.BULK

@@ -1,4 +1,7 @@
-"""Replicas that are deleted beside another of their group, or whose log damage made nameless: nobody votes twice."""
+"""Tombstones for several replicas of one group on the same node.
+
+A tombstone records that a replica was deleted. It must never let another replica of the group vote twice.
+"""
 
 from paramserver.consensus.core.interface import HardState
 from paramserver.consensus.runtime.flush_queue import DeferredSync
@@ -11,14 +14,16 @@ from tests.unit.consensus.runtime.corruption_helpers import rot, stop
 from tests.unit.consensus.runtime.members_helpers import LATER, delete, learner_of, with_a_learner
 
 
-def test_a_replica_that_may_have_voted_does_not_begin_again_when_another_is_buried() -> None:
-    """Seen to its end: else a majority would be made that forgot what was acknowledged."""
+def test_deleting_other_replica_does_not_revive_one_with_lost_vote() -> None:
+    """A replica with a corrupt vote stays stopped after another replica ID is deleted on its node. Otherwise, it
+    could form a majority that lacks an acknowledged entry.
+    """
     cluster = Cluster()
     cluster.commit(b"zero")
     leader = cluster.leader()
     number, other = (node.runtime.node for node in cluster.followers())
     cluster.kill(other)
-    cluster.commit(b"acknowledged")  # On the leader, and on `number`.
+    cluster.commit(b"acknowledged")  # Only the leader and node `number` store this entry.
     stop(cluster, number)
     rot(cluster, number, Kind.HARD_STATE, last=True)
     node = cluster.restart(number)
@@ -37,7 +42,8 @@ def test_a_replica_that_may_have_voted_does_not_begin_again_when_another_is_buri
     assert [node for node in cluster.nodes.values() if node.handle is not None and node.handle.ready_to_serve] == []
 
 
-def test_a_vote_that_rots_before_a_tombstone_of_another_is_missed() -> None:
+def test_corrupt_vote_is_detected_before_other_replicas_tombstone() -> None:
+    """A replica's vote records are corrupt, and a tombstone for another ID follows them. The replica does not start."""
     cluster = Cluster()
     cluster.commit(b"one", b"two")
     victim = cluster.followers()[0]
@@ -46,19 +52,21 @@ def test_a_vote_that_rots_before_a_tombstone_of_another_is_missed() -> None:
     cluster.quiet()
     stop(cluster, number)
     disk = cluster.disks[number]
-    rotten = 0
+    corrupted = 0
     for segment in segment_numbers(disk, "wal"):
         path = segment_path("wal", segment)
         for header in find_headers(disk.read(path), 0, segment):
             if header.kind is Kind.HARD_STATE:
                 disk.flip_bit(path, header.payload_offset)
-                rotten += 1
-    assert rotten
+                corrupted += 1
+    assert corrupted
     assert cluster.restart(number).handle.core is None
 
 
-def test_a_log_whose_creation_rotted_behind_a_tombstone_of_another_is_buried_for_good() -> None:
-    """The situation of seed 552191: nothing is made on what is left, and group 0's order ends it."""
+def test_replica_with_corrupt_creation_record_must_be_deleted_first() -> None:
+    """The log has a corrupt creation record and another replica's tombstone. Creating the replica again is rejected,
+    but it can be deleted and replaced under a new ID (seed 552191).
+    """
     cluster, joined = with_a_learner()
     delete(joined, LATER + 7)
     cluster.quiet()
@@ -69,15 +77,18 @@ def test_a_log_whose_creation_rotted_behind_a_tombstone_of_another_is_buried_for
     again = cluster.create(4, LATER, learner_of(1, 2, 3))
     cluster.quiet()
     assert [type(outcome) for outcome in again] == [Refused]
-    buried = delete(joined, LATER)
+    deletion = delete(joined, LATER)
     cluster.quiet()
-    assert buried == [ReplicaDeleted(1, LATER)]
+    assert deletion == [ReplicaDeleted(1, LATER)]
     created = cluster.create(4, LATER + 1, learner_of(1, 2, 3, replica=LATER + 1))
     cluster.quiet()
     assert created == [ReplicaCreated(1, LATER + 1)]
 
 
-def test_another_is_buried_while_one_is_made_and_while_one_is_deleted() -> None:
+def test_other_replica_can_be_deleted_during_creation_or_deletion() -> None:
+    """Deleting other IDs succeeds while the node's own replica is being created or deleted. All tombstones survive a
+    crash.
+    """
     cluster = Cluster()
     joined = cluster.join(4)
     joined.writer.held = True
@@ -101,12 +112,12 @@ def test_another_is_buried_while_one_is_made_and_while_one_is_deleted() -> None:
     assert all(joined.runtime.deleted(1, LATER + more) for more in range(3))
 
 
-def test_the_term_of_a_new_replica_is_synced_though_the_one_before_it_had_the_same() -> None:
-    """W8 durability: what another replica of the group promised was not promised by this one."""
-    behind = DeferredSync()
+def test_new_replica_syncs_term_equal_to_its_predecessors() -> None:
+    """A replica is replaced, and the new one writes the same term. That sync must not be deferred (W8 durability)."""
+    deferred = DeferredSync()
     term = GroupAppend(group=1, hard_state=HardState(5, 0, 0))
-    assert not behind.may_follow([term])
-    assert behind.may_follow([term])
-    assert not behind.may_follow([GroupAppend(group=1, tombstone=65_540)])
-    assert not behind.may_follow([GroupAppend(group=1, create=Creation(65_541, learner_of(1, replica=65_541)))])
-    assert not behind.may_follow([term])
+    assert not deferred.may_follow([term])
+    assert deferred.may_follow([term])
+    assert not deferred.may_follow([GroupAppend(group=1, tombstone=65_540)])
+    assert not deferred.may_follow([GroupAppend(group=1, create=Creation(65_541, learner_of(1, replica=65_541)))])
+    assert not deferred.may_follow([term])

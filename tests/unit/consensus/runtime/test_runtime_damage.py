@@ -1,5 +1,8 @@
-"""A replica that lost something of its disk: marked, filled anew by its leader, whole again (W7 forgetful-replicas,
-Fault: a flipped bit in the log, a flipped bit in a snapshot)."""
+"""Recovery from disk corruption (Fault: a flipped bit in the log, a flipped bit in a snapshot).
+
+A replica that lost data is marked forgetful, and counts toward no quorum until its leader has resynchronized it
+(W7 forgetful-replicas).
+"""
 
 import random
 
@@ -29,7 +32,10 @@ def a_stopped_follower(cluster: Cluster) -> int:
     return number
 
 
-def test_lost_entries_are_refilled_and_until_then_nobody_counts_it() -> None:
+def test_replica_with_corrupt_entry_does_not_count_until_resynchronized() -> None:
+    """With one follower corrupted and the other down, no leader serves. When the other returns, the corrupted
+    follower gets all entries back.
+    """
     cluster = Cluster()
     number = a_stopped_follower(cluster)
     other = cluster.followers()[0].runtime.node
@@ -39,32 +45,33 @@ def test_lost_entries_are_refilled_and_until_then_nobody_counts_it() -> None:
     node = cluster.restart(number)
     assert status(node).forgetful
     cluster.run(1000)
-    assert not any(each.handle.ready_to_serve for each in cluster.nodes.values()), "one sound voter of three"
+    assert not any(each.handle.ready_to_serve for each in cluster.nodes.values()), "only one running voter is intact"
     assert status(node).role is Role.FOLLOWER
     cluster.restart(other)
     cluster.run(1500)
     assert not status(node).forgetful
     assert node.machine.commands == cluster.leader().machine.commands == commands(20)
     stop(cluster, number)
-    assert not status(cluster.restart(number)).forgetful, "the mark ended durably"
+    assert not status(cluster.restart(number)).forgetful, "the cleared flag must survive a restart"
 
 
-def test_the_mark_outlives_a_crash_before_the_refill() -> None:
-    """By then nothing else tells: the damaged segment is gone."""
+def test_forgetful_flag_survives_crashes_before_resynchronization() -> None:
+    """Recovery removes the corrupt segment, so only the flag records the loss. It survives repeated power failures."""
     cluster = Cluster()
     number = a_stopped_follower(cluster)
     rot(cluster, number, Kind.ENTRY)
-    for life in range(3):
+    for attempt in range(3):
         node = cluster.start(number)
-        assert status(node).forgetful, life
+        assert status(node).forgetful, attempt
         del cluster.nodes[number]
-        cluster.disks[number].crash(random.Random(life))
+        cluster.disks[number].crash(random.Random(attempt))
     cluster.restart(number)
     cluster.run(1500)
     assert cluster.nodes[number].machine.commands == commands(20)
 
 
-def test_a_lost_vote_keeps_it_from_running_and_names_the_repair() -> None:
+def test_replica_with_corrupt_vote_does_not_start() -> None:
+    """The error recommends `paramserver node replace`, and the other two replicas keep committing."""
     cluster = Cluster()
     number = a_stopped_follower(cluster)
     rot(cluster, number, Kind.HARD_STATE, last=True)
@@ -81,20 +88,21 @@ def snapshot_everywhere(cluster: Cluster) -> None:
     cluster.run(200)
 
 
-def rot_snapshot(cluster: Cluster, number: int) -> None:
+def corrupt_snapshot(cluster: Cluster, number: int) -> None:
     disk = cluster.disks[number]
-    folder = "snapshots/group-1"
-    (name,) = disk.listdir(folder)
-    disk.flip_bit(f"{folder}/{name}", 50)
+    directory = "snapshots/group-1"
+    (name,) = disk.listdir(directory)
+    disk.flip_bit(f"{directory}/{name}", 50)
 
 
-def test_a_rotten_snapshot_is_made_a_mark_and_filled_anew() -> None:
+def test_replica_with_corrupt_snapshot_is_resynchronized() -> None:
+    """The follower starts as forgetful, gets its state from the leader, and is intact after another restart."""
     cluster = Cluster()
     cluster.commit(*commands(20))
     snapshot_everywhere(cluster)
     number = cluster.followers()[0].runtime.node
     stop(cluster, number)
-    rot_snapshot(cluster, number)
+    corrupt_snapshot(cluster, number)
     node = cluster.restart(number)
     cluster.quiet()
     assert status(node).forgetful
@@ -108,19 +116,19 @@ def test_a_rotten_snapshot_is_made_a_mark_and_filled_anew() -> None:
     assert not status(node).forgetful
 
 
-def test_a_rotten_snapshot_is_marked_before_the_replica_speaks() -> None:
-    """Killed between the start and the refill: the next start must not believe what is left of the log."""
+def test_corrupt_snapshot_sets_durable_flag_before_replica_starts() -> None:
+    """The core starts only once the forgetful flag is on disk, so the replica is still forgetful after a crash."""
     cluster = Cluster()
     cluster.commit(*commands(20))
     snapshot_everywhere(cluster)
     number = cluster.followers()[0].runtime.node
     stop(cluster, number)
-    rot_snapshot(cluster, number)
+    corrupt_snapshot(cluster, number)
     node = cluster.start(number)
     node.writer.held = True
     while node.threads.work():
         pass
-    assert node.handle.core is None, "it does not run before the mark is durable"
+    assert node.handle.core is None, "the core must not start before the flag is durable"
     node.writer.held = False
     node.writer.work()
     assert status(node).forgetful
@@ -130,17 +138,17 @@ def test_a_rotten_snapshot_is_marked_before_the_replica_speaks() -> None:
 
 
 def a_forgetful_majority(cluster: Cluster) -> dict[int, int]:
-    """Two of three lost the last of 20 entries, and are up again; the last index that each holds."""
+    """Corrupt the last of 20 commands on two nodes and restart them. Return each one's last index by node ID."""
     cluster.commit(*commands(20))
-    hit = [cluster.leader().runtime.node, cluster.followers()[0].runtime.node]
-    for number in hit:
+    corrupted = [cluster.leader().runtime.node, cluster.followers()[0].runtime.node]
+    for number in corrupted:
         stop(cluster, number)
         rot(cluster, number, Kind.ENTRY, last=True)
-    for number in hit:
+    for number in corrupted:
         cluster.restart(number)
     cluster.run(3000)
-    assert all(status(cluster.nodes[number]).forgetful for number in hit)
-    return {number: status(cluster.nodes[number]).last_index for number in hit}
+    assert all(status(cluster.nodes[number]).forgetful for number in corrupted)
+    return {number: status(cluster.nodes[number]).last_index for number in corrupted}
 
 
 def accept(cluster: Cluster, number: int, index: int) -> None:
@@ -149,7 +157,10 @@ def accept(cluster: Cluster, number: int, index: int) -> None:
     accept_loss(cluster.disks[number], ".", identity, Cluster.GROUP, index, options)
 
 
-def test_a_forgetful_majority_stands_still_until_an_operator_names_the_loss() -> None:
+def test_forgetful_majority_stalls_until_operator_accepts_loss() -> None:
+    """Two of three replicas are forgetful, so no leader serves. After `accept_loss` on one, the group recovers
+    fully.
+    """
     cluster = Cluster()
     last = a_forgetful_majority(cluster)
     assert not any(each.handle.ready_to_serve for each in cluster.nodes.values())
@@ -160,11 +171,12 @@ def test_a_forgetful_majority_stands_still_until_an_operator_names_the_loss() ->
     assert not status(node).forgetful
     cluster.commit(b"more")
     cluster.until(lambda: not status(cluster.nodes[other]).forgetful)
-    # The third one lost nothing, so neither did the group.
+    # The third replica was intact, so no command is lost.
     assert [each.machine.commands for each in cluster.nodes.values()] == [[*commands(20), b"more"]] * 3
 
 
-def test_without_a_sound_replica_what_was_accepted_as_lost_is_lost_everywhere() -> None:
+def test_accepted_loss_is_permanent_if_intact_replica_is_down() -> None:
+    """Both forgetful replicas accept the loss and continue. The intact replica drops the lost entry when it returns."""
     cluster = Cluster()
     third = cluster.followers()[1].runtime.node
     last = a_forgetful_majority(cluster)

@@ -1,5 +1,7 @@
-"""A full disk through the runtime: commands are refused before the core or the disk is touched, everything else goes
-on, and it clears by itself (W5 disk-reserve, Fault: a full disk)."""
+"""The runtime on a full disk (W5 disk-reserve, Fault: a full disk).
+
+Commands are rejected, while reads and elections continue. The node recovers automatically when space is freed.
+"""
 
 from paramserver.consensus.core.interface import Role
 from paramserver.consensus.runtime.interface import Committed, ReadIndex, Refused
@@ -8,8 +10,8 @@ from tests.unit.consensus.runtime.cluster import SEGMENT_BYTES, Cluster, Node
 COMMAND = bytes(4000)
 
 
-def fill(cluster: Cluster, *nodes: Node) -> None:
-    """No more space on these nodes' disks; commands until they notice."""
+def fill_disks(cluster: Cluster, *nodes: Node) -> None:
+    """Remove all free space from the nodes' disks, and propose commands until their writers report it."""
     for node in nodes:
         disk = cluster.disks[node.runtime.node]
         disk.faults.capacity_bytes = disk.used_bytes()
@@ -18,26 +20,27 @@ def fill(cluster: Cluster, *nodes: Node) -> None:
             return
         cluster.propose(COMMAND)
         cluster.quiet()
-    raise AssertionError("the disk never gets full")
+    raise AssertionError("the disk did not become full")
 
 
-def clear(cluster: Cluster) -> None:
+def free_space(cluster: Cluster) -> None:
     for disk in cluster.disks.values():
         disk.faults.capacity_bytes = 1 << 40
 
 
-def test_commands_are_refused_and_all_else_goes_on() -> None:
+def test_full_disk_rejects_commands_but_serves_reads() -> None:
+    """With all disks full, a proposal is rejected without being appended. The leader stays and confirms a read."""
     cluster = Cluster()
     leader = cluster.leader()
     cluster.commit(b"before")
-    fill(cluster, *cluster.nodes.values())
+    fill_disks(cluster, *cluster.nodes.values())
     term = leader.handle.status().core.term  # type: ignore[union-attr]
     last = leader.handle.status().core.last_index  # type: ignore[union-attr]
     outcomes = cluster.propose(COMMAND, leader)
     assert outcomes == [Refused(leader.handle.replica, term, full=True, reason="the disk is full")]
     assert leader.handle.status().core.last_index == last  # type: ignore[union-attr]
     cluster.run(2000)
-    assert cluster.leader() is leader, "heartbeats go on, and a full disk is no stalled one"
+    assert cluster.leader() is leader, "a full disk must not be treated as a stalled disk"
     reads: list[object] = []
     leader.handle.read_index(reads.append)
     cluster.run(100)
@@ -45,10 +48,10 @@ def test_commands_are_refused_and_all_else_goes_on() -> None:
 
 
 def test_leaders_are_elected_on_full_disks() -> None:
-    """Votes and no-ops go to the reserve."""
+    """Three elections in a row succeed on full disks, because votes and no-ops use the reserved space."""
     cluster = Cluster()
     leader = cluster.leader()
-    fill(cluster, *cluster.nodes.values())
+    fill_disks(cluster, *cluster.nodes.values())
     cluster.run(200)
     before = {node.runtime.node: len(node.machine.commands) for node in cluster.nodes.values()}
     for _ in range(3):
@@ -64,11 +67,11 @@ def test_leaders_are_elected_on_full_disks() -> None:
     assert {node.runtime.node: len(node.machine.commands) for node in cluster.nodes.values()} == before
 
 
-def test_it_clears_when_space_returns() -> None:
+def test_commands_commit_again_when_space_is_freed() -> None:
     cluster = Cluster()
     leader = cluster.leader()
-    fill(cluster, *cluster.nodes.values())
-    clear(cluster)
+    fill_disks(cluster, *cluster.nodes.values())
+    free_space(cluster)
     cluster.run(100)
     outcomes = cluster.propose(b"after", leader)
     cluster.run(300)
@@ -76,40 +79,42 @@ def test_it_clears_when_space_returns() -> None:
     assert len({tuple(node.machine.commands) for node in cluster.nodes.values()}) == 1
 
 
-def test_one_full_follower_holds_up_nobody_and_catches_up() -> None:
+def test_full_follower_does_not_block_commits() -> None:
+    """The group commits 30 commands that one full follower drops. That follower catches up when space is freed."""
     cluster = Cluster()
     leader = cluster.leader()
     follower = cluster.followers()[0]
-    fill(cluster, follower)
+    fill_disks(cluster, follower)
     for _ in range(30):
         outcomes = cluster.propose(COMMAND, leader)
         cluster.run(20)
         assert isinstance(outcomes[0], Committed)
     assert follower.runtime.dropped["disk_full"]
     assert follower.handle.status().core.role is Role.FOLLOWER  # type: ignore[union-attr]
-    clear(cluster)
+    free_space(cluster)
     cluster.run(1500)
     assert follower.machine.commands == leader.machine.commands
 
 
-def test_a_full_leader_with_sound_followers_refuses_and_what_it_took_is_committed() -> None:
+def test_full_leader_rejects_commands_and_replicas_stay_consistent() -> None:
     cluster = Cluster()
     leader = cluster.leader()
-    fill(cluster, leader)
+    fill_disks(cluster, leader)
     assert isinstance(cluster.propose(COMMAND, leader)[0], Refused)
     cluster.run(300)
     assert len({tuple(node.machine.commands) for node in cluster.nodes.values()}) == 1
 
 
-def test_what_was_acknowledged_on_the_way_to_a_full_disk_outlives_a_power_cut() -> None:
+def test_commands_applied_before_disk_filled_survive_power_failure() -> None:
+    """All disks fill up, and then all nodes lose power. After the restart, they have the same commands as before."""
     cluster = Cluster()
     cluster.commit(b"before")
-    fill(cluster, *cluster.nodes.values())
+    fill_disks(cluster, *cluster.nodes.values())
     cluster.run(200)
     held = [tuple(node.machine.commands) for node in cluster.nodes.values()]
     for node in list(cluster.nodes):
         cluster.crash(node)
-    clear(cluster)
+    free_space(cluster)
     for node in cluster.members:
         cluster.restart(node)
     cluster.leader()

@@ -1,5 +1,7 @@
-"""Planned transfers through the runtime, and leaders that go where the configuration prefers them (C6
-planned-transfer)."""
+"""Planned leadership transfers, and automatic transfers to the preferred leader (C6 planned-transfer).
+
+Before a transfer, the leader waits for the application to drain, that is, to finish its accepted requests.
+"""
 
 import itertools
 
@@ -9,7 +11,7 @@ from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.interface import APPLY_THREAD, Committed, Refused, TransferOutcome, Transferred
 from tests.unit.consensus.runtime.cluster import Cluster, Journal, Listener, Node
 
-NEVER = RuntimeOptions(prefer_after_ms=0)
+NO_PREFERENCE = RuntimeOptions(prefer_after_ms=0)
 
 
 def transfer(node: Node, to: int) -> list[TransferOutcome]:
@@ -25,8 +27,9 @@ def led_by(cluster: Cluster) -> int:
 # --- planned transfers ----------------------------------------------------------------------------------------------
 
 
-def test_transfer_is_carried_out_and_told() -> None:
-    cluster = Cluster(options=NEVER)
+def test_transfer_succeeds_and_notifies_listener() -> None:
+    """The caller gets Transferred, and the listener is called when the transfer starts and when it ends."""
+    cluster = Cluster(options=NO_PREFERENCE)
     first = cluster.leader()
     outcomes = transfer(first, 3)
     cluster.quiet()
@@ -35,8 +38,9 @@ def test_transfer_is_carried_out_and_told() -> None:
     assert first.listener.of("handing over") == [("handing over", 3), ("handing over", 0)]
 
 
-def test_transfer_waits_for_its_owner_to_drain() -> None:
-    cluster = Cluster(options=NEVER)
+def test_transfer_waits_for_application_to_drain() -> None:
+    """The leader still commits a proposal while draining, and transfers leadership once draining is complete."""
+    cluster = Cluster(options=NO_PREFERENCE)
     first = cluster.leader()
     first.listener.is_drained = False
     outcomes = transfer(first, 2)
@@ -49,8 +53,8 @@ def test_transfer_waits_for_its_owner_to_drain() -> None:
     assert led_by(cluster) == 2
 
 
-def test_transfer_waits_only_so_long() -> None:
-    cluster = Cluster(options=NEVER)
+def test_transfer_proceeds_after_drain_timeout() -> None:
+    cluster = Cluster(options=NO_PREFERENCE)
     first = cluster.leader()
     first.listener.is_drained = False
     outcomes = transfer(first, 2)
@@ -58,8 +62,9 @@ def test_transfer_waits_only_so_long() -> None:
     assert isinstance(outcomes[0], Transferred)
 
 
-def test_leadership_lost_while_draining_gives_an_outcome() -> None:
-    cluster = Cluster(options=NEVER)
+def test_transfer_fails_when_quorum_is_lost_while_draining() -> None:
+    """Both followers die. The caller gets one rejection, and the listener learns that the transfer ended."""
+    cluster = Cluster(options=NO_PREFERENCE)
     first = cluster.leader()
     first.listener.is_drained = False
     outcomes = transfer(first, 2)
@@ -70,8 +75,9 @@ def test_leadership_lost_while_draining_gives_an_outcome() -> None:
     assert first.listener.of("handing over")[-1] == ("handing over", 0)
 
 
-def test_target_that_goes_away_while_draining_is_told_of() -> None:
-    cluster = Cluster(options=NEVER)
+def test_transfer_fails_when_target_dies_while_draining() -> None:
+    """The caller gets one rejection, and the old leader keeps serving."""
+    cluster = Cluster(options=NO_PREFERENCE)
     first = cluster.leader()
     first.listener.is_drained = False
     outcomes = transfer(first, 2)
@@ -85,8 +91,8 @@ def test_target_that_goes_away_while_draining_is_told_of() -> None:
 
 
 @pytest.mark.parametrize(("to", "reason"), [(9, "not a member"), (2, "not connected")])
-def test_impossible_transfer_is_refused_at_once(to: int, reason: str) -> None:
-    cluster = Cluster(options=NEVER)
+def test_invalid_transfer_is_rejected_without_draining(to: int, reason: str) -> None:
+    cluster = Cluster(options=NO_PREFERENCE)
     first = cluster.leader()
     cluster.kill(2)
     cluster.tick()
@@ -100,7 +106,7 @@ def test_impossible_transfer_is_refused_at_once(to: int, reason: str) -> None:
 
 
 def displaced(options: RuntimeOptions) -> Cluster:
-    """Node 1, the preferred one, was away; another leads."""
+    """Return a cluster in which the preferred leader, node 1, has just restarted and another node leads."""
     cluster = Cluster(options=options)
     cluster.leader()
     cluster.kill(1)
@@ -110,7 +116,8 @@ def displaced(options: RuntimeOptions) -> Cluster:
     return cluster
 
 
-def test_leader_hands_over_to_the_preferred_one_when_that_has_been_well_for_a_while() -> None:
+def test_leadership_returns_to_preferred_node_after_delay() -> None:
+    """The restarted preferred node becomes leader only after it has been healthy for `prefer_after_ms`."""
     cluster = displaced(RuntimeOptions(prefer_after_ms=2000))
     cluster.run(1500)
     assert led_by(cluster) != 1
@@ -120,7 +127,9 @@ def test_leader_hands_over_to_the_preferred_one_when_that_has_been_well_for_a_wh
 
 @pytest.mark.parametrize("after_ms", [100, 1000])
 def test_leadership_returns_only_when_the_preferred_voter_has_applied_its_backlog(after_ms: int) -> None:
-    """It had the whole log, became the leader, and served nothing for as long as it applied that log."""
+    """The preferred node has the complete log, but its apply thread is blocked. It must not lead yet, because it
+    could not serve requests.
+    """
     cluster = displaced(RuntimeOptions(prefer_after_ms=after_ms))
     cluster.nodes[1].threads.held.add(APPLY_THREAD)
     for _ in range(60):
@@ -132,13 +141,14 @@ def test_leadership_returns_only_when_the_preferred_voter_has_applied_its_backlo
     assert led_by(cluster) == 1
 
 
-def test_no_preference_no_transfer() -> None:
-    cluster = displaced(NEVER)
+def test_leadership_does_not_return_when_preference_is_disabled() -> None:
+    cluster = displaced(NO_PREFERENCE)
     cluster.run(10_000)
     assert led_by(cluster) != 1
 
 
-def test_leadership_does_not_return_to_a_node_that_is_to_lead_nothing() -> None:
+def test_leadership_does_not_return_to_avoided_node() -> None:
+    """The preferred node becomes leader only after it is removed from the `avoid` list."""
     cluster = displaced(RuntimeOptions(prefer_after_ms=500))
     for node in cluster.nodes.values():
         node.runtime.avoid([1])
@@ -150,7 +160,8 @@ def test_leadership_does_not_return_to_a_node_that_is_to_lead_nothing() -> None:
     assert led_by(cluster) == 1
 
 
-def test_node_that_is_to_lead_nothing_hands_over_to_the_first_that_may() -> None:
+def test_avoided_leader_transfers_to_first_eligible_node() -> None:
+    """With nodes 1 and 2 avoided, node 3 becomes leader. It stays leader when all three are avoided."""
     cluster = Cluster(options=RuntimeOptions(prefer_after_ms=500))
     assert led_by(cluster) == 1
     for node in cluster.nodes.values():
@@ -160,10 +171,11 @@ def test_node_that_is_to_lead_nothing_hands_over_to_the_first_that_may() -> None
     for node in cluster.nodes.values():
         node.runtime.avoid([1, 2, 3])
     cluster.run(3000)
-    assert led_by(cluster) == 3, "where nobody is wanted, who leads goes on"
+    assert led_by(cluster) == 3, "the leader must stay when all nodes are avoided"
 
 
-def test_preferred_one_that_comes_and_goes_has_to_be_well_anew() -> None:
+def test_restart_of_preferred_node_resets_delay() -> None:
+    """The preferred node restarts every 1.6 s, and the delay is 2 s. It becomes leader only once it stays up."""
     cluster = displaced(RuntimeOptions(prefer_after_ms=2000))
     for _ in range(3):
         cluster.run(1500)
@@ -175,8 +187,8 @@ def test_preferred_one_that_comes_and_goes_has_to_be_well_anew() -> None:
     assert led_by(cluster) == 1
 
 
-def test_failed_try_is_followed_by_a_longer_pause() -> None:
-    """The preferred one's disk stands still: it answers, and does not take over."""
+def test_failed_transfers_to_preferred_node_back_off() -> None:
+    """The preferred node responds, but its stalled disk keeps it from taking over. The retry intervals grow."""
     cluster = displaced(RuntimeOptions(prefer_after_ms=1000))
     cluster.run(500)
     leader = cluster.leader()
@@ -193,7 +205,8 @@ def test_failed_try_is_followed_by_a_longer_pause() -> None:
     assert pauses[1] > 1.5 * pauses[0]
 
 
-def test_groups_are_handed_over_one_at_a_time() -> None:
+def test_node_transfers_one_group_at_a_time() -> None:
+    """Five groups return to their preferred leader. No node ever drains more than one group at a time."""
     cluster = Cluster(options=RuntimeOptions(prefer_after_ms=1000, drain_ms=300))
     cluster.leader()
     more = add_groups(cluster, 4)

@@ -1,4 +1,4 @@
-"""Entries that left memory, read back from the log for members that are behind, and for what recovery left there."""
+"""Loading entry payloads from the log on disk, for lagging followers and after a restart."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -36,8 +36,8 @@ def loaded_bytes(node: Node) -> int:
     return sum(len(entry.payload) for entry in found if entry is not None)
 
 
-def away(options: RuntimeOptions, count: int = 60) -> tuple[Cluster, int, list[bytes]]:
-    """A cluster whose third node misses most of the commands; (cluster, third, commands)."""
+def cluster_with_lagging_node(options: RuntimeOptions, count: int = 60) -> tuple[Cluster, int, list[bytes]]:
+    """Kill a follower after ten of `count` commands. Return the cluster, that node's ID and the commands."""
     cluster = Cluster(options=options)
     commands = numbered(count)
     cluster.commit(*commands[:10])
@@ -48,8 +48,8 @@ def away(options: RuntimeOptions, count: int = 60) -> tuple[Cluster, int, list[b
     return cluster, third, commands
 
 
-def watch(node: Node) -> list[AppendRequest]:
-    """What that node receives from now on."""
+def record_appends(node: Node) -> list[AppendRequest]:
+    """Return a list that collects the append requests that the node receives."""
     requests: list[AppendRequest] = []
     received = node.runtime.received
 
@@ -61,13 +61,14 @@ def watch(node: Node) -> list[AppendRequest]:
     return requests
 
 
-def test_one_that_was_away_is_caught_up_from_disk_while_commands_go_on() -> None:
-    cluster, third, commands = away(OPTIONS)
+def test_follower_catches_up_from_disk_during_new_proposals() -> None:
+    """The leader reads 50 missed entries from disk and sends no snapshot. No applied payloads remain in memory."""
+    cluster, third, commands = cluster_with_lagging_node(OPTIONS)
     leader = cluster.leader()
     assert [loaded_bytes(node) for node in cluster.nodes.values()] == [0, 0]
     jobs = leader.threads.jobs
     started = cluster.restart(third)
-    requests = watch(started)
+    requests = record_appends(started)
     cluster.network.join(third, started.runtime)
     more = numbered(20, 60)
     for command in more:
@@ -81,12 +82,15 @@ def test_one_that_was_away_is_caught_up_from_disk_while_commands_go_on() -> None
     assert [loaded_bytes(node) for node in cluster.nodes.values()] == [0, 0, 0]
 
 
-def test_while_they_are_read_nothing_overtakes_them_and_the_window_bounds_them() -> None:
-    cluster, third, commands = away(OPTIONS)
+def test_appends_wait_in_order_behind_pending_disk_read() -> None:
+    """While the loader thread is blocked, the queued entries stay within the window. They then arrive in index
+    order.
+    """
+    cluster, third, commands = cluster_with_lagging_node(OPTIONS)
     leader = cluster.leader()
     leader.threads.held.add(LOADS_THREAD)
     started = cluster.restart(third)
-    requests = watch(started)
+    requests = record_appends(started)
     cluster.network.join(third, started.runtime)
     cluster.run(300)
     cluster.commit(*numbered(5, 60))
@@ -100,8 +104,9 @@ def test_while_they_are_read_nothing_overtakes_them_and_the_window_bounds_them()
     assert leader.handle._entry_loader._waiting == {}
 
 
-def test_what_was_compacted_while_it_was_to_be_read_comes_as_a_snapshot() -> None:
-    cluster, third, commands = away(OPTIONS)
+def test_entries_compacted_during_read_are_replaced_by_snapshot() -> None:
+    """The leader compacts entries that are waiting to be loaded. The follower catches up from a snapshot instead."""
+    cluster, third, commands = cluster_with_lagging_node(OPTIONS)
     leader = cluster.leader()
     leader.threads.held.add(LOADS_THREAD)
     started = cluster.restart(third)
@@ -121,8 +126,9 @@ def test_what_was_compacted_while_it_was_to_be_read_comes_as_a_snapshot() -> Non
     assert started.listener.of("restored")
 
 
-def test_a_leader_that_is_deposed_while_it_reads_does_no_harm() -> None:
-    cluster, third, commands = away(OPTIONS)
+def test_follower_catches_up_when_leader_changes_during_read() -> None:
+    """Leadership moves while a disk read is pending. The follower still catches up, and the group keeps committing."""
+    cluster, third, commands = cluster_with_lagging_node(OPTIONS)
     leader = cluster.leader()
     leader.threads.held.add(LOADS_THREAD)
     started = cluster.restart(third)
@@ -136,7 +142,8 @@ def test_a_leader_that_is_deposed_while_it_reads_does_no_harm() -> None:
     assert [node.machine.commands[-1] for node in cluster.nodes.values()] == [b"and on"] * 3
 
 
-def test_everything_starts_again_without_its_log_in_memory() -> None:
+def test_cluster_restarts_with_payloads_left_on_disk() -> None:
+    """Recovery loads no payloads into memory. Every node still applies all 40 commands."""
     cluster = Cluster(options=OPTIONS)
     cluster.wal_options = {"recovered_bytes_max": 0, "open_copy_bytes_max": 0}
     commands = numbered(40)
@@ -161,8 +168,10 @@ def command(index: int) -> Entry:
     return Entry(1, index, EntryKind.NORMAL, payload, crc32c(payload))
 
 
-def test_what_left_the_log_before_it_was_applied_waits_for_the_snapshot_that_holds_it() -> None:
-    """A snapshot's record took its place in the log; the snapshot itself comes to the state machine right after."""
+def test_apply_waits_for_snapshot_that_replaced_its_entries() -> None:
+    """A snapshot at index 6 replaces entries that were not yet applied. Apply stops at index 2, and continues to
+    index 8 once the snapshot is restored.
+    """
     store, log = SnapshotFiles(MemoryFileSystem(), "snapshots"), {index: command(index) for index in range(1, 9)}
     source = Journal()
     for index in range(1, 7):
@@ -179,23 +188,23 @@ def test_what_left_the_log_before_it_was_applied_waits_for_the_snapshot_that_hol
 
     machine = Journal()
     host = MachineHost(group=1, machine=machine, configuration=Configuration((1,)), node=1, incarnation=1, load=load)
-    left = [command(index).left_out() for index in range(1, 9)]
-    assert host.apply(left[:2]).index == 2
+    unloaded = [command(index).left_out() for index in range(1, 9)]
+    assert host.apply(unloaded[:2]).index == 2
     for index in range(1, 7):
         del log[index]
-    batch = host.apply(left[2:])
+    batch = host.apply(unloaded[2:])
     assert (batch.index, batch.waits) == (2, False)
-    assert host.capture(1) is None, "what it holds is about to be replaced"
+    assert host.capture(1) is None, "a state that is about to be replaced must not be captured"
     assert host.restore(store, meta) is None
     assert host.apply(()).index == 8
     assert machine.commands == [command(index).payload for index in range(1, 9)]
 
 
-# --- what waits -------------------------------------------------------------------------------------------------------
+# --- queued requests ------------------------------------------------------------------------------------------------
 
 
-class Alone:
-    """What `EntryLoader` asks of a node."""
+class MockNode:
+    """The parts of a node that `EntryLoader` uses."""
 
     def __init__(self) -> None:
         self.threads = WorkerThreads()
@@ -216,13 +225,16 @@ def request(to: int, *entries: Entry) -> AppendRequest:
     )
 
 
-def test_members_do_not_wait_for_each_other_and_what_waits_is_bounded() -> None:
-    node, sent = Alone(), list[AppendRequest]()
+def test_loader_queues_are_per_peer_ordered_and_limited() -> None:
+    """A pending read for peer 2 does not delay peer 3. Later requests to peer 2 wait in order, and the excess is
+    dropped.
+    """
+    node, sent = MockNode(), list[AppendRequest]()
     loading = EntryLoader(node, group=1, send=sent.append)  # type: ignore[arg-type]
-    whole = request(3, command(5))
+    in_memory = request(3, command(5))
     loading.send(request(2, command(1).left_out()))
-    loading.send(whole)
-    assert sent == [whole]
+    loading.send(in_memory)
+    assert sent == [in_memory]
     following = [request(2, command(2)), request(2), request(2, command(3).left_out()), request(2, command(4))]
     for each in following:
         loading.send(each)
@@ -235,4 +247,4 @@ def test_members_do_not_wait_for_each_other_and_what_waits_is_bounded() -> None:
     assert sent[1:6] == expected
     assert len(sent) == 1 + 1 + WAITING_MAX
     loading.send(request(2, command(6)))
-    assert sent[-1] == request(2, command(6)), "nothing is left to wait for"
+    assert sent[-1] == request(2, command(6)), "an empty queue must not delay a request"

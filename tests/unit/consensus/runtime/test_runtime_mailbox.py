@@ -1,4 +1,4 @@
-"""What threads tell the host: in order, together, each once, whoever posts."""
+"""`Mailbox` runs callbacks from other threads on the event loop: in order, in batches, and exactly once."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paramserver.consensus.runtime.mailbox import Mailbox
 
 
 class Host:
-    """Wakes by hand; notes where an input begins and ends."""
+    """A manually driven event loop. `told` records the callbacks, with brackets around each batch."""
 
     def __init__(self) -> None:
         self.woken: list[Callable[[], None]] = []
@@ -39,7 +39,8 @@ class Host:
             read()
 
 
-def test_what_waits_is_told_together_in_order_after_one_wake_up() -> None:
+def test_pending_callbacks_run_in_one_ordered_batch() -> None:
+    """Three posts cause one wake-up and run together. A later post starts a new batch."""
     host = Host()
     for name in "abc":
         host.post(name)
@@ -51,7 +52,7 @@ def test_what_waits_is_told_together_in_order_after_one_wake_up() -> None:
     assert host.told[5:] == ["[", "d", "]"]
 
 
-def test_what_a_letter_posts_has_its_own_turn() -> None:
+def test_callback_posted_by_callback_runs_in_next_batch() -> None:
     host = Host()
     host.mailbox.post(lambda: host.post("later"))
     host.turn()
@@ -60,7 +61,8 @@ def test_what_a_letter_posts_has_its_own_turn() -> None:
     assert host.told == ["[", "]", "[", "later", "]"]
 
 
-def test_nobody_is_woken_for_what_can_wait_for_the_next_letter_or_tick() -> None:
+def test_post_without_wake_waits_for_next_batch() -> None:
+    """A callback posted with `wake=False` runs once, with the next normal post or on `read_rest`."""
     host = Host()
     host.mailbox.post(lambda: host.told.append("a"), wake=False)
     assert not host.woken
@@ -73,7 +75,7 @@ def test_nobody_is_woken_for_what_can_wait_for_the_next_letter_or_tick() -> None
     assert host.told[4:] == ["[", "c", "]"]
 
 
-def test_a_letter_that_raises_does_not_silence_those_behind_it() -> None:
+def test_callback_exception_does_not_drop_later_callbacks() -> None:
     host = Host()
 
     def bad() -> None:
@@ -87,26 +89,27 @@ def test_a_letter_that_raises_does_not_silence_those_behind_it() -> None:
     assert "behind" in host.told
 
 
-def test_when_the_loop_is_gone_every_post_says_so() -> None:
-    def gone(_: Callable[[], None]) -> None:
+def test_every_post_raises_after_loop_closes() -> None:
+    def closed_loop(_: Callable[[], None]) -> None:
         raise RuntimeError("Event loop is closed")
 
-    mailbox = Mailbox(gone)
+    mailbox = Mailbox(closed_loop)
     for _ in range(2):
         with pytest.raises(RuntimeError, match="closed"):
             mailbox.post(lambda: None)
 
 
-def test_threads_lose_nothing_and_keep_their_order() -> None:
+def test_concurrent_posts_keep_per_thread_order() -> None:
+    """Four threads post 2,000 callbacks each. All of them run, in the order in which their thread posted them."""
     count, posters = 2000, 4
 
-    async def whole() -> list[tuple[int, int]]:
-        told: list[tuple[int, int]] = []
+    async def run_posters() -> list[tuple[int, int]]:
+        received: list[tuple[int, int]] = []
         everything = asyncio.Event()
 
         def note(poster: int, number: int) -> None:
-            told.append((poster, number))
-            if len(told) == count * posters:
+            received.append((poster, number))
+            if len(received) == count * posters:
                 everything.set()
 
         mailbox = Mailbox(asyncio.get_running_loop().call_soon_threadsafe)
@@ -121,14 +124,17 @@ def test_threads_lose_nothing_and_keep_their_order() -> None:
         await everything.wait()
         for thread in threads:
             thread.join()
-        return told
+        return received
 
-    told = asyncio.run(whole())
+    received = asyncio.run(run_posters())
     for poster in range(posters):
-        assert [number for one, number in told if one == poster] == list(range(count))
+        assert [number for one, number in received if one == poster] == list(range(count))
 
 
-def test_the_doorbell_loses_no_letter_of_several_threads_and_rejects_a_closed_loop() -> None:
+def test_doorbell_delivers_concurrent_posts_and_rejects_closed_loop() -> None:
+    """With a `Doorbell` for wake-ups, the posts of three threads all run in order. A post raises once the loop is
+    closed.
+    """
     read: list[tuple[int, int]] = []
 
     async def main() -> Mailbox:

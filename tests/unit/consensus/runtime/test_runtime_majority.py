@@ -1,6 +1,8 @@
-"""A majority is gone and comes back (fault: a majority killed): writes get an outcome that says so, linearizable reads
-are refused, bounded ones say how old they are or that nobody can say; it goes on by itself, and nothing acknowledged is
-lost."""
+"""Losing and regaining a majority (fault: a majority killed).
+
+Without a majority, writes and reads fail explicitly. The group then recovers automatically and loses no acknowledged
+write.
+"""
 
 import pytest
 
@@ -16,69 +18,77 @@ def read(node: Node) -> list[ReadOutcome]:
 
 
 def without_majority(*, of: str) -> tuple[Cluster, Node, list[Outcome]]:
-    """A cluster of which one node is left, the leader or a follower, with what was proposed last to the leader."""
+    """Crash all nodes except one with the role `of`, and propose a command there.
+
+    Returns the cluster, the surviving node and the proposal's outcome list.
+    """
     cluster = Cluster()
     cluster.commit(*(b"%d" % number for number in range(20)))
     leader = cluster.leader()
-    left = leader if of == "leader" else cluster.followers()[0]
+    survivor = leader if of == "leader" else cluster.followers()[0]
     for node in list(cluster.nodes):
-        if node != left.runtime.node:
+        if node != survivor.runtime.node:
             cluster.crash(node)
-    return cluster, left, cluster.propose(b"while it broke", at=left)
+    return cluster, survivor, cluster.propose(b"while it broke", at=survivor)
 
 
-def test_the_leader_that_is_left_takes_no_writes_and_says_so() -> None:
-    cluster, left, on_their_way = without_majority(of="leader")
+def test_surviving_leader_steps_down_and_rejects_writes() -> None:
+    """The pending proposal returns Unknown. A later one is rejected without a leader hint."""
+    cluster, survivor, in_flight = without_majority(of="leader")
     cluster.run(1000)
-    assert left.handle.status().core.role is not Role.LEADER  # type: ignore[union-attr]
-    assert [type(outcome) for outcome in on_their_way] == [Unknown], "never acknowledged, never called absent"
-    (refused,) = cluster.propose(b"later", at=left)
-    assert isinstance(refused, Refused)
-    assert refused.leader == 0, "there is nobody to go to"
+    assert survivor.handle.status().core.role is not Role.LEADER  # type: ignore[union-attr]
+    assert [type(outcome) for outcome in in_flight] == [Unknown], "the pending write may or may not commit"
+    (rejection,) = cluster.propose(b"later", at=survivor)
+    assert isinstance(rejection, Refused)
+    assert rejection.leader == 0, "there is no leader to redirect to"
 
 
 @pytest.mark.parametrize("of", ["leader", "follower"])
-def test_no_read_is_answered_as_if_it_were_fresh(of: str) -> None:
-    """Linearizable reads and `bounded(d)` alike ask for an index with an age; neither is to be had."""
-    cluster, left, _ = without_majority(of=of)
-    early = read(left)
+def test_reads_are_rejected_without_majority(of: str) -> None:
+    """Both linearizable and `bounded(d)` reads need a read index. The survivor rejects each request with a reason."""
+    cluster, survivor, _ = without_majority(of=of)
+    early = read(survivor)
     cluster.run(1000)
-    late = read(left)
+    late = read(survivor)
     cluster.run(1000)
     for outcomes in (early, late):
         (outcome,) = outcomes
         assert isinstance(outcome, Refused)
         assert outcome.reason
-    assert left.machine.commands == [b"%d" % number for number in range(20)], "the state itself can still be looked at"
+    assert survivor.machine.commands == [b"%d" % number for number in range(20)], "the local state must stay readable"
 
 
-def test_a_bounded_read_tells_the_age_of_what_the_leader_knew() -> None:
-    """R3 bounded-reads: the age counts from when the confirming round was sent, and is what the caller's bound is held
-    against: never less than what really passed since a majority was heard."""
+def test_read_index_reports_age_and_requires_confirmation() -> None:
+    """A follower's read index has an age no greater than the elapsed time. A partitioned leader rejects the read
+    instead (R3 bounded-reads).
+    """
     cluster = Cluster()
     cluster.commit(b"x")
     leader, follower = cluster.leader(), cluster.followers()[0]
     outcomes = read(follower)
-    asked = cluster.clock.now
+    started_ms = cluster.clock.now
     cluster.run(200)
     (answer,) = outcomes
     assert isinstance(answer, ReadIndex)
-    assert 0 <= answer.age_ms <= cluster.clock.now - asked
+    assert 0 <= answer.age_ms <= cluster.clock.now - started_ms
     assert answer.index <= follower.handle.status().core.applied_index  # type: ignore[union-attr]
     for node in cluster.members:
         if node != leader.runtime.node:
             cluster.network.cut(leader.runtime.node, node)
     stale = read(leader)
     cluster.run(5000)
-    assert [type(outcome) for outcome in stale] == [Refused], "whatever bound: nobody confirmed it"
+    assert [type(outcome) for outcome in stale] == [Refused], "an unconfirmed read must be rejected"
 
 
 @pytest.mark.parametrize("of", ["leader", "follower"])
-def test_it_goes_on_by_itself_and_has_all_that_was_acknowledged(of: str) -> None:
-    cluster, left, on_their_way = without_majority(of=of)
+def test_group_recovers_with_all_acknowledged_writes(of: str) -> None:
+    """The crashed majority restarts, and reads and writes succeed again. All 20 acknowledged commands survive, and
+    the interrupted one is applied at most once.
+    """
+    cluster, survivor, in_flight = without_majority(of=of)
     cluster.run(3000)
     for node in cluster.members:
-        if node != left.runtime.node:
+        if node != survivor.runtime.node:
             cluster.restart(node)
     cluster.run(2000)
     outcomes = cluster.propose(b"after")
@@ -88,7 +98,7 @@ def test_it_goes_on_by_itself_and_has_all_that_was_acknowledged(of: str) -> None
     assert logs[:20] == tuple(b"%d" % number for number in range(20))
     assert logs.count(b"while it broke") <= 1
     assert logs[-1] == b"after"
-    assert not any(isinstance(outcome, Committed) for outcome in on_their_way)
+    assert not any(isinstance(outcome, Committed) for outcome in in_flight)
     answers = read(cluster.followers()[0])
     cluster.run(200)
     assert isinstance(answers[0], ReadIndex)

@@ -1,5 +1,7 @@
-"""Members come and go at run time: one outcome each, replicas by order only, tombstones for ever (I1
-replica-identity)."""
+"""Membership changes, and creating and deleting replicas in a running cluster (I1 replica-identity).
+
+Each request gets exactly one outcome. A deleted replica leaves a permanent tombstone, so its ID is never reused.
+"""
 
 from typing import Any
 
@@ -25,7 +27,8 @@ from tests.unit.consensus.runtime.members_helpers import LATER, change, delete, 
 # --- changes --------------------------------------------------------------------------------------------------------
 
 
-def test_a_replica_made_later_is_filled_promoted_and_votes() -> None:
+def test_new_learner_catches_up_and_replaces_voter() -> None:
+    """A learner replaces voter 3. When node 1 dies, the new voter forms a majority with node 2."""
     cluster, joined = with_a_learner()
     assert joined.machine.commands == [b"one", b"two"]
     outcomes = change(cluster, (1, 2, LATER))
@@ -35,14 +38,14 @@ def test_a_replica_made_later_is_filled_promoted_and_votes() -> None:
     assert isinstance(outcome, Committed)
     for node in cluster.nodes.values():
         assert node.handle.status().configuration.voters == (1, 2, LATER)
-    gone = cluster.nodes[3].handle
-    assert "no longer a member of group 1" in gone.problem
+    removed = cluster.nodes[3].handle
+    assert "no longer a member of group 1" in removed.problem
     cluster.kill(1)
     cluster.commit(b"three")
     assert joined.machine.commands == [b"one", b"two", b"three"]
 
 
-def test_a_learner_answers_reads_with_all_that_was_committed() -> None:
+def test_learner_serves_up_to_date_read() -> None:
     cluster, joined = with_a_learner()
     cluster.commit(b"three")
     outcomes: list[Any] = []
@@ -53,15 +56,16 @@ def test_a_learner_answers_reads_with_all_that_was_committed() -> None:
     assert joined.machine.commands == [b"one", b"two", b"three"]
 
 
-def test_the_owner_hears_of_every_configuration_and_when_it_is_committed() -> None:
+def test_on_configuration_reports_each_step_of_a_change() -> None:
+    """Adding and promoting a learner reports each appended configuration, and the commit of each non-joint one."""
     cluster, joined = with_a_learner()
     change(cluster, (1, 2, 3, LATER))
     cluster.run(300)
-    told = [
+    reported = [
         (shown.voters, shown.learners, bool(shown.outgoing), committed)
         for shown, committed in cluster.leader().configurations
     ]
-    assert told == [
+    assert reported == [
         ((1, 2, 3), (), False, True),
         ((1, 2, 3), (LATER,), False, False),
         ((1, 2, 3), (LATER,), False, True),
@@ -72,7 +76,7 @@ def test_the_owner_hears_of_every_configuration_and_when_it_is_committed() -> No
     assert joined.configurations[-1] == cluster.leader().configurations[-1]
 
 
-def test_asking_again_does_no_harm() -> None:
+def test_repeated_membership_change_returns_same_outcome() -> None:
     cluster, _ = with_a_learner()
     first = change(cluster, (1, 2, 3, LATER))
     again = change(cluster, (1, 2, 3, LATER))
@@ -83,30 +87,36 @@ def test_asking_again_does_no_harm() -> None:
     assert isinstance(first[0], Committed)
 
 
-def test_what_cannot_be_is_refused_with_the_reason() -> None:
+def test_invalid_membership_change_is_rejected_with_reason() -> None:
+    """A change is rejected at a follower, without voters, or with an unknown voter. Promoting a lagging learner is
+    rejected as busy.
+    """
     cluster, joined = with_a_learner()
     outcomes: list[Outcome] = []
     follower = cluster.followers()[0]
     follower.handle.propose_membership(MembershipChange((1, 2)), outcomes.append)
     assert isinstance(outcomes[0], Refused)
     assert outcomes[0].leader == cluster.leader().handle.replica
-    (refused,) = change(cluster, ())
-    assert isinstance(refused, Refused)
-    assert "at least one voter" in refused.reason
-    assert not refused.busy
-    (refused,) = change(cluster, (1, 2, 3, LATER + 9))
-    assert isinstance(refused, Refused)
-    assert "learner" in refused.reason
+    (rejection,) = change(cluster, ())
+    assert isinstance(rejection, Refused)
+    assert "at least one voter" in rejection.reason
+    assert not rejection.busy
+    (rejection,) = change(cluster, (1, 2, 3, LATER + 9))
+    assert isinstance(rejection, Refused)
+    assert "learner" in rejection.reason
     cluster.kill(4)
     cluster.commit(b"x" * 2_000_000)
-    (refused,) = change(cluster, (1, 2, 3, LATER))
-    assert isinstance(refused, Refused)
-    assert refused.busy
-    assert refused.reason
+    (rejection,) = change(cluster, (1, 2, 3, LATER))
+    assert isinstance(rejection, Refused)
+    assert rejection.busy
+    assert rejection.reason
     assert joined.machine.commands == [b"one", b"two"]
 
 
-def test_the_leader_can_be_removed_and_says_so_when_it_is_done() -> None:
+def test_leader_can_remove_itself() -> None:
+    """The change returns Committed, and another node leads. The old leader rejects proposals and applies nothing
+    more.
+    """
     cluster = Cluster()
     cluster.commit(b"one")
     leader = cluster.leader()
@@ -122,7 +132,8 @@ def test_the_leader_can_be_removed_and_says_so_when_it_is_done() -> None:
     assert leader.machine.commands == [b"one"]
 
 
-def test_a_change_whose_leader_is_cut_off_becomes_unknown_once() -> None:
+def test_change_at_partitioned_leader_gets_one_unknown_outcome() -> None:
+    """An isolated leader's change returns Unknown, and is rolled back when the partition heals."""
     cluster = Cluster()
     leader = cluster.leader()
     for node in cluster.members:
@@ -135,22 +146,23 @@ def test_a_change_whose_leader_is_cut_off_becomes_unknown_once() -> None:
     cluster.network.heal()
     cluster.run(2000)
     assert len(outcomes) == 1
-    # It was rolled back, and the owner was told.
+    # The rollback is also reported through `on_configuration`.
     assert leader.handle.status().configuration.voters == (1, 2, 3)
     assert leader.configurations[-1][0].voters == (1, 2, 3)
 
 
-def test_a_change_that_waits_gets_an_outcome_when_the_node_stops() -> None:
+def test_stop_completes_pending_change_as_unknown() -> None:
     cluster = Cluster()
     outcomes = change(cluster, (1, 2))
     cluster.leader().runtime.stop()
     assert [type(outcome) for outcome in outcomes] == [Unknown]
 
 
-# --- replicas by order ----------------------------------------------------------------------------------------------
+# --- creating and deleting replicas ---------------------------------------------------------------------------------
 
 
-def test_a_creation_is_durable_before_its_replica_runs() -> None:
+def test_replica_starts_only_once_its_creation_is_durable() -> None:
+    """While the write is blocked, the replica does not exist and a duplicate request is rejected."""
     cluster = Cluster()
     joined = cluster.join(4)
     joined.writer.held = True
@@ -166,7 +178,7 @@ def test_a_creation_is_durable_before_its_replica_runs() -> None:
     assert joined.runtime.groups[1].replica == LATER
 
 
-def test_a_creation_is_found_by_the_next_life() -> None:
+def test_created_replica_survives_crash() -> None:
     cluster, _ = with_a_learner()
     cluster.crash(4)
     again = cluster.restart(4)
@@ -176,15 +188,16 @@ def test_a_creation_is_found_by_the_next_life() -> None:
     assert again.machine.commands == [b"one", b"two", b"three"]
 
 
-def test_a_creation_that_was_recovered_is_not_made_again() -> None:
+def test_recovered_replica_cannot_be_replaced_by_new_one() -> None:
+    """Recovery finds a created replica. Creating another is rejected, and `add_group` starts the recovered one."""
     cluster, _ = with_a_learner()
     cluster.crash(4)
     cluster._add_group = lambda node: None  # type: ignore[method-assign]
     again = cluster.restart(4)
-    made = again.runtime.creations[1]
-    assert made.replica == LATER
+    creation = again.runtime.creations[1]
+    assert creation.replica == LATER
     assert isinstance(cluster.create(4, LATER + 1, learner_of(1, 2, 3, replica=LATER + 1))[0], Refused)
-    # Whatever else is given, it goes on as it was made.
+    # The recovered ID takes precedence over the arguments.
     handle = again.runtime.add_group(
         group=1,
         replica=4,
@@ -206,15 +219,17 @@ def test_a_creation_that_was_recovered_is_not_made_again() -> None:
         (LATER, Configuration((1, 2), (LATER, LATER + 1), homes=(home(LATER, 4),)), "no node is known"),
     ],
 )
-def test_replicas_that_can_not_be_made(replica: int, configuration: Configuration, words: str) -> None:
+def test_creation_with_invalid_configuration_is_rejected(
+    replica: int, configuration: Configuration, words: str
+) -> None:
     cluster = Cluster()
     cluster.join(4)
-    (refused,) = cluster.create(4, replica, configuration)
-    assert isinstance(refused, Refused)
-    assert words in refused.reason
+    (rejection,) = cluster.create(4, replica, configuration)
+    assert isinstance(rejection, Refused)
+    assert words in rejection.reason
 
 
-def test_a_group_that_is_here_is_not_made_again() -> None:
+def test_node_rejects_second_replica_of_same_group() -> None:
     cluster = Cluster()
     listener = Listener()
     outcomes: list[Any] = []
@@ -229,7 +244,8 @@ def test_a_group_that_is_here_is_not_made_again() -> None:
     assert "already has a replica" in outcomes[0].reason
 
 
-def test_a_deleted_replica_leaves_a_tombstone_and_nothing_else() -> None:
+def test_deletion_removes_snapshots_and_leaves_tombstone() -> None:
+    """Deletion is idempotent and removes the replica's snapshot files. Its ID cannot be reused, even after a crash."""
     cluster, joined = with_a_learner()
     joined.handle.want_snapshot()
     cluster.run(100)
@@ -249,9 +265,9 @@ def test_a_deleted_replica_leaves_a_tombstone_and_nothing_else() -> None:
     again = cluster.restart(4)
     assert again.runtime.deleted(1, LATER)
     assert again.runtime.creations == {}
-    (refused,) = cluster.create(4, LATER, learner_of(1, 2, 3))
-    assert isinstance(refused, Refused)
-    assert "cannot be reused" in refused.reason
+    (rejection,) = cluster.create(4, LATER, learner_of(1, 2, 3))
+    assert isinstance(rejection, Refused)
+    assert "cannot be reused" in rejection.reason
     with pytest.raises(ValueError, match="cannot be reused"):
         again.runtime.add_group(
             group=1,
@@ -263,7 +279,8 @@ def test_a_deleted_replica_leaves_a_tombstone_and_nothing_else() -> None:
         )
 
 
-def test_a_deleted_member_of_the_bootstrap_comes_back_under_a_new_id_only() -> None:
+def test_node_of_deleted_bootstrap_replica_rejoins_with_new_id() -> None:
+    """An original voter is removed and deleted. A new replica on the same node catches up and is promoted."""
     cluster = Cluster()
     cluster.commit(b"one")
     victim = cluster.followers()[0]
@@ -284,7 +301,8 @@ def test_a_deleted_member_of_the_bootstrap_comes_back_under_a_new_id_only() -> N
     assert [type(outcome) for outcome in promoted] == [Committed]
 
 
-def test_what_a_deleted_replica_still_had_under_way_comes_to_nothing() -> None:
+def test_deletion_fails_pending_requests() -> None:
+    """Deleting the leader's replica completes its pending proposal as Unknown and rejects its pending read."""
     cluster = Cluster()
     leader = cluster.leader()
     leader.threads.held.add("apply")
@@ -301,8 +319,10 @@ def test_what_a_deleted_replica_still_had_under_way_comes_to_nothing() -> None:
     assert leader.handle.status().snapshots_written == 0
 
 
-def test_a_replica_that_was_never_made_is_entombed_beside_another() -> None:
-    """Its move was given up, and the next one was quicker than group 0's order to delete it (simulated seed 552191)."""
+def test_deleting_never_created_replica_keeps_existing_one() -> None:
+    """A late deletion for an abandoned move reaches a node that now hosts another replica of the group. The
+    tombstone and that replica both survive a crash (simulator seed 552191).
+    """
     cluster, joined = with_a_learner()
     outcomes = delete(joined, LATER + 7)
     cluster.commit(b"three")
@@ -317,8 +337,8 @@ def test_a_replica_that_was_never_made_is_entombed_beside_another() -> None:
         cluster.run(500)
 
 
-def test_a_replica_in_the_log_is_not_deleted_under_the_name_of_another() -> None:
-    """Nobody has taken it over yet."""
+def test_deleting_other_id_keeps_recovered_replica() -> None:
+    """A replica is recovered but not yet started. Deleting a different ID of its group leaves it intact."""
     cluster, joined = with_a_learner()
     cluster.crash(4)
     add, cluster._add_group = cluster._add_group, lambda node: None  # type: ignore[method-assign]
@@ -332,8 +352,10 @@ def test_a_replica_in_the_log_is_not_deleted_under_the_name_of_another() -> None
     assert cluster.restart(4).handle.status().core is not None
 
 
-def test_a_log_whose_replica_damage_hides_is_buried_under_both_names() -> None:
-    """Or group 0's order to delete it is refused for ever (simulated seed 300881)."""
+def test_deleting_unidentifiable_replica_tombstones_both_possible_ids() -> None:
+    """The creation record is corrupt, so the replica's ID is unknown. Deletion still succeeds, and covers both the
+    requested ID and the bootstrap ID (simulator seed 300881).
+    """
     cluster, joined = with_a_learner()
     stop(cluster, 4)
     rot(cluster, 4, Kind.CREATE)
@@ -344,13 +366,13 @@ def test_a_log_whose_replica_damage_hides_is_buried_under_both_names() -> None:
     cluster.crash(4)
     joined = cluster.restart(4)
     assert joined.runtime.deleted(1, LATER)
-    assert joined.runtime.deleted(1, 4), "the bootstrap's replica would begin again without a log"
+    assert joined.runtime.deleted(1, 4), "the bootstrap replica must not restart with an empty log"
     assert cluster.create(4, LATER + 1, learner_of(1, 2, 3)) == []
     cluster.quiet()
     assert 1 in joined.runtime.groups
 
 
-def test_stopping_answers_deletions_that_wait() -> None:
+def test_stop_rejects_pending_deletion() -> None:
     cluster = Cluster()
     node = cluster.nodes[1]
     node.writer.held = True
@@ -359,7 +381,7 @@ def test_stopping_answers_deletions_that_wait() -> None:
     assert [type(outcome) for outcome in outcomes] == [Refused]
 
 
-def test_stopping_answers_creations_that_wait() -> None:
+def test_stop_rejects_pending_creation() -> None:
     cluster = Cluster()
     node = cluster.join(4)
     node.writer.held = True
@@ -371,8 +393,8 @@ def test_stopping_answers_creations_that_wait() -> None:
     assert [type(outcome) for outcome in outcomes] == [Refused]
 
 
-def test_a_replica_is_not_made_before_the_files_of_the_one_before_are_gone() -> None:
-    """They go by group: those that the new one receives would go with them."""
+def test_creation_is_busy_until_previous_replicas_files_are_removed() -> None:
+    """Files are removed per group, so an unfinished deletion would also remove the new replica's files."""
     cluster, joined = with_a_learner()
     change(cluster, (1, 2, 3))
     cluster.run(200)
@@ -380,9 +402,9 @@ def test_a_replica_is_not_made_before_the_files_of_the_one_before_are_gone() -> 
     deleted = delete(joined, LATER)
     cluster.run(20)
     later = learner_of(1, 2, 3, replica=LATER + 1)
-    (refused,) = cluster.create(4, LATER + 1, later)
-    assert isinstance(refused, Refused)
-    assert refused.busy
+    (rejection,) = cluster.create(4, LATER + 1, later)
+    assert isinstance(rejection, Refused)
+    assert rejection.busy
     joined.threads.held.clear()
     cluster.run(20)
     assert deleted == [ReplicaDeleted(1, LATER)]
@@ -391,7 +413,8 @@ def test_a_replica_is_not_made_before_the_files_of_the_one_before_are_gone() -> 
     assert created == [ReplicaCreated(1, LATER + 1)]
 
 
-def test_who_asks_again_when_a_replica_stops_is_answered_too() -> None:
+def test_requests_from_callback_during_stop_are_rejected() -> None:
+    """A proposal's callback issues four new requests while the node stops. Each one gets a rejection."""
     cluster = Cluster()
     leader = cluster.leader()
     leader.threads.held.add("apply")
@@ -410,7 +433,7 @@ def test_who_asks_again_when_a_replica_stops_is_answered_too() -> None:
     assert [type(outcome) for outcome in outcomes] == [Unknown, Refused, Refused, Refused, Refused]
 
 
-def test_a_replica_made_while_the_disk_stands_still_knows_it() -> None:
+def test_replica_added_during_disk_stall_is_marked_stalled() -> None:
     cluster = Cluster()
     node = cluster.followers()[0]
     node.writer.held = True
@@ -431,14 +454,15 @@ def test_a_replica_made_while_the_disk_stands_still_knows_it() -> None:
     assert core.storage_stalled
 
 
-# --- where replicas live --------------------------------------------------------------------------------------------
+# --- replica locations ----------------------------------------------------------------------------------------------
 
 
 def beat(sender: int, to: int, term: int = 9) -> Envelope:
     return Envelope(1, Heartbeat(sender=sender, to=to, term=term, incarnation=1, commit=0, round=1))
 
 
-def test_a_leader_that_this_log_does_not_know_yet_is_answered_where_it_speaks_from() -> None:
+def test_response_to_unknown_leader_goes_to_sending_node() -> None:
+    """An unknown replica sends a heartbeat from node 7. The follower accepts it as leader and responds to node 7."""
     cluster = Cluster()
     cluster.run(500)
     node = cluster.followers()[0]
@@ -452,7 +476,7 @@ def test_a_leader_that_this_log_does_not_know_yet_is_answered_where_it_speaks_fr
     assert node.handle.leader()[:2] == (LATER, 7)
 
 
-def test_a_replica_speaks_from_its_own_node_only() -> None:
+def test_message_from_known_replica_on_wrong_node_is_dropped() -> None:
     cluster, joined = with_a_learner()
     node = cluster.nodes[2]
     for sender, at in ((1, 3), (LATER, 1), (3, 9)):
@@ -462,7 +486,10 @@ def test_a_replica_speaks_from_its_own_node_only() -> None:
     assert joined.handle.nodes[LATER] == 4
 
 
-def test_homes_are_bounded_and_the_configuration_decides() -> None:
+def test_replica_locations_are_limited_and_configuration_wins() -> None:
+    """Locations of unknown and former replicas are evicted. A configured location overrides one learned from a
+    message.
+    """
     homes = ReplicaLocations({1: 5}, Configuration((1, 2)))
     assert (homes.node_of(1), homes.node_of(2), homes.node_of(3)) == (5, 2, 0)
     for stranger in range(LATER, LATER + 2 * STRANGERS_MAX):
@@ -482,7 +509,8 @@ def test_homes_are_bounded_and_the_configuration_decides() -> None:
 # --- the disk -------------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_whose_disk_stands_still_hands_over() -> None:
+def test_leader_with_stalled_disk_is_replaced() -> None:
+    """The leader's writes block, and another node takes over. The stall flag clears when the writes resume."""
     cluster = Cluster()
     leader = cluster.leader()
     leader.writer.held = True
@@ -499,8 +527,10 @@ def test_a_leader_whose_disk_stands_still_hands_over() -> None:
     assert not status.storage_stalled
 
 
-def test_the_owner_hears_of_a_hand_over_that_a_stalled_disk_began() -> None:
-    """And of its end: what it holds back would never go on otherwise (found by `test_simulation_diverging.py`)."""
+def test_listener_sees_start_and_end_of_transfer_caused_by_stall() -> None:
+    """A disk stall starts a transfer that later fails. The listener must learn of both events, or it would hold back
+    requests forever (found by `test_simulation_diverging.py`).
+    """
     cluster = Cluster()
     leader = cluster.leader()
     for node in cluster.nodes.values():
@@ -510,7 +540,7 @@ def test_the_owner_hears_of_a_hand_over_that_a_stalled_disk_began() -> None:
     ((_, to),) = leader.listener.of("handing over")
     assert to in {node.runtime.node for node in cluster.followers()}
     leader.writer.held = False
-    # The others' disks still stand, so nobody takes over, and it is given up.
+    # The followers' disks are still stalled, so the transfer times out.
     cluster.until(lambda: leader.listener.of("handing over")[-1] == ("handing over", 0), ms=1500)
     status = leader.handle.status().core
     assert status is not None

@@ -1,4 +1,4 @@
-"""Nodes that can open no file for a while: commands wait as on a full disk, votes go on, and it clears by itself."""
+"""The runtime treats running out of file descriptors like a full disk."""
 
 import pytest
 
@@ -10,7 +10,10 @@ COMMAND = bytes(4000)
 LONG = 1 << 30
 
 
-def test_commands_are_refused_leaders_are_elected_and_it_clears(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_descriptor_exhaustion_rejects_commands_but_allows_elections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While no node can open a file, commands are rejected but a new leader is elected. Commands commit again once
+    descriptors are available.
+    """
     monkeypatch.setattr(patience, "PAUSE_S", 0)
     cluster = Cluster()
     leader = cluster.leader()

@@ -1,4 +1,4 @@
-"""Read indexes and transfers through the runtime: answered once, and only by state that has got there."""
+"""Read-index and leadership-transfer requests to the runtime, each of which gets exactly one outcome."""
 
 from typing import Any
 
@@ -27,7 +27,8 @@ def transfer(node: Node, replica: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("asked", ["leader", "follower"])
-def test_a_read_is_answered_when_the_state_here_has_got_there(asked: str) -> None:
+def test_read_waits_until_its_index_is_applied_locally(asked: str) -> None:
+    """A read on the leader or a follower stays pending while the apply thread is blocked, and then returns index 2."""
     cluster = Cluster()
     leader = cluster.leader()
     node = leader if asked == "leader" else cluster.followers()[0]
@@ -46,7 +47,7 @@ def test_a_read_is_answered_when_the_state_here_has_got_there(asked: str) -> Non
     assert 0 <= answer.age_ms <= 150
 
 
-def test_reads_wake_a_group_that_sleeps() -> None:
+def test_reads_succeed_on_every_node_of_quiescent_group() -> None:
     cluster = Cluster()
     cluster.until(lambda: all(node.handle.asleep for node in cluster.nodes.values()), ms=10_000)
     outcomes = [read(node) for node in cluster.nodes.values()]
@@ -54,7 +55,8 @@ def test_reads_wake_a_group_that_sleeps() -> None:
     assert [type(one[0]) for one in outcomes] == [ReadIndex] * 3
 
 
-def test_a_read_that_nobody_can_confirm_is_refused_once() -> None:
+def test_read_at_partitioned_leader_is_rejected_once() -> None:
+    """The read fails with a reason, and gets no second outcome when the partition heals."""
     cluster = Cluster()
     leader = cluster.leader()
     for node in cluster.members:
@@ -62,20 +64,21 @@ def test_a_read_that_nobody_can_confirm_is_refused_once() -> None:
             cluster.network.cut(leader.runtime.node, node)
     outcomes = read(leader)
     cluster.run(1000)
-    (refused,) = outcomes
-    assert isinstance(refused, Refused)
-    assert refused.reason
+    (rejection,) = outcomes
+    assert isinstance(rejection, Refused)
+    assert rejection.reason
     cluster.network.heal()
     cluster.run(1000)
     assert len(outcomes) == 1
 
 
-def test_a_read_before_anybody_leads_is_refused_at_once() -> None:
+def test_read_before_first_election_is_rejected_immediately() -> None:
     cluster = Cluster()
     assert [type(outcome) for outcome in read(cluster.nodes[2])] == [Refused]
 
 
-def test_reads_that_wait_are_bounded_and_answered_when_the_node_stops() -> None:
+def test_pending_reads_are_limited_and_completed_on_stop() -> None:
+    """With a limit of three, the fourth read is rejected as busy. Stopping the node completes the other three."""
     cluster = Cluster(options=RuntimeOptions(reads_max=3))
     leader = cluster.leader()
     outcomes = [read(leader) for _ in range(4)]
@@ -86,7 +89,7 @@ def test_reads_that_wait_are_bounded_and_answered_when_the_node_stops() -> None:
     assert [type(outcome) for outcome in read(leader)] == [Refused]
 
 
-def test_an_answer_nobody_waits_for_is_no_harm() -> None:
+def test_result_for_unknown_read_is_ignored() -> None:
     reads = PendingReads()
     reads.handle_result(ReadResult(5, index=1), applied_index=9, refused=Refused(0, 0))
     assert len(reads) == 0
@@ -95,7 +98,10 @@ def test_an_answer_nobody_waits_for_is_no_harm() -> None:
 # --- transfers ------------------------------------------------------------------------------------------------------
 
 
-def test_leadership_is_handed_over_and_proposals_go_on_there() -> None:
+def test_transfer_commits_pending_proposals_and_rejects_new_ones() -> None:
+    """Twenty earlier proposals commit, and one made during the transfer is rejected as busy. The new leader then
+    serves.
+    """
     cluster = Cluster()
     leader, target = cluster.leader(), cluster.followers()[1]
     pending = [cluster.propose(b"%d" % number, at=leader) for number in range(20)]
@@ -111,7 +117,8 @@ def test_leadership_is_handed_over_and_proposals_go_on_there() -> None:
     assert target.machine.commands[-1] == b"after"
 
 
-def test_asking_for_the_same_transfer_twice_is_one_transfer() -> None:
+def test_duplicate_transfer_requests_share_one_outcome() -> None:
+    """Two requests for the same target both succeed. A request for another target is rejected as busy."""
     cluster = Cluster()
     leader, target = cluster.leader(), cluster.followers()[0].handle.replica
     outcomes = [transfer(leader, target), transfer(leader, target)]
@@ -123,45 +130,45 @@ def test_asking_for_the_same_transfer_twice_is_one_transfer() -> None:
     assert isinstance(outcomes[0][0], Transferred)
 
 
-def test_who_leads_already_is_told_so() -> None:
+def test_transfer_to_current_leader_succeeds_immediately() -> None:
     cluster = Cluster()
     leader = cluster.leader()
     assert transfer(leader, leader.handle.replica) == [Transferred(leader.handle.replica, leader.handle.leader()[2])]
 
 
 @pytest.mark.parametrize(("replica", "words"), [(9, "not a member"), (2, "not connected")])
-def test_who_can_not_take_over_is_refused_with_the_reason(replica: int, words: str) -> None:
+def test_transfer_to_ineligible_replica_is_rejected_with_reason(replica: int, words: str) -> None:
     cluster = Cluster()
     leader = cluster.leader()
     cluster.kill(2)
-    (refused,) = transfer(leader, replica)
-    assert isinstance(refused, Refused)
-    assert words in refused.reason
+    (rejection,) = transfer(leader, replica)
+    assert isinstance(rejection, Refused)
+    assert words in rejection.reason
     assert cluster.leader() is leader
 
 
-def test_a_transfer_at_a_follower_is_refused_with_the_leader() -> None:
+def test_follower_rejects_transfer_with_leader_hint() -> None:
     cluster = Cluster()
     leader = cluster.leader()
-    (refused,) = transfer(cluster.followers()[0], 2)
-    assert (type(refused), refused.leader) == (Refused, leader.handle.replica)
+    (rejection,) = transfer(cluster.followers()[0], 2)
+    assert (type(rejection), rejection.leader) == (Refused, leader.handle.replica)
 
 
-def test_a_transfer_that_comes_to_nothing_is_given_up_and_the_leader_leads_on() -> None:
+def test_transfer_to_partitioned_target_fails_and_leader_stays() -> None:
     cluster = Cluster()
     leader, target = cluster.leader(), cluster.followers()[0]
     cluster.network.cut(leader.runtime.node, target.runtime.node)
     outcomes = transfer(leader, target.handle.replica)
     cluster.run(600)
-    (refused,) = outcomes
-    assert isinstance(refused, Refused)
-    assert "did not take over" in refused.reason
+    (rejection,) = outcomes
+    assert isinstance(rejection, Refused)
+    assert "did not take over" in rejection.reason
     assert cluster.leader() is leader
     cluster.network.heal()
     cluster.commit(b"on")
 
 
-def test_a_transfer_that_waits_gets_an_outcome_when_the_node_stops() -> None:
+def test_stop_rejects_pending_transfer() -> None:
     cluster = Cluster()
     outcomes = transfer(cluster.leader(), cluster.followers()[0].handle.replica)
     cluster.leader().runtime.stop()
@@ -198,7 +205,10 @@ def status(**changes: Any) -> Status:
     ],
     ids=["the target", "another", "nobody yet", "nobody for long", "under way"],
 )
-def test_what_a_transfer_comes_to(seen: Status, elapsed: int, outcome: Any) -> None:
+def test_transfer_outcome_depends_on_observed_leader(seen: Status, elapsed: int, outcome: Any) -> None:
+    """A transfer succeeds if its target leads, and fails if another replica wins or it times out. Otherwise it
+    waits.
+    """
     outcomes: list[Any] = []
     transfers = PendingTransfers()
     transfers.add(2, 4, outcomes.append)

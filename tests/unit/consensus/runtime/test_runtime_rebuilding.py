@@ -1,4 +1,8 @@
-"""A replica whose state is not to be trusted: it votes and appends, and gets another state (D1 compared-digests)."""
+"""Rebuilding a distrusted replica, whose state machine has diverged (D1 compared-digests).
+
+The replica keeps voting and appending while it gets a new state. If it is unclear which replica has diverged, the
+leader holds its snapshots instead of sending them.
+"""
 
 import pytest
 
@@ -11,12 +15,12 @@ from tests.unit.consensus.runtime.cluster import Cluster, Node
 from tests.unit.consensus.runtime.snapshots_helpers import SMALL, behind, numbered
 from tests.unit.consensus.runtime.transfer_helpers import NARROW, Wire
 
-QUIET = RuntimeOptions(snapshot_log_bytes_min=1 << 30)
-"""No snapshots but those that are asked for."""
+MANUAL_SNAPSHOTS = RuntimeOptions(snapshot_log_bytes_min=1 << 30)
+"""Options under which snapshots are written only on request."""
 
 
-def spoilt(cluster: Cluster) -> Node:
-    """A follower with a wrong state."""
+def diverged_follower(cluster: Cluster) -> Node:
+    """Corrupt the state machine of a follower, and return its node."""
     node = cluster.followers()[0]
     node.machine.commands[3] = b"something else"
     return node
@@ -26,16 +30,17 @@ def states_agree(cluster: Cluster) -> bool:
     return len({tuple(node.machine.commands) for node in cluster.nodes.values()}) == 1
 
 
-def whole(cluster: Cluster) -> bool:
+def is_repaired(cluster: Cluster) -> bool:
     return states_agree(cluster) and not any(node.handle.distrusted for node in cluster.nodes.values())
 
 
-@pytest.mark.parametrize("options", [QUIET, SMALL], ids=["whole log", "compacted log"])
-def test_it_gets_the_state_of_its_leader_and_goes_on_from_its_own_log(options: RuntimeOptions) -> None:
+@pytest.mark.parametrize("options", [MANUAL_SNAPSHOTS, SMALL], ids=["whole log", "compacted log"])
+def test_distrusted_follower_is_rebuilt_from_leaders_snapshot(options: RuntimeOptions) -> None:
+    """A follower stays distrusted while it is partitioned. It then restores the leader's state and resumes applying."""
     cluster = Cluster(options=options)
     for start in range(0, 60, 10):
         cluster.commit(*numbered(10, start))
-    node = spoilt(cluster)
+    node = diverged_follower(cluster)
     applied = len(node.machine.commands)
     node.handle.distrust("spoilt by hand")
     cluster.network.cut(cluster.leader().runtime.node, node.runtime.node)
@@ -46,7 +51,7 @@ def test_it_gets_the_state_of_its_leader_and_goes_on_from_its_own_log(options: R
     assert node.handle.status().distrusted == "spoilt by hand"
     assert len(node.machine.commands) == applied
     cluster.network.heal()
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)
     assert node.machine.commands == numbered(70)
     assert node.listener.of("restored")
     cluster.commit(b"and on")
@@ -54,27 +59,28 @@ def test_it_gets_the_state_of_its_leader_and_goes_on_from_its_own_log(options: R
 
 
 @pytest.mark.parametrize("heard", [True, False], ids=["heard", "last word lost"])
-def test_it_can_be_rebuilt_again_soon_after(heard: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing of the first time is in the way of the second, whatever got lost."""
+def test_replica_can_be_rebuilt_repeatedly(heard: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Three rebuilds in a row succeed, even if the final acknowledgement of each snapshot is lost."""
     if not heard:
         monkeypatch.setattr(SnapshotManager, "_say_held", lambda *_, installed: None)
-    cluster = Cluster(options=QUIET)
+    cluster = Cluster(options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(20))
     for start in (20, 40, 60):
-        node = spoilt(cluster)
+        node = diverged_follower(cluster)
         node.handle.distrust("spoilt by hand")
-        cluster.until(lambda: whole(cluster), ms=5000)
+        cluster.until(lambda: is_repaired(cluster), ms=5000)
         cluster.commit(*numbered(20, start))
     assert states_agree(cluster)
 
 
-def test_what_broke_off_is_asked_for_again_and_goes_on() -> None:
-    """The log lacks nothing, so nobody else would begin again, and half of a file is kept for half a minute
-    (found by `test_simulation_diverging.py`)."""
+def test_interrupted_rebuild_resumes_at_same_offset() -> None:
+    """The connection closes after three chunks. The follower must request the rest, because its log is complete and
+    the leader has no reason to retry (found by `test_simulation_diverging.py`).
+    """
     cluster = Cluster(options=NARROW)
     for start in range(0, 200, 10):
         cluster.commit(*numbered(10, start, 30_000))
-    node = spoilt(cluster)
+    node = diverged_follower(cluster)
     wire = Wire(cluster, node)
     wire.stop_at = 3 * CHUNK_BYTES
     node.handle.distrust("spoilt by hand")
@@ -87,12 +93,14 @@ def test_what_broke_off_is_asked_for_again_and_goes_on() -> None:
     wire.chunks.clear()
     wire = Wire(cluster, node)
     cluster.network.connect(node.runtime.node)
-    cluster.until(lambda: whole(cluster), ms=3000)
+    cluster.until(lambda: is_repaired(cluster), ms=3000)
     assert wire.offsets[0] == 3 * CHUNK_BYTES
 
 
-def test_a_state_in_doubt_is_sent_to_nobody_who_is_merely_behind() -> None:
-    """His copy would count as a second opinion."""
+def test_held_snapshot_is_not_sent_to_lagging_follower() -> None:
+    """A copy of a disputed state would look like independent confirmation, so the follower waits until the hold
+    ends.
+    """
     cluster, leader, third = behind()
     leader.handle.hold_snapshots(held=True)
     cluster.restart(third)
@@ -102,9 +110,10 @@ def test_a_state_in_doubt_is_sent_to_nobody_who_is_merely_behind() -> None:
     cluster.until(lambda: states_agree(cluster), ms=5000)
 
 
-def test_while_a_state_is_in_doubt_the_log_stays_for_who_is_behind() -> None:
-    """Without it he could have no opinion of his own, and nobody would ever be right (found by
-    `test_simulation_diverging.py`)."""
+def test_log_is_not_compacted_while_snapshots_are_held() -> None:
+    """A lagging follower catches up from the log, so it computes an independent state that can break the tie (found
+    by `test_simulation_diverging.py`).
+    """
     cluster = Cluster(options=SMALL)
     cluster.commit(b"first")
     leader, third = cluster.leader(), cluster.followers()[-1].runtime.node
@@ -122,21 +131,21 @@ def test_while_a_state_is_in_doubt_the_log_stays_for_who_is_behind() -> None:
     assert leader.handle.status().core.first_index > 1
 
 
-def test_who_is_wrong_is_rebuilt_from_a_state_in_doubt() -> None:
-    """Of two that differ one found out by itself: then there is no doubt about the other."""
-    cluster = Cluster(nodes=2, options=QUIET)
+def test_held_snapshot_is_sent_to_distrusted_follower() -> None:
+    """One of two replicas detects its own divergence. The leader rebuilds it although snapshots are held."""
+    cluster = Cluster(nodes=2, options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(20))
-    node = spoilt(cluster)
+    node = diverged_follower(cluster)
     cluster.leader().handle.hold_snapshots(held=True)
     node.handle.distrust("spoilt by hand")
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)
 
 
-def test_it_votes_and_acknowledges_all_the_time() -> None:
-    """With one replica down the group needs its vote and its log."""
-    cluster = Cluster(options=QUIET)
+def test_distrusted_replica_still_acknowledges_and_votes() -> None:
+    """With another replica down, the group commits an entry and elects a leader with the distrusted replica's help."""
+    cluster = Cluster(options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(20))
-    node = spoilt(cluster)
+    node = diverged_follower(cluster)
     leader = cluster.leader()
     other = next(each for each in cluster.followers() if each is not node)
     cluster.kill(other.runtime.node)
@@ -152,10 +161,10 @@ def test_it_votes_and_acknowledges_all_the_time() -> None:
     assert node.handle.distrusted
 
 
-def test_it_never_campaigns() -> None:
-    cluster = Cluster(options=QUIET)
+def test_isolated_distrusted_replica_stays_follower() -> None:
+    cluster = Cluster(options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(20))
-    node = spoilt(cluster)
+    node = diverged_follower(cluster)
     node.handle.distrust("spoilt by hand")
     term = node.handle.leader()[2]
     for member in [member for member in cluster.nodes if member != node.runtime.node]:
@@ -166,44 +175,49 @@ def test_it_never_campaigns() -> None:
     assert (status.role, status.term) == (Role.FOLLOWER, term)
 
 
-def test_a_leader_hands_over_first() -> None:
-    cluster = Cluster(options=QUIET)
+def test_distrusted_leader_transfers_leadership_and_is_rebuilt() -> None:
+    """The leader rejects new proposals and reads, and completes its pending proposal. Its successor then rebuilds
+    it.
+    """
+    cluster = Cluster(options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(20))
     leader = cluster.leader()
     leader.machine.commands[3] = b"something else"
     waiting = cluster.propose(b"under way", at=leader)
     leader.handle.distrust("spoilt by hand")
-    refused: list[Outcome] = []
-    leader.handle.propose(b"x", 0, refused.append)
-    assert isinstance(refused[0], Refused)
-    assert "rebuilt" in refused[0].reason
+    rejections: list[Outcome] = []
+    leader.handle.propose(b"x", 0, rejections.append)
+    assert isinstance(rejections[0], Refused)
+    assert "rebuilt" in rejections[0].reason
     reads: list[object] = []
     leader.handle.read_index(reads.append)
     assert isinstance(reads[0], Refused)
     cluster.until(lambda: cluster.leader() is not leader, ms=1000)
     assert len(waiting) == 1
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)
     assert b"something else" not in leader.machine.commands
 
 
-def test_of_two_replicas_the_one_in_doubt_hands_over_too() -> None:
-    """It knows by itself; the other one can only lead with its vote."""
-    cluster = Cluster(nodes=2, options=QUIET)
+def test_distrusted_leader_of_two_replicas_is_rebuilt() -> None:
+    """The other replica needs the distrusted leader's vote. It still takes over and rebuilds the old leader."""
+    cluster = Cluster(nodes=2, options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(20))
     leader = cluster.leader()
     leader.machine.commands[3] = b"something else"
     leader.handle.distrust("spoilt by hand")
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)
     assert cluster.leader() is not leader
 
 
 @pytest.mark.parametrize("end", ["kill", "crash"])
-def test_a_restart_does_not_make_it_trustworthy(end: str) -> None:
-    """Its own snapshots may hold the wrong state."""
+def test_distrust_survives_restart_until_rebuild(end: str) -> None:
+    """A restarted replica does not restore its own snapshot, which may hold the wrong state. The rebuild clears the
+    flag durably.
+    """
     cluster = Cluster(options=SMALL)
     for start in range(0, 60, 10):
         cluster.commit(*numbered(10, start))
-    node = spoilt(cluster)
+    node = diverged_follower(cluster)
     name = node.runtime.node
     cluster.commit(*numbered(40, 60))
     assert node.handle.status().snapshots_written > 2
@@ -217,20 +231,21 @@ def test_a_restart_does_not_make_it_trustworthy(end: str) -> None:
     cluster.run(10)
     assert "spoilt by hand" in again.handle.distrusted
     assert again.machine.commands == []
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)
     assert again.machine.commands == numbered(100)
     cluster.run(100)
     cluster.crash(name)
     third = cluster.restart(name)
     cluster.run(500)
     assert third.handle.distrusted == ""
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)
 
 
-def test_without_a_snapshot_of_its_own_a_restart_makes_the_state_anew_from_the_log() -> None:
-    cluster = Cluster(options=QUIET)
+def test_distrusted_replica_without_snapshot_replays_log_on_restart() -> None:
+    """The complete log is still on disk, so a restart repairs the state without a snapshot from the leader."""
+    cluster = Cluster(options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(20))
-    node = spoilt(cluster)
+    node = diverged_follower(cluster)
     name = node.runtime.node
     leader = cluster.leader().runtime.node
     cluster.network.cut(leader, name)
@@ -239,30 +254,33 @@ def test_without_a_snapshot_of_its_own_a_restart_makes_the_state_anew_from_the_l
     cluster.kill(name)
     cluster.network.heal()
     cluster.restart(name)
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)
     assert cluster.nodes[leader].handle.status().snapshots_sent == 0
 
 
-def test_a_replica_that_lags_behind_the_leaders_snapshot_is_rebuilt_by_its_install() -> None:
+def test_catch_up_snapshot_also_clears_distrust() -> None:
+    """A distrusted replica is behind the leader's compacted log. Installing the snapshot removes its marker file."""
     cluster, _, third = behind()
     started = cluster.restart(third)
     started.handle.distrust("spoilt by hand")
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)
     assert cluster.disks[third].listdir("snapshots/group-1") != []
     assert "distrusted" not in cluster.disks[third].listdir("snapshots/group-1")
 
 
-def test_a_leader_ahead_of_nobody_writes_a_snapshot_that_goes_far_enough() -> None:
-    """The odd replica applied more than the leader's newest snapshot holds: it must not go back in time."""
-    cluster = Cluster(options=QUIET)
+def test_leader_writes_new_snapshot_if_latest_is_too_old_for_rebuild() -> None:
+    """The follower has applied beyond the leader's snapshot. The leader writes another, so the applied index never
+    drops.
+    """
+    cluster = Cluster(options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(10))
     leader = cluster.leader()
     leader.handle._snapshots.want()
     cluster.run(50)
     cluster.commit(*numbered(10, 10))
-    node = spoilt(cluster)
+    node = diverged_follower(cluster)
     node.handle.distrust("spoilt by hand")
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)
     assert leader.handle.status().snapshots_written == 2
     assert node.listener.of("restored") == [("restored", 21)]
 
@@ -270,8 +288,9 @@ def test_a_leader_ahead_of_nobody_writes_a_snapshot_that_goes_far_enough() -> No
 # --- reports --------------------------------------------------------------------------------------------------------
 
 
-def test_reports_go_between_a_leader_and_its_followers_only() -> None:
-    cluster = Cluster(options=QUIET)
+def test_reports_pass_only_between_leader_and_followers() -> None:
+    """Reports to and from the leader arrive. A report between followers and an oversized report are dropped."""
+    cluster = Cluster(options=MANUAL_SNAPSHOTS)
     leader, (one, two) = cluster.leader(), cluster.followers()
     one.handle.report(leader.runtime.node, b"from one")
     leader.handle.report(two.runtime.node, b"to two")
@@ -284,40 +303,43 @@ def test_reports_go_between_a_leader_and_its_followers_only() -> None:
     assert one.runtime.dropped["note_too_long"] == 1
 
 
-def test_what_a_leader_in_doubt_holds_goes_to_nobody() -> None:
-    """A wrong state that travelled would be two of three, and the right one the odd one."""
+def test_distrusted_leader_sends_no_snapshot() -> None:
+    """A lagging follower waits for a trusted leader. Otherwise, two of three replicas would hold the wrong state."""
     cluster, leader, third = behind()
     other = cluster.followers()[0]
-    other.handle.storage(stalled=True)  # it does not take over
+    other.handle.storage(stalled=True)  # This keeps it from taking over.
     leader.machine.commands[3] = b"something else"
     leader.handle.distrust("spoilt by hand")
-    away = cluster.restart(third)
+    lagging = cluster.restart(third)
     cluster.run(2000)
     assert leader.handle.status().snapshots_sent == 0
-    assert away.machine.commands == []
+    assert lagging.machine.commands == []
     other.handle.storage(stalled=False)
-    cluster.until(lambda: whole(cluster), ms=10_000)
-    assert b"something else" not in away.machine.commands
+    cluster.until(lambda: is_repaired(cluster), ms=10_000)
+    assert b"something else" not in lagging.machine.commands
 
 
-def test_a_transfer_under_way_ends_when_its_sender_is_in_doubt() -> None:
+def test_snapshot_transfer_is_aborted_when_sender_is_distrusted() -> None:
+    """The leader becomes distrusted during a transfer. The follower installs nothing until a trusted replica leads."""
     cluster, leader, third = behind()
     other = cluster.followers()[0]
     other.handle.storage(stalled=True)
     leader.threads.held.add("files")
-    away = cluster.restart(third)
+    lagging = cluster.restart(third)
     cluster.until(lambda: leader.handle.status().snapshots_sent == 1)
     leader.handle.distrust("spoilt by hand")
     leader.threads.held.clear()
     cluster.run(1000)
-    assert away.machine.commands == []
+    assert lagging.machine.commands == []
     other.handle.storage(stalled=False)
-    cluster.until(lambda: whole(cluster), ms=10_000)
+    cluster.until(lambda: is_repaired(cluster), ms=10_000)
 
 
-def test_doubt_while_a_snapshot_is_recorded_leaves_one_slot_for_snapshots() -> None:
-    """W6 snapshot-order: one at a time on a node."""
-    cluster = Cluster(options=QUIET)
+def test_distrust_during_snapshot_write_frees_slot_once() -> None:
+    """A replica becomes distrusted while its snapshot record is pending. Afterwards, the node has exactly one free
+    slot for writing snapshots (W6 snapshot-order).
+    """
+    cluster = Cluster(options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(20))
     node = cluster.followers()[0]
     node.writer.held = True
@@ -329,15 +351,16 @@ def test_doubt_while_a_snapshot_is_recorded_leaves_one_slot_for_snapshots() -> N
     cluster.run(50)
     assert node.handle.status().snapshots_written == 1
     assert node.runtime._services.writing._free == 1
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)
 
 
-def test_a_snapshot_that_the_core_does_not_take_is_asked_for_again() -> None:
-    """Its leader was deposed while the last chunk was written. The log may end below it for long: it must not be waited
-    for."""
-    cluster = Cluster(options=QUIET)
+def test_rebuild_retries_when_core_rejects_snapshot() -> None:
+    """A snapshot from a deposed leader arrives, ahead of the local log. The replica discards it and is rebuilt from
+    another.
+    """
+    cluster = Cluster(options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(20))
-    node = spoilt(cluster)
+    node = diverged_follower(cluster)
     node.handle.distrust("spoilt by hand")
     cluster.quiet()
     rebuilding, status = node.handle._snapshots.rebuild, node.handle.status().core
@@ -348,4 +371,4 @@ def test_a_snapshot_that_the_core_does_not_take_is_asked_for_again() -> None:
     with node.runtime.input():
         rebuilding.arrived(late)
     assert not rebuilding.has_arrived
-    cluster.until(lambda: whole(cluster), ms=5000)
+    cluster.until(lambda: is_repaired(cluster), ms=5000)

@@ -1,4 +1,4 @@
-"""Snapshots: when they are written and in which order, how they travel, what happens when they don't arrive."""
+"""When the runtime writes snapshots, and how it sends them to lagging followers."""
 
 from dataclasses import replace
 
@@ -11,7 +11,10 @@ from tests.unit.consensus.runtime.cluster import Cluster, Journal
 from tests.unit.consensus.runtime.snapshots_helpers import SMALL, agree, behind, numbered
 
 
-def test_a_snapshot_is_due_by_log_bytes_and_releases_the_log() -> None:
+def test_log_size_triggers_snapshot_and_compaction() -> None:
+    """With a 2,000-byte threshold, every node snapshots repeatedly and compacts its log. The leader keeps only one
+    file.
+    """
     cluster = Cluster(options=SMALL)
     leader = cluster.leader()
     for start in range(0, 100, 10):
@@ -33,7 +36,10 @@ class Deleting(Journal):
 
 
 @pytest.mark.parametrize("while_written", [False, True])
-def test_a_state_that_shrinks_replaces_its_snapshot_and_its_log(while_written: bool) -> None:
+def test_shrinking_state_triggers_new_snapshot(while_written: bool) -> None:
+    """The state is deleted during or after a snapshot. An empty snapshot replaces the old one, and the log is
+    compacted.
+    """
     options = RuntimeOptions(snapshot_log_bytes_min=1 << 30, snapshot_shrink_bytes=1000)
     cluster = Cluster(nodes=1, options=options, machine=Deleting)
     node = cluster.leader()
@@ -52,16 +58,18 @@ def test_a_state_that_shrinks_replaces_its_snapshot_and_its_log(while_written: b
     assert len(cluster.disks[1].listdir("snapshots/group-1")) == 1
 
 
-def test_a_snapshot_is_due_by_the_number_of_entries_too() -> None:
-    """Each takes memory until it leaves the log, however short it is."""
+def test_entry_count_triggers_snapshot() -> None:
+    """Empty entries still use memory, so 100 of them trigger snapshots although the log is far below its size limit."""
     cluster = Cluster(nodes=1, options=RuntimeOptions(snapshot_log_bytes_min=1 << 30, snapshot_entries_bytes=20 * 300))
     for _ in range(10):
         cluster.commit(*[b""] * 10)
     assert cluster.leader().handle.status().snapshots_written >= 3
 
 
-def test_the_file_is_durable_before_its_record_and_its_record_before_the_log_is_released() -> None:
-    """bug: log_released_before_record."""
+def test_snapshot_file_and_record_precede_log_release() -> None:
+    """The file becomes durable, then its log record is submitted, and only then is the log released
+    (bug: log_released_before_record).
+    """
     cluster = Cluster(nodes=1, options=SMALL)
     node = cluster.leader()
     disk = cluster.disks[1]
@@ -85,7 +93,7 @@ def test_the_file_is_durable_before_its_record_and_its_record_before_the_log_is_
     assert order[:3] == ["record submitted", "released", "recorded"]
 
 
-def test_a_tail_is_kept_for_peers_that_lag_a_little() -> None:
+def test_compaction_keeps_log_tail_for_lagging_peers() -> None:
     cluster = Cluster(options=RuntimeOptions(snapshot_log_bytes_min=2000, keep_bytes_max=1000))
     for start in range(0, 100, 10):
         cluster.commit(*numbered(10, start))
@@ -93,7 +101,8 @@ def test_a_tail_is_kept_for_peers_that_lag_a_little() -> None:
     assert 0 < status.snapshot_index + 1 - status.first_index < 20
 
 
-def test_a_node_restarts_from_its_snapshot_and_the_log_above() -> None:
+def test_restart_restores_snapshot_and_replays_log() -> None:
+    """All nodes lose power. Each one restores its snapshot and reaches the same state as before."""
     cluster = Cluster(options=SMALL)
     for start in range(0, 70, 10):
         cluster.commit(*numbered(10, start))
@@ -108,7 +117,8 @@ def test_a_node_restarts_from_its_snapshot_and_the_log_above() -> None:
     assert all(node.machine.commands == before for node in cluster.nodes.values())
 
 
-def test_a_replica_whose_snapshot_is_gone_says_so_and_is_filled_anew(caplog: pytest.LogCaptureFixture) -> None:
+def test_replica_with_missing_snapshot_is_resynchronized(caplog: pytest.LogCaptureFixture) -> None:
+    """A stopped follower's snapshot file is deleted. On restart, it logs the problem and gets the leader's state."""
     cluster = Cluster(options=SMALL)
     for start in range(0, 70, 10):
         cluster.commit(*numbered(10, start))
@@ -125,9 +135,10 @@ def test_a_replica_whose_snapshot_is_gone_says_so_and_is_filled_anew(caplog: pyt
     assert started.machine.commands[-1] == b"the others go on"
 
 
-def test_the_index_of_a_snapshot_is_that_of_the_state_it_describes() -> None:
-    """bug: applied_index_apart: batches wait for the apply thread while the snapshot is asked for; none may be applied
-    again after a restart, none may be missing."""
+def test_snapshot_index_matches_captured_state() -> None:
+    """A snapshot is requested while entries wait for the apply thread. After a restart, no command is missing or
+    duplicated (bug: applied_index_apart).
+    """
     cluster = Cluster(nodes=1)
     node = cluster.leader()
     cluster.commit(*numbered(20))
@@ -147,6 +158,9 @@ def test_the_index_of_a_snapshot_is_that_of_the_state_it_describes() -> None:
 
 
 def test_a_full_disk_postpones_the_snapshot() -> None:
+    """A snapshot that fails with StorageFull is counted, and is written after space is freed and the retry delay
+    passes.
+    """
     cluster = Cluster(nodes=1, options=SMALL)
     node = cluster.leader()
     create = node.snapshots.create
@@ -164,7 +178,7 @@ def test_a_full_disk_postpones_the_snapshot() -> None:
     assert node.handle.status().snapshots_written > 0
 
 
-# --- on the way to a peer -------------------------------------------------------------------------------------------
+# --- sending snapshots ----------------------------------------------------------------------------------------------
 
 
 def test_a_peer_that_fell_behind_catches_up_by_snapshot() -> None:
@@ -177,7 +191,8 @@ def test_a_peer_that_fell_behind_catches_up_by_snapshot() -> None:
     assert started.machine.commands[-1] == b"and on"
 
 
-def test_many_chunks_go_through_a_small_window() -> None:
+def test_snapshot_larger_than_window_is_sent_without_duplicates() -> None:
+    """The chunk sizes add up to exactly the snapshot's size, and only the final chunk is marked as last."""
     cluster, _, third = behind(count=300, size=30_000)
     started = cluster.restart(third)
     chunks: list[SnapshotChunk] = []
@@ -196,7 +211,7 @@ def test_many_chunks_go_through_a_small_window() -> None:
     assert [chunk.last for chunk in chunks] == [False] * (len(chunks) - 1) + [True]
 
 
-def test_an_empty_state_travels_too() -> None:
+def test_empty_snapshot_is_transferred() -> None:
     cluster = Cluster(options=SMALL)
     cluster.run(100)
     leader = cluster.leader()
@@ -232,7 +247,7 @@ def lose(cluster: Cluster, kind: type, every: int) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("kind", [SnapshotChunk, SnapshotAnswer])
-def test_lost_chunks_and_answers_are_made_up_for(kind: type) -> None:
+def test_transfer_survives_lost_chunks_and_responses(kind: type) -> None:
     cluster, _, third = behind(count=200, size=30_000)
     counts = lose(cluster, kind, every=3)
     cluster.restart(third)
@@ -240,13 +255,16 @@ def test_lost_chunks_and_answers_are_made_up_for(kind: type) -> None:
     assert counts["lost"] > 0
 
 
-def test_a_damaged_chunk_is_asked_for_again_and_never_installed() -> None:
+def test_corrupt_chunk_is_dropped_and_resent() -> None:
+    """One bit of the first chunk flips in transit. The follower drops that chunk and still reaches the correct
+    state.
+    """
     cluster, _, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     received = started.runtime.received
     broken: list[int] = []
 
-    def damage(node, envelopes):  # type: ignore[no-untyped-def]
+    def corrupt_first_chunk(node, envelopes):  # type: ignore[no-untyped-def]
         out = []
         for envelope in envelopes:
             message = envelope.message
@@ -267,13 +285,13 @@ def test_a_damaged_chunk_is_asked_for_again_and_never_installed() -> None:
             out.append(Envelope(envelope.group, message, envelope.note))
         received(node, out)
 
-    started.runtime.received = damage  # type: ignore[method-assign]
+    started.runtime.received = corrupt_first_chunk  # type: ignore[method-assign]
     cluster.network.join(third, started.runtime)
     cluster.until(lambda: agree(cluster), ms=20_000)
     assert started.runtime.dropped["snapshot_chunk_damaged"] == 1
 
 
-def test_a_receiver_that_restarts_before_it_holds_anything_gets_it_from_the_start() -> None:
+def test_transfer_restarts_if_receiver_dies_before_first_write() -> None:
     cluster, leader, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     started.threads.held.add("files")
@@ -285,8 +303,10 @@ def test_a_receiver_that_restarts_before_it_holds_anything_gets_it_from_the_star
     assert again.listener.of("restored")
 
 
-def test_a_receiver_that_is_slow_to_install_is_not_sent_everything_again() -> None:
-    """bug: transfer_starts_over."""
+def test_slow_installation_does_not_restart_transfer() -> None:
+    """The receiver's log is blocked for longer than the transfer timeout. The snapshot is sent only once
+    (bug: transfer_starts_over).
+    """
     cluster, leader, third = behind()
     started = cluster.restart(third)
     started.threads.held.add("files")
@@ -300,7 +320,7 @@ def test_a_receiver_that_is_slow_to_install_is_not_sent_everything_again() -> No
     assert leader.handle.status().snapshots_sent == 1
 
 
-def test_a_transfer_that_makes_no_progress_is_given_up_and_tried_again() -> None:
+def test_stalled_transfer_times_out_and_is_retried() -> None:
     cluster, leader, third = behind()
     cluster.network.held.add((third, Channel.BULK))
     cluster.restart(third)
@@ -310,7 +330,10 @@ def test_a_transfer_that_makes_no_progress_is_given_up_and_tried_again() -> None
     cluster.until(lambda: agree(cluster), ms=20_000)
 
 
-def test_the_log_a_receiver_will_need_is_kept_while_it_is_sent_a_snapshot() -> None:
+def test_leader_keeps_log_after_snapshot_being_sent() -> None:
+    """The leader writes newer snapshots during a slow transfer. It keeps the later entries, so one transfer is
+    enough.
+    """
     cluster, leader, third = behind()
     started = cluster.restart(third)
     started.threads.held.add("files")
@@ -326,7 +349,7 @@ def test_the_log_a_receiver_will_need_is_kept_while_it_is_sent_a_snapshot() -> N
     assert leader.handle.status().snapshots_sent == 1
 
 
-def test_a_leader_that_is_deposed_in_the_middle_leaves_it_to_the_next() -> None:
+def test_follower_catches_up_when_leader_dies_during_transfer() -> None:
     cluster, leader, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     started.threads.held.add("files")
@@ -338,7 +361,7 @@ def test_a_leader_that_is_deposed_in_the_middle_leaves_it_to_the_next() -> None:
 
 
 def test_a_leader_without_a_snapshot_to_send_yet_sends_one_later() -> None:
-    """It won while the snapshot that its own log begins with was still on its way into the state machine."""
+    """A new leader may still be restoring its own snapshot. It sends nothing until that snapshot is available."""
     cluster, leader, third = behind()
     newest, leader.handle._snapshots.newest = leader.handle._snapshots.newest, None
     cluster.restart(third)
@@ -348,8 +371,10 @@ def test_a_leader_without_a_snapshot_to_send_yet_sends_one_later() -> None:
     cluster.until(lambda: agree(cluster), ms=5000)
 
 
-def test_answers_of_a_transfer_given_up_can_say_that_all_is_held() -> None:
-    """The file is then read to its end without finding a piece to send: it is not damaged for that."""
+def test_acknowledgement_of_entire_snapshot_does_not_mark_it_corrupt() -> None:
+    """A response to an abandoned transfer acknowledges every byte. The sender finds no chunk left to read, which is
+    not an error.
+    """
     cluster, leader, third = behind(count=200, size=30_000)
     leader.threads.held.add("files")
     started = cluster.restart(third)
@@ -371,11 +396,11 @@ def test_answers_of_a_transfer_given_up_can_say_that_all_is_held() -> None:
     assert leader.handle._snapshots.newest == meta
 
 
-# --- chunks that nobody should send (bad input: bad snapshot chunks)
-# ----------------------------------------------------------
+# --- incomplete and invalid transfers (bad input: bad snapshot chunks) ----------------------------------------------
 
 
-def test_half_received_snapshots_are_removed_after_their_lease() -> None:
+def test_partial_snapshot_is_removed_when_lease_expires() -> None:
+    """The receiver is partitioned during a transfer. After `receive_lease_ms`, it deletes the partial file."""
     cluster, _, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     started.threads.held.add("files")
@@ -402,6 +427,7 @@ def test_half_received_snapshots_are_removed_after_their_lease() -> None:
     ],
 )
 def test_bad_chunks_are_counted_and_dropped(change: dict[str, object], reason: str) -> None:
+    """A chunk with an invalid size, offset, sender or term is counted by reason and starts no transfer."""
     cluster, leader, _ = behind()
     follower = next(node for node in cluster.followers())
     meta = leader.handle._snapshots.newest

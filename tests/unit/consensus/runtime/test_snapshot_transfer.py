@@ -1,5 +1,4 @@
-"""A transfer goes on where it broke off, whoever restarted; and ends, whatever is sent (Fault: a snapshot transfer that
-is cut, bad input 18)."""
+"""Resuming snapshot transfers, and handling invalid chunks (Fault: a snapshot transfer that is cut, bad input 18)."""
 
 import random
 from collections.abc import Callable
@@ -16,8 +15,8 @@ from tests.unit.consensus.runtime.snapshots_helpers import SMALL, agree, behind,
 from tests.unit.consensus.runtime.transfer_helpers import NARROW, Wire
 
 
-def half_way(options: RuntimeOptions = NARROW) -> tuple[Cluster, Node, int, Wire]:
-    """The third node holds half of a snapshot; the rest does not arrive."""
+def start_partial_transfer(options: RuntimeOptions = NARROW) -> tuple[Cluster, Node, int, Wire]:
+    """Deliver three of a snapshot's six chunks to the third node, and drop the rest."""
     cluster, leader, third = behind(options, count=200, size=30_000)
     started = cluster.restart(third)
     wire = Wire(cluster, started)
@@ -27,8 +26,9 @@ def half_way(options: RuntimeOptions = NARROW) -> tuple[Cluster, Node, int, Wire
     return cluster, leader, third, wire
 
 
-def test_after_a_cut_connection_only_the_rest_is_sent() -> None:
-    cluster, leader, third, wire = half_way()
+def test_transfer_resumes_after_reconnection() -> None:
+    """The connection closes after three of six chunks. Only the last three are sent when it reopens."""
+    cluster, leader, third, wire = start_partial_transfer()
     cluster.network.leave(third)
     cluster.run(1000)
     wire.chunks.clear()
@@ -40,8 +40,11 @@ def test_after_a_cut_connection_only_the_rest_is_sent() -> None:
     assert leader.handle.status().snapshots_sent == 2
 
 
-def restarted(end: Callable[[Cluster, int], None]) -> tuple[Cluster, list[int]]:
-    cluster, _, third, _ = half_way()
+def restart_during_transfer(end: Callable[[Cluster, int], None]) -> tuple[Cluster, list[int]]:
+    """Stop the receiver with `end` halfway through a transfer. Return the cluster and the offsets sent after its
+    restart.
+    """
+    cluster, _, third, _ = start_partial_transfer()
     end(cluster, third)
     again = cluster.restart(third)
     wire = Wire(cluster, again)
@@ -50,32 +53,32 @@ def restarted(end: Callable[[Cluster, int], None]) -> tuple[Cluster, list[int]]:
     return cluster, wire.offsets
 
 
-def test_a_receiver_that_was_killed_goes_on_with_what_it_holds() -> None:
-    _, offsets = restarted(lambda cluster, third: cluster.kill(third))
+def test_transfer_resumes_after_receiver_is_killed() -> None:
+    _, offsets = restart_during_transfer(lambda cluster, third: cluster.kill(third))
     assert offsets[0] == 3 * CHUNK_BYTES
     assert sorted(set(offsets)) == [3 * CHUNK_BYTES, 4 * CHUNK_BYTES, 5 * CHUNK_BYTES]
 
 
-def test_a_receiver_that_was_stopped_cleanly_too() -> None:
+def test_transfer_resumes_after_clean_receiver_restart() -> None:
     def stop(cluster: Cluster, third: int) -> None:
         cluster.nodes[third].runtime.stop()
         cluster.quiet()
         cluster.kill(third)
 
-    _, offsets = restarted(stop)
+    _, offsets = restart_during_transfer(stop)
     assert sorted(set(offsets)) == [3 * CHUNK_BYTES, 4 * CHUNK_BYTES, 5 * CHUNK_BYTES]
 
 
-def test_a_receiver_that_lost_power_says_from_where_it_needs_it() -> None:
-    """What it wrote was not synced: the sender must go back behind what was once answered."""
-    _, offsets = restarted(lambda cluster, third: cluster.crash(third))
+def test_transfer_rewinds_after_receiver_loses_power() -> None:
+    """The receiver loses chunks that it acknowledged but did not sync. The sender resumes from an earlier offset."""
+    _, offsets = restart_during_transfer(lambda cluster, third: cluster.crash(third))
     first = min(offsets)
     assert first < 3 * CHUNK_BYTES
     assert set(offsets) == set(range(first, 6 * CHUNK_BYTES, CHUNK_BYTES))
 
 
-def holds_all(end: Callable[[Cluster, int], None]) -> tuple[Cluster, Node, list[int]]:
-    """The third node holds all of a snapshot, has said so, and ends before it is installed."""
+def restart_before_install(end: Callable[[Cluster, int], None]) -> tuple[Cluster, Node, list[int]]:
+    """Stop the receiver with `end` after the last chunk but before installation, and check that it recovers."""
     cluster, leader, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     receiving = started.handle._snapshots.receiver
@@ -92,40 +95,46 @@ def holds_all(end: Callable[[Cluster, int], None]) -> tuple[Cluster, Node, list[
     return cluster, leader, wire.offsets
 
 
-def test_a_receiver_that_was_killed_before_it_installed_what_it_holds_is_sent_it_again() -> None:
-    """It has said that it holds all, and in its next life says nothing of itself: the sender asks. (Seeds 200373,
-    200571 and 250692 waited for the installation of what was gone, again and again.)"""
-    _, leader, offsets = holds_all(lambda cluster, third: cluster.kill(third))
+def test_snapshot_is_resent_if_receiver_is_killed_before_install() -> None:
+    """The receiver acknowledges every chunk and then dies. The sender must resend instead of waiting for the
+    installation (seeds 200373, 200571 and 250692).
+    """
+    _, leader, offsets = restart_before_install(lambda cluster, third: cluster.kill(third))
     assert offsets
-    assert leader.handle.status().snapshots_sent == 2, "the connection closed, and the transfer went on"
+    assert leader.handle.status().snapshots_sent == 2, "the closed connection must start a second attempt"
 
 
-def test_a_receiver_that_lost_power_before_it_installed_what_it_holds_too() -> None:
-    holds_all(lambda cluster, third: cluster.crash(third))
+def test_receiver_recovers_from_power_failure_before_install() -> None:
+    restart_before_install(lambda cluster, third: cluster.crash(third))
 
 
-def test_a_receiver_whose_restart_closed_no_connection_yet_too() -> None:
+def test_receiver_recovers_from_unnoticed_restart_before_install() -> None:
+    """The receiver restarts without its connection closing. It recovers within the original transfer."""
+
     def end(cluster: Cluster, third: int) -> None:
         del cluster.nodes[third]
         cluster.disks[third].kill()
 
-    _, leader, _ = holds_all(end)
+    _, leader, _ = restart_before_install(end)
     assert leader.handle.status().snapshots_sent == 1
 
 
-def test_a_flipped_bit_in_what_an_earlier_life_received_is_asked_for_again() -> None:
-    def rot(cluster: Cluster, third: int) -> None:
+def test_transfer_resumes_at_corrupt_chunk_of_partial_file() -> None:
+    """The second chunk is corrupted while the receiver is down. That chunk is sent again, but the first is not."""
+
+    def kill_and_corrupt(cluster: Cluster, third: int) -> None:
         cluster.kill(third)
         (name,) = cluster.disks[third].listdir("snapshots/group-1")
         cluster.disks[third].flip_bit(f"snapshots/group-1/{name}", CHUNK_BYTES + 1000)
 
-    _, offsets = restarted(rot)
+    _, offsets = restart_during_transfer(kill_and_corrupt)
     assert CHUNK_BYTES in offsets
     assert 0 not in offsets
 
 
-def test_what_an_earlier_life_received_is_removed_when_nobody_goes_on_with_it() -> None:
-    cluster, _, third, _ = half_way()
+def test_recovered_partial_snapshot_is_removed_if_not_resumed() -> None:
+    """The receiver restarts and stays disconnected. It deletes the partial file after `receive_lease_ms`."""
+    cluster, _, third, _ = start_partial_transfer()
     cluster.kill(third)
     again = cluster.start(third)
     cluster.run(SMALL.receive_lease_ms - 100)
@@ -135,9 +144,11 @@ def test_what_an_earlier_life_received_is_removed_when_nobody_goes_on_with_it() 
     assert again.runtime.dropped["snapshot_receipt_expired"] == 0
 
 
-def test_the_log_and_the_file_are_kept_for_a_peer_that_may_go_on() -> None:
-    """bug: transfer_starts_over: snapshots go on being taken while a slow transfer is cut again and again."""
-    cluster, leader, third, wire = half_way()
+def test_leader_keeps_snapshot_and_log_for_interrupted_transfer() -> None:
+    """The leader writes a newer snapshot while the receiver is disconnected. The transfer resumes with the original
+    snapshot (bug: transfer_starts_over).
+    """
+    cluster, leader, third, wire = start_partial_transfer()
     before = leader.handle._snapshots.newest
     assert before is not None
     cluster.network.leave(third)
@@ -157,11 +168,12 @@ def test_the_log_and_the_file_are_kept_for_a_peer_that_may_go_on() -> None:
     assert {chunk.meta.snapshot_id for chunk in wire.chunks} == {before.snapshot_id}
     cluster.run(NARROW.transfer_resume_ms)
     name = f"{newest.snapshot_id}.snapshot"
-    assert cluster.disks[leader.runtime.node].listdir("snapshots/group-1") == [name], "and then they go"
+    assert cluster.disks[leader.runtime.node].listdir("snapshots/group-1") == [name], "the old file remains"
 
 
-def test_what_is_kept_for_a_peer_that_stays_away_is_released_in_time() -> None:
-    cluster, leader, third, _ = half_way()
+def test_log_kept_for_absent_receiver_is_released_after_timeout() -> None:
+    """The receiver stays down for longer than `transfer_resume_ms`. The leader then compacts its log fully."""
+    cluster, leader, third, _ = start_partial_transfer()
     cluster.kill(third)
     cluster.run(NARROW.transfer_resume_ms + 1000)
     for start in range(0, 200, 10):
@@ -173,7 +185,7 @@ def test_what_is_kept_for_a_peer_that_stays_away_is_released_in_time() -> None:
     assert status.first_index == status.snapshot_index + 1
 
 
-def test_doubled_and_reordered_chunks_do_no_harm() -> None:
+def test_transfer_survives_duplicated_and_reordered_chunks() -> None:
     cluster, _, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     wire = Wire(cluster, started)
@@ -190,7 +202,8 @@ def test_doubled_and_reordered_chunks_do_no_harm() -> None:
     assert started.listener.of("restored")
 
 
-def test_overlapping_chunks_are_not_taken() -> None:
+def test_overlapping_chunks_are_ignored() -> None:
+    """Extra chunks overlap the received data with 100 wrong bytes. The follower still reaches the correct state."""
     cluster, _, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     wire = Wire(cluster, started)
@@ -205,8 +218,8 @@ def test_overlapping_chunks_are_not_taken() -> None:
     cluster.until(lambda: agree(cluster), ms=20_000)
 
 
-def test_a_snapshot_that_never_ends_ends_with_its_lease() -> None:
-    """Every chunk is damaged: each is asked for again, none renews the lease."""
+def test_corrupt_chunks_do_not_renew_receive_lease() -> None:
+    """Every chunk has a wrong checksum, so the transfer expires. A later transfer with intact chunks succeeds."""
     cluster, _, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     wire = Wire(cluster, started)
@@ -218,8 +231,8 @@ def test_a_snapshot_that_never_ends_ends_with_its_lease() -> None:
     cluster.until(lambda: agree(cluster), ms=60_000)
 
 
-def test_an_answer_beyond_the_end_changes_nothing() -> None:
-    cluster, leader, third, wire = half_way()
+def test_response_with_offset_beyond_snapshot_is_dropped() -> None:
+    cluster, leader, third, wire = start_partial_transfer()
     meta = leader.handle._snapshots.newest
     assert meta is not None
     answer = SnapshotAnswer(
@@ -236,7 +249,8 @@ def test_an_answer_beyond_the_end_changes_nothing() -> None:
     cluster.until(lambda: agree(cluster), ms=5000)
 
 
-def test_sending_is_paced() -> None:
+def test_snapshot_transfer_is_rate_limited() -> None:
+    """At two chunks per second, a six-chunk snapshot takes two to four seconds of virtual time."""
     options = replace(SMALL, transfer_bytes_per_s=2 * CHUNK_BYTES)
     cluster, _, third = behind(options, count=200, size=30_000)
     started = cluster.restart(third)
@@ -247,8 +261,10 @@ def test_sending_is_paced() -> None:
     assert 2000 <= cluster.clock.now - began <= 4000
 
 
-def test_a_leader_whose_log_is_purged_reaches_a_reset_follower_without_a_proposal() -> None:
-    """bug: reset_follower_waits_for_proposal."""
+def test_wiped_follower_catches_up_without_new_proposal() -> None:
+    """A follower restarts with an empty disk after compaction, and the idle leader resynchronizes it
+    (bug: reset_follower_waits_for_proposal).
+    """
     cluster, leader, third = behind()
     cluster.disks[third] = MemoryFileSystem()
     last = leader.handle.status().core.last_index  # type: ignore[union-attr]
@@ -257,9 +273,10 @@ def test_a_leader_whose_log_is_purged_reaches_a_reset_follower_without_a_proposa
     assert leader.handle.status().core.last_index == last, "nothing was proposed"  # type: ignore[union-attr]
 
 
-def test_a_peer_may_ask_for_a_snapshot_although_its_log_is_whole() -> None:
-    """D1 compared-digests: a replica whose state is not to be trusted. The leader writes a new one when its newest is
-    too old."""
+def test_follower_with_complete_log_can_request_snapshot() -> None:
+    """The leader writes and sends a snapshot at the requested index, as a rebuild requires (D1 compared-digests). It
+    drops a request from another term.
+    """
     cluster = Cluster(options=RuntimeOptions(snapshot_log_bytes_min=1 << 30))
     cluster.commit(*numbered(20))
     leader = cluster.leader()

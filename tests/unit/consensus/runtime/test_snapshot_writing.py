@@ -1,4 +1,7 @@
-"""Snapshots are written beside apply: piece by piece, within a budget of memory, behind the log (W6 snapshot-order)."""
+"""Writing snapshots concurrently with apply (W6 snapshot-order).
+
+A snapshot is written in pieces, within a memory budget, and at a lower priority than the log.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -20,8 +23,8 @@ PIECES = RuntimeOptions(
 )
 
 
-class Borrowing(Journal):
-    """Each entry applied while a snapshot is being written costs it what the entry is long."""
+class CopyOnWriteJournal(Journal):
+    """Simulates copy-on-write: each entry applied during a snapshot uses extra memory equal to its length."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,23 +49,26 @@ class Borrowing(Journal):
         self.writing, self.lent = False, 0
 
 
-def one(options: RuntimeOptions = PIECES) -> tuple[Cluster, Node]:
-    cluster = Cluster(nodes=1, options=options, machine=Borrowing)
+def single_node(options: RuntimeOptions = PIECES) -> tuple[Cluster, Node]:
+    cluster = Cluster(nodes=1, options=options, machine=CopyOnWriteJournal)
     return cluster, cluster.leader()
 
 
-def ask(cluster: Cluster, node: Node) -> None:
-    """Let it begin a snapshot; the files thread is held, so no piece of it is written."""
+def start_blocked_snapshot(cluster: Cluster, node: Node) -> None:
+    """Start a snapshot with the files thread blocked, so that nothing is written yet."""
     node.threads.held.add("files")
     with node.runtime.input():
         node.handle._snapshots.want()
     cluster.quiet()
 
 
-def test_apply_goes_on_while_a_snapshot_is_written_and_does_not_show_in_it() -> None:
-    cluster, node = one()
+def test_entries_applied_during_snapshot_are_excluded_from_it() -> None:
+    """Five commands are applied while a snapshot of ten is written. The file holds ten, and a restart recovers all
+    15.
+    """
+    cluster, node = single_node()
     cluster.commit(*numbered(10))
-    ask(cluster, node)
+    start_blocked_snapshot(cluster, node)
     cluster.commit(*numbered(5, 10))
     assert len(node.machine.commands) == 15
     node.threads.held.clear()
@@ -80,10 +86,11 @@ def test_apply_goes_on_while_a_snapshot_is_written_and_does_not_show_in_it() -> 
     assert again.machine.commands == numbered(15)
 
 
-def test_pieces_and_applies_take_turns() -> None:
-    cluster, node = one()
+def test_snapshot_pieces_interleave_with_apply_jobs() -> None:
+    """Each piece is a separate job, and new commands are applied before the last piece is written."""
+    cluster, node = single_node()
     cluster.commit(*numbered(10))
-    ask(cluster, node)
+    start_blocked_snapshot(cluster, node)
     seen: list[str] = []
     run = node.threads.run
 
@@ -100,20 +107,21 @@ def test_pieces_and_applies_take_turns() -> None:
     cluster.run(50)
     order = "".join("f" if thread == "files" else "a" for thread in seen)
     assert "af" in order.strip("f"), order
-    assert order.count("f") >= 10, "a piece is a job of its own"
+    assert order.count("f") >= 10, "each piece must be a separate job"
     assert node.handle.status().snapshots_written == 1
 
 
-def test_apply_waits_for_the_writer_when_the_budget_is_used_up() -> None:
-    cluster, node = one()
+def test_apply_pauses_when_snapshot_memory_budget_is_exhausted() -> None:
+    """With the snapshot blocked, apply stops just under the budget. All commands are applied once writing resumes."""
+    cluster, node = single_node()
     machine = node.machine
-    assert isinstance(machine, Borrowing)
+    assert isinstance(machine, CopyOnWriteJournal)
     cluster.commit(*numbered(10))
-    ask(cluster, node)
+    start_blocked_snapshot(cluster, node)
     outcomes = [cluster.propose(payload) for payload in numbered(40, 10)]
     cluster.quiet()
     assert 900 < machine.lent <= PIECES.snapshot_budget_bytes
-    assert len(machine.commands) < 50, "the rest waits"
+    assert len(machine.commands) < 50, "the remaining commands must wait"
     assert node.handle.status().core.applied_index == len(machine.commands) + 1  # type: ignore[union-attr]
     node.threads.held.clear()
     cluster.run(50)
@@ -123,10 +131,13 @@ def test_apply_waits_for_the_writer_when_the_budget_is_used_up() -> None:
     assert node.handle.status().snapshots_written == 1
 
 
-def test_a_writer_without_progress_is_given_up_and_apply_goes_on() -> None:
-    cluster, node = one()
+def test_stalled_snapshot_is_aborted_so_apply_can_resume() -> None:
+    """A snapshot blocks apply for `snapshot_wait_ms` and is aborted. Its file is removed, and a later snapshot
+    succeeds.
+    """
+    cluster, node = single_node()
     cluster.commit(*numbered(10))
-    ask(cluster, node)
+    start_blocked_snapshot(cluster, node)
     node.threads.held.clear()
     node.threads.work()
     node.threads.held.add("files")
@@ -141,15 +152,18 @@ def test_a_writer_without_progress_is_given_up_and_apply_goes_on() -> None:
     node.threads.held.clear()
     cluster.run(100)
     assert node.handle.status().snapshots_written == 0
-    assert cluster.disks[1].listdir("snapshots/group-1") == [], "what was half there is removed"
+    assert cluster.disks[1].listdir("snapshots/group-1") == [], "the partial file must be removed"
     cluster.run(PIECES.snapshot_retry_ms)
     node.handle._snapshots.want()
     cluster.run(50)
     assert node.handle.status().snapshots_written == 1
 
 
-def test_a_piece_lets_the_log_go_first_but_not_for_ever() -> None:
-    cluster, node = one()
+def test_snapshot_yields_to_busy_log_without_starving() -> None:
+    """While the log is busy, a piece is written only after `snapshot_yield_ms`. The rest follows when the log is
+    idle.
+    """
+    cluster, node = single_node()
     cluster.commit(*numbered(3))
     busy = True
     object.__setattr__(node.handle._snapshots.writer._services, "log_busy", lambda: busy)  # type: ignore[union-attr]
@@ -160,14 +174,15 @@ def test_a_piece_lets_the_log_go_first_but_not_for_ever() -> None:
     assert work.writer is None, "nothing is written yet"
     cluster.run(PIECES.snapshot_yield_ms)
     assert work.writer is not None
-    assert not work.written, "a piece a time"
+    assert not work.written, "only one piece may be written per wait"
     busy = False
     cluster.run(20)
     assert work.written
 
 
-def test_writing_is_paced() -> None:
-    cluster, node = one(
+def test_snapshot_writing_is_rate_limited() -> None:
+    """At 1,000 bytes per second, writing takes about one virtual millisecond per byte."""
+    cluster, node = single_node(
         RuntimeOptions(snapshot_log_bytes_min=1 << 30, snapshot_piece_bytes=100, snapshot_bytes_per_s=1000)
     )
     cluster.commit(*numbered(30))
@@ -178,7 +193,8 @@ def test_writing_is_paced() -> None:
     assert size - 300 < cluster.clock.now - began < size + 300
 
 
-def test_a_pace_lets_bursts_through_and_keeps_the_rate() -> None:
+def test_pace_enforces_average_rate() -> None:
+    """A limit of 10,000 bytes per second admits about 100,000 bytes in ten seconds. A rate of zero does not block."""
     pace, now, sent = Pace(10_000), 0, 0
     while now < 10_000:
         if pace.may(now):
@@ -189,9 +205,11 @@ def test_a_pace_lets_bursts_through_and_keeps_the_rate() -> None:
     assert Pace(0).may(0)
 
 
-def test_a_snapshot_of_the_same_index_replaces_a_damaged_one() -> None:
-    """The newest snapshot of an idle leader rots: the next one has the same index, another name, and counts."""
-    cluster, node = one()
+def test_snapshot_at_same_index_replaces_corrupt_one() -> None:
+    """An idle leader's snapshot is corrupted. The next one has the same index and a new ID, and a restart can use
+    it.
+    """
+    cluster, node = single_node()
     cluster.commit(*numbered(10))
     node.handle._snapshots.want()
     cluster.run(50)
@@ -212,8 +230,9 @@ def test_a_snapshot_of_the_same_index_replaces_a_damaged_one() -> None:
     assert again.machine.commands == numbered(10)
 
 
-def test_a_manifest_that_rots_before_older_files_are_removed_ends_nothing() -> None:
-    cluster, node = one()
+def test_corrupt_manifest_found_during_cleanup_triggers_new_snapshot() -> None:
+    """Cleanup cannot read the newest snapshot's manifest. The node keeps running and replaces that snapshot."""
+    cluster, node = single_node()
     cluster.commit(*numbered(10))
     node.handle._snapshots.want()
     cluster.run(50)
@@ -224,15 +243,17 @@ def test_a_manifest_that_rots_before_older_files_are_removed_ends_nothing() -> N
         node.handle._snapshots._tidy()
     cluster.run(50)
     assert node.runtime.dropped["snapshot_unreadable"] == 1
-    assert node.handle.status().snapshots_written == 2, "another one was written instead"
+    assert node.handle.status().snapshots_written == 2, "a replacement must be written"
     assert name not in cluster.disks[1].listdir("snapshots/group-1")
 
 
-def test_a_snapshot_that_is_asked_for_twice_in_a_row_is_written_once_more_not_twice_at_once() -> None:
-    """bug: log_released_before_record: two snapshots close together; each has its record before its log is released."""
-    cluster, node = one()
+def test_requests_during_snapshot_start_no_concurrent_snapshot() -> None:
+    """Two requests during a write add no snapshot. A later request does, and both snapshots get a log record
+    (bug: log_released_before_record).
+    """
+    cluster, node = single_node()
     cluster.commit(*numbered(10))
-    ask(cluster, node)
+    start_blocked_snapshot(cluster, node)
     node.handle._snapshots.want()
     cluster.commit(*numbered(5, 10))
     node.handle._snapshots.want()
@@ -247,12 +268,14 @@ def test_a_snapshot_that_is_asked_for_twice_in_a_row_is_written_once_more_not_tw
 # --- the configuration ----------------------------------------------------------------------------------------------
 
 
-def configured(index: int, payload: bytes) -> Entry:
+def configuration_entry(index: int, payload: bytes) -> Entry:
     return Entry(1, index, EntryKind.CONFIGURATION, payload, crc32c(payload))
 
 
 def test_a_snapshot_carries_the_configuration_that_was_applied() -> None:
-    """bug: snapshot_keeps_stale_configuration: the committed one, not what stands uncommitted behind it."""
+    """A snapshot holds the initial configuration until a new one is applied
+    (bug: snapshot_keeps_stale_configuration).
+    """
     first, joint = Configuration((1, 2, 3)), Configuration((1, 2, 4), outgoing=(1, 2, 3), next_replica=5)
     host = MachineHost(group=1, machine=Journal(), configuration=first, node=1, incarnation=1, load=tuple)
     host.apply((Entry(1, 1, EntryKind.NOOP, b"", 0),))
@@ -260,13 +283,13 @@ def test_a_snapshot_carries_the_configuration_that_was_applied() -> None:
         capture = host.capture(number)
         assert capture is not None
         assert capture.meta.configuration == configuration
-        host.apply((configured(number + 1, encode_configuration(joint)),))
+        host.apply((configuration_entry(number + 1, encode_configuration(joint)),))
     assert host.position() == (3, 1)
 
 
-def test_a_state_to_which_nothing_was_applied_is_not_written() -> None:
-    """Its record would stand for no entry of the log and so supersede all of them (simulation, seed 36)."""
-    cluster, node = one()
+def test_no_snapshot_is_written_at_index_zero() -> None:
+    """Its record would match no log entry, and would therefore replace the entire log (simulator seed 36)."""
+    cluster, node = single_node()
     host = MachineHost(group=1, machine=Journal(), configuration=Configuration((1,)), node=1, incarnation=1, load=tuple)
     assert host.capture(1) is None
     cluster.leader()
@@ -277,13 +300,13 @@ def test_a_state_to_which_nothing_was_applied_is_not_written() -> None:
     assert not node.handle._snapshots.writer.active  # type: ignore[union-attr]
 
 
-def test_a_committed_entry_that_is_no_configuration_stops_the_group() -> None:
+def test_applying_invalid_configuration_entry_is_fatal() -> None:
     host = MachineHost(group=1, machine=Journal(), configuration=Configuration((1,)), node=1, incarnation=1, load=tuple)
     with pytest.raises(InvariantViolated, match="not a valid configuration"):
-        host.apply((configured(1, b"x"),))
+        host.apply((configuration_entry(1, b"x"),))
 
 
-def test_a_payload_that_changed_in_memory_ends_the_process() -> None:
+def test_applying_entry_with_wrong_checksum_is_fatal() -> None:
     host = MachineHost(group=1, machine=Journal(), configuration=Configuration((1,)), node=1, incarnation=1, load=tuple)
     payload = b"some command"
     with pytest.raises(InvariantViolated, match="damaged"):

@@ -1,4 +1,4 @@
-"""A disk that stands still, from the writer's thread to the core (bug: stalled_leader_stays, Fault: a slow disk)."""
+"""Detecting a stalled disk with a real writer thread (bug: stalled_leader_stays, Fault: a slow disk)."""
 
 import random
 import threading
@@ -20,7 +20,7 @@ TICK_MS = 10
 
 
 class Posted:
-    """`post` that collects; what was posted runs when the test says so."""
+    """Collects posted callbacks until the test calls `run_next`."""
 
     def __init__(self) -> None:
         self._calls: list[Callable[[], None]] = []
@@ -39,7 +39,8 @@ class Posted:
             call()
 
 
-def test_a_sync_that_hangs_in_the_thread_reaches_the_core_and_its_end_does_too() -> None:
+def test_core_sees_start_and_end_of_blocked_sync() -> None:
+    """A sync blocks for longer than `storage_stall_ms`. The core reports stalled storage until the sync returns."""
     disk, posted, clock, threads = MemoryFileSystem(), Posted(), Clock(), WorkerThreads()
     wal, recovery = Wal.open(
         disk,
@@ -101,7 +102,7 @@ def test_a_sync_that_hangs_in_the_thread_reaches_the_core_and_its_end_does_too()
     tick(TICK_MS)
     assert hangs.wait(30)
     tick(200 - TICK_MS)
-    assert not status().storage_stalled, "within the bound a disk is only slow"
+    assert not status().storage_stalled, "a delay within the limit is not a stall"
     tick(2 * TICK_MS)
     assert status().storage_stalled
     gate.set()

@@ -1,4 +1,4 @@
-"""Group commit on a thread, worker threads, and what happens when the disk fails."""
+"""`ThreadLogWriter` and `NamedThreads`: group commit, full disks and fatal errors."""
 
 import asyncio
 import threading
@@ -15,11 +15,11 @@ from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED, StorageFai
 from paramserver.consensus.storage.interface import GroupAppend
 
 NEVER_MS = 3_600_000
-"""Where calls are compared: a test that was held up is not to find an "idle" among them."""
+"""An idle delay so long that a slow test never records an unexpected "idle" call."""
 
 
 class Log:
-    """A `LogStore` that writes down what it is told; `gate` holds a sync."""
+    """A mock `LogStore` that records its calls. Clearing `gate` blocks `sync`."""
 
     def __init__(self) -> None:
         self.calls: list[Any] = []
@@ -62,7 +62,7 @@ class Log:
 
 
 class Loop:
-    """`post` that collects; `drain` runs on the test's thread."""
+    """A mock event loop that collects callbacks. `wait` runs them on the test's thread."""
 
     def __init__(self) -> None:
         self.posted: list[Callable[[], None]] = []
@@ -86,7 +86,8 @@ def append(group: int, size: int = 0) -> GroupAppend:
     return GroupAppend(group=group, hard_state=HardState(term=group), entries=entries)
 
 
-def test_all_that_is_queued_shares_one_write_and_one_sync_and_is_reported_in_one_call() -> None:
+def test_queued_appends_share_one_write_and_sync() -> None:
+    """Five appends queue up behind a blocked sync. They are written as one batch and complete in order."""
     log, loop, done = Log(), Loop(), []
     log.gate.clear()
     writer = ThreadLogWriter(log, loop.post, idle_ms=NEVER_MS)
@@ -102,8 +103,10 @@ def test_all_that_is_queued_shares_one_write_and_one_sync_and_is_reported_in_one
     assert log.closed
 
 
-def test_entries_are_reported_before_their_sync_where_that_may_follow_behind() -> None:
-    """W8 durability, durability `replicated`: never a new term or vote, and not for long."""
+def test_deferred_sync_completes_entries_early_but_not_new_terms() -> None:
+    """With durability `replicated`, entries complete before their sync, and the byte limit then forces one. A new
+    term or a cleared forgetful flag is always synced first (W8 durability).
+    """
     log, loop, done = Log(), Loop(), list[str]()
     writer = ThreadLogWriter(log, loop.post, deferred_sync=DeferredSync(ms_max=30_000, bytes_max=250), idle_ms=NEVER_MS)
     writer.submit(append(1, 100), lambda: done.append("term 1"))
@@ -127,7 +130,7 @@ def test_entries_are_reported_before_their_sync_where_that_may_follow_behind() -
     assert writer.close()
 
 
-def test_what_was_reported_unsynced_is_synced_soon() -> None:
+def test_deferred_sync_runs_after_time_limit() -> None:
     log, loop = Log(), Loop()
     writer = ThreadLogWriter(log, loop.post, deferred_sync=DeferredSync(ms_max=1), idle_ms=30_000)
     writer.submit(append(1, 100), lambda: None)
@@ -140,7 +143,7 @@ def test_what_was_reported_unsynced_is_synced_soon() -> None:
     assert writer.close()
 
 
-def test_a_flush_is_bounded_and_one_larger_append_goes_alone() -> None:
+def test_flush_respects_byte_limit_and_oversized_append_is_written_alone() -> None:
     log, loop = Log(), Loop()
     log.gate.clear()
     writer = ThreadLogWriter(log, loop.post, flush_bytes_max=100, idle_ms=NEVER_MS)
@@ -154,8 +157,10 @@ def test_a_flush_is_bounded_and_one_larger_append_goes_alone() -> None:
     writer.close()
 
 
-def test_a_vote_goes_into_the_next_flush_but_never_before_what_its_own_group_submitted() -> None:
-    """W5 disk-reserve, bug: hard_state_not_durable."""
+def test_vote_overtakes_other_groups_but_not_its_own() -> None:
+    """Votes move ahead of other groups' queued entries, while each group's writes stay in order (W5 disk-reserve,
+    bug: hard_state_not_durable).
+    """
     log, loop, done = Log(), Loop(), []
     log.gate.clear()
     writer = ThreadLogWriter(log, loop.post, flush_bytes_max=100, idle_ms=NEVER_MS)
@@ -170,7 +175,7 @@ def test_a_vote_goes_into_the_next_flush_but_never_before_what_its_own_group_sub
     writer.close()
 
 
-def test_quiet_covers_the_last_batch_once() -> None:
+def test_idle_is_called_once_after_last_sync() -> None:
     log, loop = Log(), Loop()
     writer = ThreadLogWriter(log, loop.post, idle_ms=5)
     writer.submit(append(1), lambda: None)
@@ -178,13 +183,13 @@ def test_quiet_covers_the_last_batch_once() -> None:
     while "idle" not in log.calls[log.calls.index("sync") :]:
         assert log.idled.wait(30)
         log.idled.clear()
-    time.sleep(0.05)  # nothing more happens, which is what is looked for
+    time.sleep(0.05)  # Give an unwanted second call time to occur.
     assert log.calls[log.calls.index("sync") :].count("idle") == 1
     assert log.calls.count("idle") <= 2
     writer.close()
 
 
-def test_releases_come_after_what_was_submitted_before() -> None:
+def test_release_runs_after_earlier_appends() -> None:
     log, loop = Log(), Loop()
     log.gate.clear()
     writer = ThreadLogWriter(log, loop.post, idle_ms=NEVER_MS)
@@ -200,8 +205,10 @@ def command(group: int, index: int) -> GroupAppend:
     return GroupAppend(group=group, entries=(Entry(1, index, EntryKind.NORMAL, b"", 0),))
 
 
-def test_a_full_disk_turns_commands_away_lets_votes_pass_and_clears_by_itself() -> None:
-    """W5 disk-reserve: nothing ends, nothing is lost, and no group's appends change their order."""
+def test_full_disk_delays_commands_but_writes_votes() -> None:
+    """Votes and no-ops are written on a full disk, unless a command of their group precedes them. The rest completes
+    in order when space is freed (W5 disk-reserve).
+    """
     log, loop, done = Log(), Loop(), []
     log.full = True
     writer = ThreadLogWriter(log, loop.post, full_retry_ms=5)
@@ -220,7 +227,7 @@ def test_a_full_disk_turns_commands_away_lets_votes_pass_and_clears_by_itself() 
     submit(command(2, 2), "2b")
     submit(GroupAppend(group=3, hard_state=HardState(3)), "3b")
     loop.wait(1)
-    assert done == ["2a", "3a", "3b"], "1b waits for 1a: one ordered stream"
+    assert done == ["2a", "3a", "3b"], "1b must wait for 1a, which is in the same group"
     log.full = False
     while len(done) < 6:
         loop.wait(1)
@@ -229,11 +236,12 @@ def test_a_full_disk_turns_commands_away_lets_votes_pass_and_clears_by_itself() 
     assert writer.close()
 
 
-def test_a_disk_found_full_while_idle_is_looked_at_again() -> None:
-    """Found by the simulator (seed 95): making spares ready when idle met a full disk, and nobody looked for space any
-    more, for commands are refused then and nothing comes to be written."""
+def test_idle_writer_rechecks_full_disk() -> None:
+    """The disk fills while an idle writer prepares spare segments. The writer must poll for space, because commands
+    are rejected and no write will trigger a check (simulator seed 95).
+    """
 
-    class Found(Log):
+    class FullWhenIdle(Log):
         looked = threading.Event()
 
         def idle(self) -> None:
@@ -246,7 +254,7 @@ def test_a_disk_found_full_while_idle_is_looked_at_again() -> None:
                 self.full = False
                 self.looked.set()
 
-    log = Found()
+    log = FullWhenIdle()
     writer = ThreadLogWriter(log, Loop().post, idle_ms=1, full_retry_ms=5)
     assert log.idled.wait(30)
     assert log.looked.wait(30)
@@ -263,8 +271,8 @@ def test_a_writer_closes_on_a_full_disk() -> None:
     assert (done, log.closed) == ([], True)
 
 
-def test_after_a_failed_write_or_sync_nothing_is_reported_and_the_process_ends() -> None:
-    """bug: sync_retried."""
+def test_failed_sync_is_fatal_and_never_retried() -> None:
+    """After EIO, the fatal handler runs once and no append completes, even if the disk recovers (bug: sync_retried)."""
     error = StorageFailed("fsync: EIO")
     log, loop = Log(), Loop()
     log.error = error
@@ -295,7 +303,7 @@ def test_after_a_failed_write_or_sync_nothing_is_reported_and_the_process_ends()
         (ValueError("x"), EXIT_INVARIANT_BROKEN, "invariant"),
     ],
 )
-def test_the_process_ends_with_a_documented_code_and_a_clear_line(
+def test_fatal_error_prints_cause_and_exits_with_documented_code(
     error: Exception, code: int, words: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     codes: list[int] = []
@@ -311,7 +319,11 @@ def test_the_process_ends_with_a_documented_code_and_a_clear_line(
 # --- worker threads ---------------------------------------------------------------------------------------------------
 
 
-def test_work_of_a_lane_runs_in_order_on_its_own_thread_and_ends_on_the_loop() -> None:
+def test_jobs_run_in_order_on_named_thread_and_complete_on_loop() -> None:
+    """Twenty jobs alternate between two threads. The apply thread keeps their order, and all callbacks run on the
+    loop.
+    """
+
     async def main() -> None:
         loop = asyncio.get_running_loop()
         started: list[str] = []
@@ -336,7 +348,7 @@ def test_work_of_a_lane_runs_in_order_on_its_own_thread_and_ends_on_the_loop() -
     asyncio.run(main())
 
 
-def test_work_that_raises_is_fatal_and_reports_nothing() -> None:
+def test_job_exception_is_fatal_and_posts_no_result() -> None:
     loop, seen, ended = Loop(), [], threading.Event()
 
     def fatal(error: BaseException) -> None:

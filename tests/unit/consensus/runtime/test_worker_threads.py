@@ -1,4 +1,4 @@
-"""The threads that a server cannot do without are there from the start."""
+"""`NamedThreads` starts essential threads up front and avoids unnecessary event-loop wake-ups."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ def test_a_job_without_a_result_is_reported_without_a_wake_up() -> None:
     assert threads.close()
 
 
-def test_a_lane_works_though_the_machine_has_no_thread_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prestarted_thread_works_when_no_new_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """At the thread limit, a job on the declared apply thread still runs. A job for a new thread raises
+    RuntimeError.
+    """
     posted: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
     threads = NamedThreads(posted.put, names=("apply",))
 

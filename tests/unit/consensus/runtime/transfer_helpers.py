@@ -1,4 +1,4 @@
-"""Helpers shared with test_snapshot_transfer.py."""
+"""A helper that intercepts snapshot transfers, and options that send one chunk at a time."""
 
 from collections.abc import Callable
 from typing import Any
@@ -11,7 +11,7 @@ NARROW = RuntimeOptions(snapshot_log_bytes_min=2000, keep_bytes_max=0, transfer_
 
 
 class Wire:
-    """Sees, and may change, the chunks that arrive at a node."""
+    """Records the snapshot chunks that arrive at a node, and can drop or modify them."""
 
     def __init__(self, cluster: Cluster, node: Node) -> None:
         self.chunks: list[SnapshotChunk] = []
