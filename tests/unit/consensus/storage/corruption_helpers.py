@@ -1,4 +1,4 @@
-"""Helpers shared with test_damage.py."""
+"""Helpers that locate the log segment that a test will corrupt."""
 
 from paramserver.consensus.storage.wal.wal import Wal
 
@@ -9,4 +9,5 @@ def active_path(wal: Wal) -> str:
 
 
 def number_of(path: str) -> int:
+    """Return the segment number in a segment file's path."""
     return int(path.removesuffix(".wal").rpartition("/")[2], 16)

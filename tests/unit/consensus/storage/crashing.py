@@ -1,6 +1,6 @@
-"""What the log is told in the crash-point tests, operation by operation, and what must be found of it afterwards.
+"""Scenarios and a reference model for the crash-point tests of the write-ahead log.
 
-Legal: everything a `sync` returned for is there; what else is there is a prefix of what was written; nothing else is.
+A recovered log is valid if it equals a prefix of the writes that includes every completed `sync`.
 """
 
 from collections import Counter
@@ -30,11 +30,11 @@ REWRITING = replace(OPTIONS, held_segments_max=2)
 State = tuple[HardState, SnapshotMeta | None, tuple[tuple[int, int], ...], Creation | None, bool]
 NEW: State = (HardState(), None, (), None, False)
 Groups = tuple[dict[int, State], tuple[tuple[int, int], ...]]
-"""What each group holds, and the tombstones."""
+"""The state of each group, and the tombstones."""
 
 
 class Model:
-    """What the log means after each operation, and after which one it was last durable."""
+    """The expected log contents after each write. `durable` is the position of the last synced state."""
 
     def __init__(self, disk: MemoryFileSystem) -> None:
         self.disk = disk
@@ -66,6 +66,7 @@ class Model:
         self.states.append((groups, tombstones))
 
     def check(self, recovery: Recovery) -> None:
+        """Assert that recovery found the last synced state or a later one."""
         assert recovery.damage == ""
         groups = recovery.groups.items()
         assert [group.damage for _, group in groups if group.damage and not group.forgetful] == []
@@ -100,7 +101,7 @@ def write(*appends: GroupAppend) -> Operation:
 
 
 def unless_full(group: int, count: int, term: int = 1) -> Operation:
-    """Append so many entries; what finds no segment was not written at all. A blocked write is repeated."""
+    """Append `count` entries, unless no segment can be allocated. Retry once if the write itself runs out of space."""
 
     def run(wal: Wal, model: Model) -> None:
         _, snap, log, _, _ = model.states[-1][0].get(group, NEW)
@@ -119,7 +120,7 @@ def unless_full(group: int, count: int, term: int = 1) -> Operation:
 
 
 def space(free_bytes: int) -> Operation:
-    """So much is left on the disk from here on."""
+    """Limit the disk's free space to `free_bytes`."""
 
     def run(_: Wal, model: Model) -> None:
         model.disk.faults.capacity_bytes = model.disk.used_bytes() + free_bytes
@@ -160,7 +161,7 @@ def filled(group: int, first: int, last: int, term: int = 1) -> list[Operation]:
 
 
 def busy_segments(count: int, *, idle_group: int, first: int = 1) -> list[Operation]:
-    """One group fills segments and covers them by snapshots, while others stay behind: more than may be held back."""
+    """Fill and compact `count` segments with group 1, while `idle_group` keeps each one alive with a small entry."""
     operations: list[Operation] = []
     for segment in range(first, first + count):
         last = segment * 40
@@ -177,8 +178,7 @@ CREATE = GroupAppend(group=5, create=Creation(65_540, CONFIGURATION))
 
 
 def recycling(turns: int) -> list[Operation]:
-    """A group whose log is covered by snapshots again and again, so that few files serve for ever, beside the vote of
-    another one."""
+    """Fill and compact group 1 repeatedly, so that segment files are recycled. Group 2 writes a vote each time."""
     operations: list[Operation] = []
     for turn in range(turns):
         last = (turn + 1) * 30
@@ -292,7 +292,7 @@ SCENARIOS: dict[str, list[Operation]] = {
 
 
 class CountingDisk(MemoryFileSystem):
-    """Knows how often each call came."""
+    """A disk that counts its I/O calls by type."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""What the storage tests share: small logs in memory, entries, and reading them back."""
+"""Helpers that build small in-memory write-ahead logs and inspect what recovery returns."""
 
 import random
 
@@ -21,7 +21,7 @@ def open_log(disk: MemoryFileSystem, options: WalOptions = OPTIONS) -> tuple[Wal
 
 
 def reopen(disk: MemoryFileSystem, options: WalOptions = OPTIONS) -> Recovery:
-    """What the next process finds after a kill -9."""
+    """Simulate kill -9, and return what the next process recovers."""
     disk.kill()
     return open_log(disk, options)[1]
 
@@ -52,7 +52,7 @@ def install(group: int, index: int, term: int = 1) -> GroupAppend:
 
 
 def indexes(recovery: Recovery, group: int) -> list[tuple[int, int]]:
-    """(index, term) of a group's recovered entries; their payloads are checked on the way."""
+    """Verify the payloads of a group's recovered entries, and return their (index, term) pairs."""
     found = []
     for got in recovery.groups[group].entries:
         assert got == entry(got.index, got.term, len(got.payload), got.kind)
@@ -61,6 +61,7 @@ def indexes(recovery: Recovery, group: int) -> list[tuple[int, int]]:
 
 
 def span(first: int, last: int, term: int = 1) -> list[tuple[int, int]]:
+    """Return the (index, term) pairs from `first` through `last`, for comparison with `indexes`."""
     return [(index, term) for index in range(first, last + 1)]
 
 

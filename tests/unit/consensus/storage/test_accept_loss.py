@@ -1,5 +1,7 @@
-"""An operator names the loss of a forgetful replica, and it takes part again; nothing less makes it (W7
-forgetful-replicas)."""
+"""`accept_loss` lets an operator return a forgetful replica to service (W7 forgetful-replicas).
+
+The operator must state the last index that the replica still holds.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +28,11 @@ from tests.unit.consensus.storage.logs import (
     vote,
 )
 
-FOLDER = "/data"
+DATA_DIRECTORY = "/data"
 
 
-def rot(disk: MemoryFileSystem, kind: Kind, group: int) -> None:
-    """A bit of the payload of the last such record flips."""
+def corrupt_last_record(disk: MemoryFileSystem, kind: Kind, group: int) -> None:
+    """Flip a payload bit in the group's last record of type `kind`."""
     hits = [
         (path, header.payload_offset)
         for number, path in segment_files(disk).items()
@@ -40,42 +42,45 @@ def rot(disk: MemoryFileSystem, kind: Kind, group: int) -> None:
     disk.flip_bit(*hits[-1])
 
 
-def closed(*, kind: Kind = Kind.ENTRY) -> MemoryFileSystem:
-    """Of a node that stopped clean with entries 1 to 9 of group 1 (the last of term 2) and 1 to 5 of group 2; then a
-    record of group 1 rots."""
+def corrupted_disk(*, kind: Kind = Kind.ENTRY) -> MemoryFileSystem:
+    """Return a cleanly closed log with nine entries in group 1 and five in group 2.
+
+    The last record of type `kind` in group 1 is corrupt.
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([vote(1, 2, 3, commit=7), append(1, 1, 6), append(2, 1, 5), vote(2, 1)])
     wal.write([append(1, 7, 9, term=2)])
     wal.sync()
     wal.close()
-    rot(disk, kind, 1)
+    corrupt_last_record(disk, kind, 1)
     return disk
 
 
 def accept(disk: MemoryFileSystem, keep_up_to: int, group: int = 1) -> None:
-    accept_loss(disk, FOLDER, IDENTITY, group, keep_up_to, OPTIONS)
+    accept_loss(disk, DATA_DIRECTORY, IDENTITY, group, keep_up_to, OPTIONS)
 
 
-def opened(disk: MemoryFileSystem) -> Recovery:
-    """The next start, on what is durable."""
+def recover_after_crash(disk: MemoryFileSystem) -> Recovery:
+    """Cut the power, and return what the next start recovers."""
     disk.faults = FaultPlan()
     disk.crash(random.Random(5))
-    wal, recovery = clean_shutdown.open_log(disk, FOLDER, IDENTITY, OPTIONS)
+    wal, recovery = clean_shutdown.open_log(disk, DATA_DIRECTORY, IDENTITY, OPTIONS)
     wal.close()
     return recovery
 
 
 @pytest.mark.parametrize("marked_before", [False, True])
-def test_it_takes_part_again_with_what_it_holds(marked_before: bool) -> None:
-    disk = closed()
+def test_accept_loss_clears_flag_and_keeps_intact_entries(marked_before: bool) -> None:
+    """Entry 9 is corrupt. Accepting index 8 keeps the vote and all other entries, and a second attempt is rejected."""
+    disk = corrupted_disk()
     if marked_before:
-        assert opened(disk).groups[1].forgetful
-    found = held(disk, FOLDER, IDENTITY, 1)
+        assert recover_after_crash(disk).groups[1].forgetful
+    found = held(disk, DATA_DIRECTORY, IDENTITY, 1)
     assert (found.last_index, found.last_term, found.term, found.vote, found.commit) == (8, 2, 2, 3, 7)
     assert bool(found.why)
     accept(disk, 8)
-    recovery = opened(disk)
+    recovery = recover_after_crash(disk)
     assert not recovery.groups[1].forgetful
     assert recovery.groups[1].hard_state == HardState(2, 3, 7)
     assert indexes(recovery, 1) == [*span(1, 6), *span(7, 8, 2)]
@@ -84,10 +89,10 @@ def test_it_takes_part_again_with_what_it_holds(marked_before: bool) -> None:
         accept(disk, 8)
 
 
-def test_looking_changes_nothing() -> None:
-    disk = closed()
+def test_inspecting_loss_does_not_modify_log() -> None:
+    disk = corrupted_disk()
     before = {path: disk.read(path) for path in segment_files(disk).values()}
-    held(disk, FOLDER, IDENTITY, 1)
+    held(disk, DATA_DIRECTORY, IDENTITY, 1)
     assert {path: disk.read(path) for path in segment_files(disk).values()} == before
 
 
@@ -101,56 +106,63 @@ def test_looking_changes_nothing() -> None:
         (Kind.HARD_STATE, 1, 9, LossRefused, "paramserver node replace"),
     ],
 )
-def test_refusals_change_nothing(
+def test_rejected_accept_loss_does_not_modify_log(
     kind: Kind, group: int, index: int, kind_of_error: type[LossRefused], words: str
 ) -> None:
-    disk = closed(kind=kind)
+    """An unknown group, an intact group, a wrong index and a lost vote are each rejected with the reason."""
+    disk = corrupted_disk(kind=kind)
     before = {path: disk.read(path) for path in segment_files(disk).values()}
     with pytest.raises(kind_of_error, match=words):
         accept(disk, index, group)
     assert {path: disk.read(path) for path in segment_files(disk).values()} == before
 
 
-def test_a_snapshot_that_can_not_be_read_is_said_first() -> None:
-    """The next start would drop it with all that is above it, and mark the replica again."""
+def test_unreadable_snapshot_must_be_discarded_before_accepting_loss() -> None:
+    """Inspection fails, because the next start would drop the snapshot and mark the replica forgetful again. Once
+    the log is emptied, index 0 can be accepted.
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([vote(1, 1), append(1, 1, 9)])
     wal.write([install(1, 5)])
     wal.sync()
     wal.close()
-    rot(disk, Kind.ENTRY, 1)
+    corrupt_last_record(disk, Kind.ENTRY, 1)
     with pytest.raises(LossRefused, match="cannot be read"):
-        held(disk, FOLDER, IDENTITY, 1)
+        held(disk, DATA_DIRECTORY, IDENTITY, 1)
     wal, _ = open_log(disk)
     wal.write([GroupAppend(group=1, forget=True)])
     wal.sync()
     wal.close()
-    assert held(disk, FOLDER, IDENTITY, 1).last_index == 0
+    assert held(disk, DATA_DIRECTORY, IDENTITY, 1).last_index == 0
     accept(disk, 0)
-    assert not opened(disk).groups[1].forgetful
+    assert not recover_after_crash(disk).groups[1].forgetful
 
 
-def test_after_a_stop_of_the_machine_the_other_groups_stay_marked() -> None:
-    """Durability `replicated`: the sign of the crash is one for all groups, and is gone once one was accepted."""
+def test_accepting_one_group_leaves_others_forgetful() -> None:
+    """With durability `replicated`, a power failure affects both groups. Accepting the loss of group 1 does not
+    clear group 2.
+    """
     disk = MemoryFileSystem()
-    wal, _ = clean_shutdown.open_log(disk, FOLDER, IDENTITY, OPTIONS, replicated=True)
+    wal, _ = clean_shutdown.open_log(disk, DATA_DIRECTORY, IDENTITY, OPTIONS, replicated=True)
     wal.write([vote(1, 1), vote(2, 1), append(1, 1, 4), append(2, 1, 4)])
     wal.sync()
     disk.crash(random.Random(1))
-    found = held(disk, FOLDER, IDENTITY, 1)
+    found = held(disk, DATA_DIRECTORY, IDENTITY, 1)
     assert "machine stopped" in found.why
     accept(disk, 4)
-    recovery = opened(disk)
+    recovery = recover_after_crash(disk)
     assert not recovery.groups[1].forgetful
     assert recovery.groups[2].forgetful
 
 
-def test_whenever_the_machine_stops_it_is_forgetful_or_as_accepted() -> None:
-    """At every step of it: never another state, and accepted once the command returned."""
-    ended = set()
+def test_accept_loss_is_atomic_under_power_failure() -> None:
+    """Power fails at each I/O call in turn. The entries and vote always survive, and the flag is clear if the call
+    returned.
+    """
+    outcomes = set()
     for step in range(1, 200):
-        disk = closed()
+        disk = corrupted_disk()
         disk.faults = FaultPlan(stop_call=step)
         try:
             accept(disk, 8)
@@ -158,12 +170,12 @@ def test_whenever_the_machine_stops_it_is_forgetful_or_as_accepted() -> None:
             done = False
         else:
             done = True
-        recovery = opened(disk)
+        recovery = recover_after_crash(disk)
         assert indexes(recovery, 1) == [*span(1, 6), *span(7, 8, 2)]
         assert recovery.groups[1].hard_state == HardState(2, 3, 7)
         assert not (done and recovery.groups[1].forgetful)
-        ended.add((done, recovery.groups[1].forgetful))
+        outcomes.add((done, recovery.groups[1].forgetful))
         if done:
             break
-    assert (False, True) in ended
-    assert (True, False) in ended
+    assert (False, True) in outcomes
+    assert (True, False) in outcomes

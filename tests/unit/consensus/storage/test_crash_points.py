@@ -1,8 +1,9 @@
-"""Crash at every IO call of every operation, and recover to a legal state each time (fault: a power cut of the whole
-cluster, a crash at every IO call, a failed fsync).
+"""The write-ahead log recovers to a valid state after a fault at any I/O call.
 
-The operations, and what is legal: `crashing.py`. Snapshot files: `test_crash_snapshots.py`; the identity:
-`test_identity_file.py`.
+Fault: a power cut of the whole cluster, a crash at every IO call, a failed fsync.
+
+`crashing.py` defines the scenarios and the valid states. `test_crash_snapshots.py` covers snapshot files, and
+`test_identity_file.py` covers the identity file.
 """
 
 import errno
@@ -33,8 +34,10 @@ PLENTY = 1 << 62
 
 
 def power_cut_at(call: int, name: str) -> bool:
-    """The n-th IO call is the last; unsynced sectors are lost, torn or there. A second cut hits the recovery, or the
-    process was only killed before it. Whether the run came that far."""
+    """Cut the power at I/O call number `call` and again during recovery, then check the log.
+
+    Returns whether the scenario reached that call.
+    """
     model, chance = Model(MemoryFileSystem()), random.Random(call)
     disk = model.disk
     disk.faults.stop_call = call
@@ -55,8 +58,10 @@ def power_cut_at(call: int, name: str) -> bool:
 
 
 def error_at(call: int, name: str, number: int = errno.EIO) -> bool:
-    """The n-th IO call fails. The process ends; at the next start, or at the one after it and a power cut, what was
-    synced is there, and nothing that the first of them told of is gone at the second. Whether the run came that far."""
+    """Fail I/O call number `call`, then check that all synced or previously recovered data survives a power cut.
+
+    Returns whether the scenario reached that call.
+    """
     model = Model(MemoryFileSystem())
     disk = model.disk
     disk.faults.fail_call, disk.faults.fail_errno = call, number
@@ -76,40 +81,41 @@ def error_at(call: int, name: str, number: int = errno.EIO) -> bool:
 
 
 def at_every_call(hit: Callable[[int, str], bool], name: str) -> None:
+    """Run scenario `name` with a fault at each I/O call in turn."""
     if not any(not hit(call, name) for call in range(1, CALLS_MAX)):
-        pytest.fail("a run without a fault never came")
+        pytest.fail("the scenario exceeded the limit on I/O calls")
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_power_cut_at_every_call(name: str) -> None:
+def test_synced_writes_survive_power_cut_at_every_call(name: str) -> None:
     at_every_call(power_cut_at, name)
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_io_error_at_every_call(name: str) -> None:
+def test_synced_writes_survive_io_error_at_every_call(name: str) -> None:
     at_every_call(error_at, name)
 
 
 @pytest.mark.parametrize("name", ["rotate", "recycle", "rewrite", "mark", "reserve"])
-def test_no_space_at_every_call(name: str) -> None:
-    """A disk that is full at the n-th call costs at most the process, and nothing that was synced."""
+def test_synced_writes_survive_enospc_at_every_call(name: str) -> None:
+    """ENOSPC may stop the process, but recovery still finds everything that was synced."""
     at_every_call(lambda call, name: error_at(call, name, errno.ENOSPC), name)
 
 
-def test_the_operations_do_what_they_are_named_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A scenario that never recycles, rewrites or takes from the reserve shows nothing of it."""
-    did: dict[str, Counter[str]] = {name: Counter() for name in SCENARIOS}
+def test_scenarios_reach_their_intended_code_paths(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scenarios really use the reserve, and rewrite, recycle, compact and rotate segments."""
+    counts: dict[str, Counter[str]] = {name: Counter() for name in SCENARIOS}
     name = ""
     take, move = SegmentPool.take, LiveLog.move
 
     def noted_take(self: SegmentPool, needed: int, *, urgent: bool) -> Prepared:
         prepared = take(self, needed, urgent=urgent)
-        did[name]["taken from the reserve"] += prepared.reserve
+        counts[name]["taken from the reserve"] += prepared.reserve
         return prepared
 
     def noted_move(self: LiveLog, index: int, segment: int, size: int, offset: int) -> None:
-        # What is copied when the log is opened is known to lie in the new segment before it is written.
-        did[name]["rewritten"] += all(run.segment != segment for run in self.runs if run.first <= index <= run.last)
+        # Do not count entries copied at startup, which are already assigned to the new segment.
+        counts[name]["rewritten"] += all(run.segment != segment for run in self.runs if run.first <= index <= run.last)
         move(self, index, segment, size, offset)
 
     monkeypatch.setattr(SegmentPool, "take", noted_take)
@@ -118,23 +124,24 @@ def test_the_operations_do_what_they_are_named_for(monkeypatch: pytest.MonkeyPat
         model = Model(CountingDisk())
         run(model, operations)
         assert isinstance(model.disk, CountingDisk)
-        did[name].update(model.disk.counts)
-    assert did["reserve"]["taken from the reserve"] == 1
-    assert did["rewrite"]["rewritten"] >= 3
-    assert did["recycle"]["rename"] >= 2
-    assert did["compact"]["rename"] + did["compact"]["unlink"] >= 1
-    assert did["rotate"]["preallocate"] > did["append"]["preallocate"]
+        counts[name].update(model.disk.counts)
+    assert counts["reserve"]["taken from the reserve"] == 1
+    assert counts["rewrite"]["rewritten"] >= 3
+    assert counts["recycle"]["rename"] >= 2
+    assert counts["compact"]["rename"] + counts["compact"]["unlink"] >= 1
+    assert counts["rotate"]["preallocate"] > counts["append"]["preallocate"]
 
 
-# --- that the checks can fail -----------------------------------------------------------------------------------------
+# --- injected bugs --------------------------------------------------------------------------------------------------
 
 
-def _no_folder_sync(patch: pytest.MonkeyPatch) -> None:
-    """New files and new names of segments are used before they are durable."""
+def _no_directory_sync(patch: pytest.MonkeyPatch) -> None:
+    """Bug: segment files are used before their directory entries are durable."""
     patch.setattr(MemoryFileSystem, "sync_directory", lambda self, path: self.check("sync_directory", path))
 
 
 def _head_without(**left_out: object) -> Callable[[pytest.MonkeyPatch], None]:
+    """Bug: segment heads lose the given fields of each group."""
     row = LiveLog.row
     return lambda patch: patch.setattr(LiveLog, "row", lambda self: replace(row(self), **left_out))
 
@@ -144,13 +151,13 @@ def _no_tombstones(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(wal_module, "Head", lambda **fields: head(**{**fields, "tombstones": ()}))
 
 
-def _ends_every_log(patch: pytest.MonkeyPatch) -> None:
-    """Of its group, though it names another replica."""
+def _tombstone_ignores_replica_id(patch: pytest.MonkeyPatch) -> None:
+    """Bug: a tombstone deletes its group's log even if it names another replica."""
     patch.setattr(Reader, "_deleted", lambda self, group, replica: self._out.groups.pop(group, None))
 
 
 def _retired_at_once(patch: pytest.MonkeyPatch) -> None:
-    """A segment's file goes back, and is used again, while no later table is durable."""
+    """Bug: a segment file is recycled before the next segment's head is durable."""
     retire, rotate = Wal._retire, Wal._rotate
 
     def rotate_and_retire(self: Wal, prepared: Prepared) -> None:
@@ -158,7 +165,7 @@ def _retired_at_once(patch: pytest.MonkeyPatch) -> None:
         active = self._usable()
         first, active.first_batch = active.first_batch, 0
         retire(self)
-        self._pool._retired.reverse()  # The file that went back last is used first.
+        self._pool._retired.reverse()  # Reuse the most recently retired file first.
         self._prepare()
         active.first_batch = first
 
@@ -166,7 +173,7 @@ def _retired_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def _released_without_record(patch: pytest.MonkeyPatch) -> None:
-    """Log goes although no durable snapshot record covers it."""
+    """Bug: entries are released although no durable snapshot record covers them."""
     release = LiveLog.release
 
     def eager(self: LiveLog, below_index: int) -> None:
@@ -177,13 +184,13 @@ def _released_without_record(patch: pytest.MonkeyPatch) -> None:
 
 
 def _copies_supersede(patch: pytest.MonkeyPatch) -> None:
-    """What is rewritten looks like a new entry, and drops what is above it."""
+    """Bug: a rewritten entry is stored as a new entry, which truncates the entries above it."""
     record = wal_module.entry_record
     patch.setattr(wal_module, "entry_record", lambda kind, group, entry: record(Kind.ENTRY, group, entry))
 
 
-def _half_of_it_without_space(patch: pytest.MonkeyPatch) -> None:
-    """A full disk is noticed after a part was written."""
+def _partial_write_on_full_disk(patch: pytest.MonkeyPatch) -> None:
+    """Bug: a full disk is detected only after part of an append was written."""
 
     def write(self: Wal, plans: list[object], *, urgent: bool) -> None:
         for plan in plans:
@@ -203,23 +210,23 @@ BUGS: dict[str, tuple[str, Callable[[pytest.MonkeyPatch], None]]] = {
     "append: acknowledged unsynced": ("append", _no_sync),
     "hard state: acknowledged unsynced": ("hard state", _no_sync),
     "truncate: acknowledged unsynced": ("truncate", _no_sync),
-    "rotate: the new name is not durable": ("rotate", _no_folder_sync),
+    "rotate: the new name is not durable": ("rotate", _no_directory_sync),
     "recycle: used again too early": ("recycle", _retired_at_once),
-    "recycle: the new name is not durable": ("recycle", _no_folder_sync),
+    "recycle: the new name is not durable": ("recycle", _no_directory_sync),
     "recycle: the vote goes with its segment": ("recycle", _head_without(hard_state=HardState())),
     "compact: released before the record": ("compact", _released_without_record),
     "snapshot: the table forgets it": ("snapshot", _head_without(snapshot=None)),
     "create: the table forgets it": ("create", _head_without(create=None)),
     "tombstone: the table forgets it": ("tombstone", _no_tombstones),
-    "tombstone: it ends the log of another": ("tombstone", _ends_every_log),
+    "tombstone: it ends the log of another": ("tombstone", _tombstone_ignores_replica_id),
     "mark: the table forgets it": ("mark", _head_without(marks=0)),
     "rewrite: copies supersede": ("rewrite", _copies_supersede),
-    "reserve: half is written without space": ("reserve", _half_of_it_without_space),
+    "reserve: half is written without space": ("reserve", _partial_write_on_full_disk),
 }
 
 
 @pytest.mark.parametrize("bug", BUGS)
-def test_the_checks_can_fail(bug: str) -> None:
+def test_crash_point_checks_detect_injected_bug(bug: str) -> None:
     name, install = BUGS[bug]
     with pytest.MonkeyPatch.context() as patch:
         install(patch)
@@ -227,12 +234,13 @@ def test_the_checks_can_fail(bug: str) -> None:
             at_every_call(power_cut_at, name)
 
 
-# --- of one operation -------------------------------------------------------------------------------------------------
+# --- individual operations ------------------------------------------------------------------------------------------
 
 
-def test_recovered_is_durable_before_it_is_told() -> None:
-    """W3 recovered-is-rewritten: read from the page cache after a kill -9, then the power goes: it must still be
-    there."""
+def test_recovery_syncs_what_it_returns() -> None:
+    """After kill -9, recovery reads unsynced writes from the page cache. They then survive a power cut
+    (W3 recovered-is-rewritten).
+    """
     for seed in range(20):
         disk = MemoryFileSystem()
         wal, _ = open_log(disk)
@@ -240,15 +248,17 @@ def test_recovered_is_durable_before_it_is_told() -> None:
         wal.sync()
         wal.write([append(1, 4, 9, term=3), vote(1, 4, 1)])
         disk.kill()
-        told = open_log(disk)[1]
+        recovered = open_log(disk)[1]
         disk.crash(random.Random(seed))
-        assert open_log(disk)[1].groups == told.groups
-        assert told.groups[1].hard_state == HardState(4, 1, 0)
-        assert [entry.index for entry in told.groups[1].entries] == list(range(1, 10))
+        assert open_log(disk)[1].groups == recovered.groups
+        assert recovered.groups[1].hard_state == HardState(4, 1, 0)
+        assert [entry.index for entry in recovered.groups[1].entries] == list(range(1, 10))
 
 
 def test_entries_of_a_term_never_precede_its_hard_state() -> None:
-    """bug: hard_state_not_durable: one ordered stream; also when one append is cut into several batches."""
+    """Power fails at each I/O call of an append that spans several batches. If any entry survives, so do the term
+    and vote (bug: hard_state_not_durable).
+    """
     big = GroupAppend(group=1, hard_state=HardState(5, 2, 0), entries=entries(1, 30, 5, 5_000))
     assert sum(len(entry.payload) for entry in big.entries) > 4 * OPTIONS.flush_bytes_max
     for call in range(1, 10_000):
@@ -272,8 +282,8 @@ def test_entries_of_a_term_never_precede_its_hard_state() -> None:
             return
 
 
-def test_a_failed_sync_is_the_end() -> None:
-    """bug: sync_retried: the kernel dropped the pages, so a second sync that succeeds means nothing."""
+def test_log_rejects_all_writes_after_failed_sync() -> None:
+    """The kernel drops dirty pages when a sync fails, so a retry could report false success (bug: sync_retried)."""
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 3)])
@@ -294,8 +304,8 @@ def test_a_failed_sync_is_the_end() -> None:
 # --- no descriptors ---------------------------------------------------------------------------------------------------
 
 
-def until_there_is_room(model: Model, call: Callable[[], object]) -> None:
-    """What is refused was not written: it is asked for again, as the log's writer does."""
+def retry_while_full(model: Model, call: Callable[[], object]) -> None:
+    """Retry `call` until it no longer raises StorageFull, as the log writer does."""
     while True:
         written = len(model.states)
         try:
@@ -306,15 +316,17 @@ def until_there_is_room(model: Model, call: Callable[[], object]) -> None:
 
 
 def no_descriptor_at(call: int, name: str) -> bool:
-    """The n-th call that opens something gets no descriptor, nor do the next two. It ends nothing and loses nothing.
-    Whether the run came that far."""
+    """Deny a file descriptor to three calls in a row, starting at number `call`, and check that no data is lost.
+
+    Returns whether the scenario reached that call.
+    """
     model = Model(MemoryFileSystem())
     disk = model.disk
     disk.faults.no_descriptor_call, disk.faults.no_descriptor_more = call, 2
     opened: list[Wal] = []
-    until_there_is_room(model, lambda: opened.append(open_log(disk, REWRITING)[0]))
+    retry_while_full(model, lambda: opened.append(open_log(disk, REWRITING)[0]))
     for operation in SCENARIOS[name]:
-        until_there_is_room(model, partial(operation, opened[0], model))
+        retry_while_full(model, partial(operation, opened[0], model))
     opened[0].close()
     reached = disk.faults.descriptor_calls >= call
     disk.faults.no_descriptor_call, disk.faults.capacity_bytes = 0, PLENTY
@@ -323,7 +335,7 @@ def no_descriptor_at(call: int, name: str) -> bool:
     return reached
 
 
-@pytest.mark.parametrize("name", [name for name in SCENARIOS if name != "reserve"])  # whose disk is full, too
-def test_no_descriptor_at_every_call(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("name", [name for name in SCENARIOS if name != "reserve"])  # "reserve" fills the disk.
+def test_log_survives_descriptor_exhaustion_at_every_call(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(patience, "PAUSE_S", 0)
     at_every_call(no_descriptor_at, name)

@@ -1,9 +1,7 @@
-"""Crash at every IO call while a snapshot is received, named, recorded and put in place of an older state (Fault: a
-crash at every IO call, 24; W6 snapshot-order).
+"""Snapshot installation survives a fault at any I/O call (Fault: a crash at every IO call; W6 snapshot-order).
 
-Legal after each: the log names a snapshot whose file is whole, with the content of exactly its index, and entries that
-go on from it; on disk the older state is untouched until the new one is recorded. Chunks are received in a second life
-where the first one ended.
+After each fault, the log must refer to an intact snapshot file with the right contents, followed by contiguous entries.
+The old snapshot must remain until the new one is recorded.
 """
 
 import random
@@ -21,7 +19,7 @@ from paramserver.consensus.storage.snapshots import CHUNK_BYTES, SnapshotFile, S
 from paramserver.consensus.storage.wal.wal import Wal
 from tests.unit.consensus.storage.logs import append, entries, install, open_log, snapshot, vote
 
-FOLDER = "/data/snapshots"
+SNAPSHOT_DIRECTORY = "/data/snapshots"
 OLD, NEW = snapshot(10), replace(snapshot(50, 2), size_bytes=2 * CHUNK_BYTES + 100)
 
 
@@ -30,8 +28,8 @@ def content_of(meta: SnapshotMeta) -> bytes:
     return random.Random(meta.index).randbytes(size)
 
 
-class Told:
-    """What a life was told is durable."""
+class Acknowledged:
+    """The snapshot index, last entry index and term that were reported as durable."""
 
     def __init__(self) -> None:
         self.index = 0
@@ -39,9 +37,9 @@ class Told:
         self.term = 0
 
 
-def own_snapshot(disk: MemoryFileSystem, wal: Wal, told: Told) -> None:
-    """A replica's own: written, recorded, and the log below it given back."""
-    files = SnapshotFiles(disk, FOLDER)
+def own_snapshot(disk: MemoryFileSystem, wal: Wal, told: Acknowledged) -> None:
+    """Write and record a local snapshot, then release the log below it."""
+    files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
     wal.write([append(1, 1, 12)])
     wal.sync()
     told.entries = 12
@@ -54,9 +52,9 @@ def own_snapshot(disk: MemoryFileSystem, wal: Wal, told: Told) -> None:
     wal.release(1, OLD.index + 1)
 
 
-def receive(disk: MemoryFileSystem, wal: Wal, told: Told) -> None:
-    """One from the leader: as much of it as is not there yet, then its name, its record, and what follows it."""
-    files = SnapshotFiles(disk, FOLDER)
+def receive(disk: MemoryFileSystem, wal: Wal, told: Acknowledged) -> None:
+    """Receive the rest of the leader's snapshot, install it, and append the entries that follow."""
+    files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
     writer = files.receive(1, NEW)
     content = content_of(NEW)
     for at in range(writer.held_bytes, len(content), 300_000):
@@ -73,8 +71,8 @@ def receive(disk: MemoryFileSystem, wal: Wal, told: Told) -> None:
     told.entries = 53
 
 
-def check(disk: MemoryFileSystem, told: Told) -> tuple[Wal, int]:
-    """A new start; returns its log and the index of its snapshot."""
+def check(disk: MemoryFileSystem, told: Acknowledged) -> tuple[Wal, int]:
+    """Reopen and verify the log. Return it with the index of its snapshot."""
     wal, recovery = open_log(disk)
     group = recovery.groups.get(1)
     meta = group.snapshot if group is not None else None
@@ -87,27 +85,27 @@ def check(disk: MemoryFileSystem, told: Told) -> tuple[Wal, int]:
         assert numbers == list(range(index + 1, index + 1 + len(numbers)))
         assert index + len(numbers) >= told.entries or index > OLD.index
     if meta is not None:
-        files = SnapshotFiles(disk, FOLDER)
+        files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
         files.verify(1, meta)
         assert b"".join(files.read(1, meta.snapshot_id)) == content_of(meta)
     return wal, index
 
 
-def whole_course(disk: MemoryFileSystem, told: Told) -> None:
+def run_scenario(disk: MemoryFileSystem, told: Acknowledged) -> None:
     wal, _ = open_log(disk)
     own_snapshot(disk, wal, told)
     receive(disk, wal, told)
     wal.close()
 
 
-def hit_and_go_on(
+def fail_and_resume(
     call: int, arm: Callable[[MemoryFileSystem, int], None], end: Callable[[MemoryFileSystem], None]
 ) -> bool:
-    """Whether the course came as far as the n-th call."""
-    disk, told = MemoryFileSystem(), Told()
+    """Inject a fault at I/O call number `call`, then recover and resume. Return whether that call was reached."""
+    disk, told = MemoryFileSystem(), Acknowledged()
     arm(disk, call)
     try:
-        whole_course(disk, told)
+        run_scenario(disk, told)
     except (PowerLost, StorageFailed, StorageFull):
         pass
     reached = disk.faults.calls >= call
@@ -122,7 +120,7 @@ def hit_and_go_on(
     return reached
 
 
-def power(disk: MemoryFileSystem, call: int) -> None:
+def arm_power_cut(disk: MemoryFileSystem, call: int) -> None:
     disk.faults.stop_call = call
 
 
@@ -132,30 +130,31 @@ def error(disk: MemoryFileSystem, call: int) -> None:
 
 def at_every_call(kind: str) -> None:
     for call in range(1, 2000):
-        arm = error if kind == "error" else power
+        arm = error if kind == "error" else arm_power_cut
         if kind == "kill":
-            reached = hit_and_go_on(call, arm, lambda disk: disk.kill())
+            reached = fail_and_resume(call, arm, lambda disk: disk.kill())
         else:
-            reached = hit_and_go_on(call, arm, lambda disk, call=call: disk.crash(random.Random(call)))
+            reached = fail_and_resume(call, arm, lambda disk, call=call: disk.crash(random.Random(call)))
         if not reached:
             return
-    pytest.fail("a run without a fault never came")
+    pytest.fail("the scenario exceeded the limit on I/O calls")
 
 
 @pytest.mark.parametrize("kind", ["power cut", "error", "kill"])
-def test_install_at_every_call(kind: str) -> None:
+def test_snapshot_install_survives_fault_at_every_call(kind: str) -> None:
+    """Recovery finds everything that was acknowledged, and an interrupted transfer can be completed."""
     at_every_call(kind)
 
 
-def test_no_descriptor_at_every_call_puts_nothing_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each call that opens something gets none three times, and nothing of the course fails."""
+def test_snapshot_install_survives_descriptor_exhaustion_at_every_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each call that needs a file descriptor fails three times. The installation still completes without an error."""
     monkeypatch.setattr(patience, "PAUSE_S", 0)
-    disk, told = MemoryFileSystem(), Told()
+    disk, told = MemoryFileSystem(), Acknowledged()
     wal, _ = open_log(disk)
     own_snapshot(disk, wal, told)
     first = disk.faults.descriptor_calls
     for call in range(first + 1, first + 1000):
-        disk, told = MemoryFileSystem(), Told()
+        disk, told = MemoryFileSystem(), Acknowledged()
         wal, _ = open_log(disk)
         own_snapshot(disk, wal, told)
         disk.faults.no_descriptor_call, disk.faults.no_descriptor_more = call, 2
@@ -166,10 +165,10 @@ def test_no_descriptor_at_every_call_puts_nothing_off(monkeypatch: pytest.Monkey
         assert check(disk, told)[1] == NEW.index
         if not reached:
             return
-    pytest.fail("a run without a fault never came")
+    pytest.fail("the scenario exceeded the limit on I/O calls")
 
 
-# --- that the checks can fail -----------------------------------------------------------------------------------------
+# --- injected bugs --------------------------------------------------------------------------------------------------
 
 
 def _named_before_it_is_durable(patch: pytest.MonkeyPatch) -> None:
@@ -194,19 +193,19 @@ def _name_not_durable(patch: pytest.MonkeyPatch) -> None:
 
 
 def _older_removed_first(patch: pytest.MonkeyPatch) -> None:
-    """Older files go when the new one has its name, not when it is recorded."""
+    """Bug: older snapshots are deleted before the new one is recorded in the log."""
     commit = SnapshotFile.commit
 
     def commit_and_delete(self: SnapshotFile) -> SnapshotMeta:
         meta = commit(self)
-        SnapshotFiles(self._filesystem, FOLDER).delete_older(1, meta.snapshot_id)
+        SnapshotFiles(self._filesystem, SNAPSHOT_DIRECTORY).delete_older(1, meta.snapshot_id)
         return meta
 
     patch.setattr(SnapshotFile, "commit", commit_and_delete)
 
 
 def _half_received_counts(patch: pytest.MonkeyPatch) -> None:
-    """What an earlier life left is taken for durable: it is not written again."""
+    """Bug: a partial file from before a crash is trusted without verification."""
 
     def take_over(self: SnapshotFile, file: object) -> None:
         size = file.size()  # type: ignore[attr-defined]
@@ -226,7 +225,7 @@ BUGS = {
 
 
 @pytest.mark.parametrize("bug", BUGS)
-def test_the_checks_can_fail(bug: str) -> None:
+def test_snapshot_crash_checks_detect_injected_bug(bug: str) -> None:
     with pytest.MonkeyPatch.context() as patch:
         BUGS[bug](patch)
         with pytest.raises((AssertionError, StorageError)):

@@ -1,7 +1,11 @@
-"""Bytes that rot, tails that tear, records of another life: told apart, and never taken for what they are not.
+"""Log recovery distinguishes torn writes, corruption and stale records in recycled files.
 
-Fault: a torn tail, a flipped bit in the log, W1 verifiable-records, W2 tail-or-damage, W7 forgetful-replicas; bugs:
-damage_taken_for_a_tear, recycled_records_verify.
+Each segment starts with a head, which repeats the state of every group, including its term and vote.
+
+Fault: a torn tail, a flipped bit in the log. Invariants: W1 verifiable-records, W2 tail-or-damage, W7
+forgetful-replicas.
+
+Covers these bugs: damage_taken_for_a_tear, recycled_records_verify.
 """
 
 import random
@@ -33,7 +37,10 @@ KEEP = replace(OPTIONS, spare_segments=2)
 
 
 def three_batches() -> tuple[MemoryFileSystem, str, list[int]]:
-    """Three synced batches of two groups, not covered by an empty one; where each starts, and where the last ends."""
+    """Write and sync three batches for two groups. No later batch proves that the third one was durable.
+
+    Returns the disk, the segment's path and the four batch boundaries.
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     assert wal._active is not None
@@ -60,7 +67,10 @@ def copy_of(disk: MemoryFileSystem) -> MemoryFileSystem:
     return other
 
 
-def test_a_tail_torn_at_every_byte_is_discarded() -> None:
+def test_torn_last_batch_is_discarded() -> None:
+    """The last batch is zeroed from various offsets. Recovery returns the first two batches and reports no
+    corruption.
+    """
     disk, path, ends = three_batches()
     data = disk.read(path)
     used = len(data[ends[2] : ends[3]].rstrip(b"\0"))
@@ -75,7 +85,7 @@ def test_a_tail_torn_at_every_byte_is_discarded() -> None:
         assert (recovery.discarded_tail_bytes > 0) == (cut >= HEADER_BYTES)
 
 
-def test_a_tail_torn_over_an_old_segments_bytes_is_discarded() -> None:
+def test_torn_last_batch_followed_by_random_bytes_is_discarded() -> None:
     disk, path, ends = three_batches()
     chance = random.Random(1)
     for cut in range(0, ends[3] - ends[2], 97):
@@ -85,7 +95,7 @@ def test_a_tail_torn_over_an_old_segments_bytes_is_discarded() -> None:
         assert state(recovery)[1] == (HardState(2, 1), span(1, 6))
 
 
-def test_a_flip_in_the_last_batch_is_a_torn_tail() -> None:
+def test_bit_flip_in_last_batch_is_treated_as_torn_write() -> None:
     disk, path, ends = three_batches()
     for offset in range(ends[2], ends[3], 41):
         torn = copy_of(disk)
@@ -93,32 +103,36 @@ def test_a_flip_in_the_last_batch_is_a_torn_tail() -> None:
         assert state(open_log(torn)[1])[2] == (HardState(), span(1, 6))
 
 
-def test_a_flip_below_a_durable_batch_is_always_noticed() -> None:
-    """Whatever byte it hits: reported as damage of its group, or, when nothing live depends on it, as a warning with
-    the whole state. Never shorter, never different, never repaired by forgetting: the next start says it again."""
+def test_bit_flip_before_last_batch_is_always_reported() -> None:
+    """Recovery either marks the affected group as corrupt, or warns and returns the complete state. A second start
+    never hides a loss.
+    """
     disk, path, ends = three_batches()
-    whole = state(open_log(copy_of(disk))[1])
-    told = {"group": 0, "warning": 0}
+    intact = state(open_log(copy_of(disk))[1])
+    reports = {"group": 0, "warning": 0}
     chance = random.Random(2)
     for offset in [*range(ends[0], ends[2], 31), *(chance.randrange(ends[0], ends[2]) for _ in range(100))]:
-        rotten = copy_of(disk)
-        rotten.flip_bit(path, offset, offset % 8)
-        first = open_log(rotten)[1]
-        rotten.crash(random.Random(offset))
-        for recovery in (first, open_log(rotten)[1]):
+        corrupted = copy_of(disk)
+        corrupted.flip_bit(path, offset, offset % 8)
+        first = open_log(corrupted)[1]
+        corrupted.crash(random.Random(offset))
+        for recovery in (first, open_log(corrupted)[1]):
             damaged = {number for number, group in recovery.groups.items() if group.damage}
-            assert recovery.damage == "", "one flip never hides which group it hit"
+            assert recovery.damage == "", "the affected group must be identifiable"
             if damaged:
-                told["group"] += 1
-                assert all(state(recovery)[number] == whole[number] for number in whole if number not in damaged)
+                reports["group"] += 1
+                assert all(state(recovery)[number] == intact[number] for number in intact if number not in damaged)
             else:
-                told["warning"] += 1
-                assert recovery.warnings or recovery is not first, "the first start moves what is left elsewhere"
-                assert state(recovery) == whole
-    assert all(told.values()), told
+                reports["warning"] += 1
+                assert recovery.warnings or recovery is not first, "the first start must warn"
+                assert state(recovery) == intact
+    assert all(reports.values()), reports
 
 
-def test_damage_names_the_group_and_the_other_goes_on() -> None:
+def test_corrupt_entry_affects_only_its_group() -> None:
+    """Entry 5 of group 2 is corrupt. That group keeps entries 1 to 4 and stays forgetful, while group 1 works
+    normally.
+    """
     disk, path, ends = three_batches()
     data = disk.read(path)
     hit = next(
@@ -149,12 +163,13 @@ def test_damage_names_the_group_and_the_other_goes_on() -> None:
     assert again.groups[2].forgetful
     assert "marked by an earlier start" in again.groups[2].damage
     assert indexes(again, 2) == span(1, 4)
-    assert not again.warnings, "what was left of the damaged segment lies in a new one; the old one is released"
+    assert not again.warnings, "the corrupt segment must have been released"
 
 
-def test_the_mark_is_durable_before_anything_else() -> None:
-    """W7 forgetful-replicas: by the time the host hears of damage, no crash makes it unsaid: after the entries that
-    were left are written again, nothing else in the log tells that some were lost."""
+def test_forgetful_flag_is_durable_when_recovery_returns() -> None:
+    """Recovery rewrites the surviving entries, so only the flag records the loss. It survives an immediate power cut
+    (W7 forgetful-replicas).
+    """
     disk, path, ends = three_batches()
     hit = next(each for each in find_headers(disk.read(path), ends[1], number_of(path)) if each.kind is Kind.ENTRY)
     disk.flip_bit(path, hit.payload_offset)
@@ -168,7 +183,8 @@ def test_the_mark_is_durable_before_anything_else() -> None:
     assert again.groups[hit.group].hard_state == first.groups[hit.group].hard_state
 
 
-def test_a_refilled_group_is_whole_again() -> None:
+def test_group_stays_forgetful_until_flag_is_cleared() -> None:
+    """Writing the lost entries again is not enough. The group recovers as intact only after `clear_forgetful`."""
     disk, path, ends = three_batches()
     hit = next(each for each in find_headers(disk.read(path), ends[0], number_of(path)) if each.group == 2)
     disk.flip_bit(path, hit.payload_offset)
@@ -177,7 +193,7 @@ def test_a_refilled_group_is_whole_again() -> None:
     assert (recovery.groups[2].forgetful, recovery.groups[2].entries) == (True, ())
     wal.write([append(2, 1, 12)])
     wal.sync()
-    assert reopen(disk).groups[2].forgetful, "refilled, but no leader has said up to where"
+    assert reopen(disk).groups[2].forgetful, "new entries alone must not clear the flag"
     disk.kill()
     wal, _ = open_log(disk)
     wal.write([GroupAppend(group=2, entries=entries(13, 13), clear_forgetful=True)])
@@ -186,7 +202,10 @@ def test_a_refilled_group_is_whole_again() -> None:
     assert (group.forgetful, group.damage, indexes(reopen(disk), 2)) == (False, "", span(1, 13))
 
 
-def test_a_group_whose_snapshot_cannot_be_read_is_emptied_and_marked() -> None:
+def test_forget_record_empties_group_and_marks_it_forgetful() -> None:
+    """A `forget` record, used for an unreadable snapshot, keeps only the term and vote. The group can then be
+    resynchronized.
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 9), vote(1, 4, 2, 8), append(2, 1, 9)])
@@ -208,8 +227,8 @@ def test_a_group_whose_snapshot_cannot_be_read_is_emptied_and_marked() -> None:
     assert (recovery.groups[1].damage, indexes(recovery, 1)) == ("", span(9, 11, 4))
 
 
-def test_a_lost_snapshot_record_leaves_nothing_but_term_and_vote() -> None:
-    """What stood in the log before a snapshot of the leader's was installed is joined by nothing that came after."""
+def test_corrupt_snapshot_record_leaves_only_term_and_vote() -> None:
+    """Without the record, recovery could join entries from before and after the snapshot. It discards both instead."""
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 20)])
@@ -227,7 +246,8 @@ def test_a_lost_snapshot_record_leaves_nothing_but_term_and_vote() -> None:
         assert group.hard_state == HardState(3, 0, 0)
 
 
-def test_damage_of_a_vote_stays_damage() -> None:
+def test_corrupt_vote_is_harmless_if_recorded_again_later() -> None:
+    """A group stays intact if a later vote record or segment head supersedes the corrupt vote record."""
     disk, path, ends = three_batches()
     data = disk.read(path)
     hit = next(
@@ -238,17 +258,18 @@ def test_damage_of_a_vote_stays_damage() -> None:
     torn = copy_of(disk)
     torn.flip_bit(path, hit.offset + 20)
     later = open_log(torn)[1]
-    assert later.groups[1].damage == "", "a later record of the same log tells the term and vote again"
+    assert later.groups[1].damage == "", "a later record holds the term and vote"
     assert later.warnings
     disk.overwrite(path, bytes(ends[3] - ends[2]), ends[2])
     disk.kill()
     wal, _ = open_log(disk)
     wal.close()
     disk.flip_bit(path, hit.offset + 20)
-    assert open_log(disk)[1].groups[1].damage == "", "the head of the next segment tells it again"
+    assert open_log(disk)[1].groups[1].damage == "", "the next segment's head holds the term and vote"
 
 
-def test_a_lost_vote_is_damage() -> None:
+def test_losing_only_vote_record_requires_replacing_replica() -> None:
+    """The only copy of a vote is corrupt. Every later start reports `hard_state_lost`."""
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([vote(1, 9, 2), append(1, 1, 2, term=9)])
@@ -264,9 +285,10 @@ def test_a_lost_vote_is_damage() -> None:
         assert "it must not run under its old id: its replica must be replaced" in group.damage
 
 
-def test_what_an_unreadable_batch_held_is_lost_for_every_group_that_it_may_have_held() -> None:
-    """W7 forgetful-replicas: batch and index are bad. A vote that was written later is proof of a vote, no entry is of
-    entries: what was lost may have superseded what came before."""
+def test_unreadable_batch_makes_every_group_forgetful() -> None:
+    """An entire batch is zeroed, so it could have held anything. Both groups drop all later entries, and only the
+    group with a later vote record keeps its vote (W7 forgetful-replicas).
+    """
     disk, path, ends = three_batches()
     disk.overwrite(path, bytes(ends[2] - ends[1]), ends[1])
     disk.kill()
@@ -279,14 +301,15 @@ def test_what_an_unreadable_batch_held_is_lost_for_every_group_that_it_may_have_
     wal.write([append(1, 4, 6)])
     wal.close()
     again = reopen(disk)
-    assert again.damage, "a group that never shows up in the log may still have voted in what was lost"
+    assert again.damage, "an unknown group may have voted in the lost batch"
     assert {number: group.forgetful for number, group in again.groups.items()} == {1: True, 2: True}
     assert again.groups[2].hard_state_lost
 
 
-def test_a_group_first_met_behind_an_unreadable_batch_may_have_voted_in_it() -> None:
-    """Its first term and vote were in that batch, and nothing before it names the group (simulated seed 550696). One
-    that was made behind it lost nothing."""
+def test_group_first_seen_after_unreadable_batch_has_lost_its_vote() -> None:
+    """The group may have voted in that batch (simulator seed 550696). A group with a later creation record is
+    intact.
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([append(2, 1, 1)])
@@ -306,8 +329,8 @@ def test_a_group_first_met_behind_an_unreadable_batch_may_have_voted_in_it() -> 
     assert not recovery.groups[3].forgetful
 
 
-def test_entries_behind_an_unreadable_batch_are_not_joined_to_those_before() -> None:
-    """The lost batch superseded entry 3; entry 4 of the new term must not follow the old one."""
+def test_entries_after_unreadable_batch_are_discarded() -> None:
+    """The lost batch replaced entry 3, so entry 4 of the new term must not follow the old entry 3."""
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 3), vote(1, 1)])
@@ -326,8 +349,10 @@ def test_entries_behind_an_unreadable_batch_are_not_joined_to_those_before() -> 
     assert recovery.groups[1].hard_state == HardState(2, 0, 3)
 
 
-def test_a_later_table_proves_what_was_not_lost() -> None:
-    """An unreadable batch of an older segment: the newest table lists every group and what it holds."""
+def test_later_segment_head_limits_loss_from_unreadable_batch() -> None:
+    """A batch in an older segment is zeroed. The newest head restores both votes, so only group 1's entries are
+    lost.
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 5, size=5_000), vote(1, 1)])
@@ -349,8 +374,8 @@ def test_a_later_table_proves_what_was_not_lost() -> None:
     assert indexes(recovery, 1) == span(1, 5)
 
 
-def test_one_bad_place_never_costs_the_table() -> None:
-    """The head is written twice: a flip anywhere in a segment's first batch loses no vote."""
+def test_bit_flip_in_segment_head_loses_no_vote() -> None:
+    """The head is stored twice, so all votes survive a single bit flip in a segment's first batch."""
     disk, _, _ = three_batches()
     disk.kill()
     wal, _ = open_log(disk)
@@ -361,9 +386,9 @@ def test_one_bad_place_never_costs_the_table() -> None:
     wal.write([vote(3, 1)])
     wal.sync()
     for offset in range(0, end, 61):
-        rotten = copy_of(disk)
-        rotten.flip_bit(path, offset, offset % 8)
-        recovery = open_log(rotten)[1]
+        corrupted = copy_of(disk)
+        corrupted.flip_bit(path, offset, offset % 8)
+        recovery = open_log(corrupted)[1]
         assert recovery.damage == ""
         assert not any(group.hard_state_lost for group in recovery.groups.values())
         assert {number: group.hard_state for number, group in recovery.groups.items()} == {
@@ -373,7 +398,7 @@ def test_one_bad_place_never_costs_the_table() -> None:
         }
 
 
-def test_a_log_without_any_head_is_refused() -> None:
+def test_log_without_readable_head_is_rejected_unmodified() -> None:
     disk, path, _ = three_batches()
     disk.overwrite(path, bytes(4096))
     disk.kill()
@@ -383,7 +408,8 @@ def test_a_log_without_any_head_is_refused() -> None:
     assert disk.read(path) == before
 
 
-def test_a_segment_whose_tables_are_lost_counts_for_every_group() -> None:
+def test_losing_newest_segment_head_loses_every_groups_vote() -> None:
+    """Both copies of the newest head are zeroed. Recovery reports `hard_state_lost` for all groups."""
     disk, _, _ = three_batches()
     disk.kill()
     wal, _ = open_log(disk, KEEP)
@@ -401,7 +427,7 @@ def test_a_segment_whose_tables_are_lost_counts_for_every_group() -> None:
     assert recovery.groups
 
 
-def test_a_lost_segment_file_is_damage_of_those_who_had_entries_in_it() -> None:
+def test_missing_segment_affects_only_groups_with_entries_in_it() -> None:
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     for first in range(1, 200, 10):
@@ -417,9 +443,10 @@ def test_a_lost_segment_file_is_damage_of_those_who_had_entries_in_it() -> None:
     assert recovery.groups[2].hard_state == HardState(191, 1, 0)
 
 
-def test_records_of_another_place_never_verify() -> None:
-    """bug: recycled_records_verify, misdirected writes: an old segment's bytes under a new number, and a batch written
-    elsewhere."""
+def test_records_do_not_verify_at_another_segment_or_offset() -> None:
+    """Recovery ignores valid records that appear under another segment number or at another offset
+    (bug: recycled_records_verify).
+    """
     disk, path, ends = three_batches()
     data = disk.read(path)
     assert len(list(find_headers(data, 0, number_of(path)))) > 20
@@ -431,9 +458,10 @@ def test_records_of_another_place_never_verify() -> None:
     assert state(open_log(misdirected)[1]) == {1: (HardState(2, 1), span(1, 6)), 2: (HardState(), span(1, 6))}
 
 
-def test_an_old_life_of_a_recycled_segment_does_not_come_back() -> None:
-    """bug: recycled_records_verify. The recycled file holds whole batches of its former number right after the new
-    tail; no byte of it is zero, and batch numbers there may even fit."""
+def test_stale_records_in_recycled_segment_are_ignored() -> None:
+    """A recycled file still holds complete old batches after its new tail. Recovery returns only the current state
+    (bug: recycled_records_verify).
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     recycled = False
@@ -461,7 +489,7 @@ def test_an_old_life_of_a_recycled_segment_does_not_come_back() -> None:
     assert len(seen) > 3
 
 
-def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_record_format_is_rejected_unmodified(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryFileSystem()
     monkeypatch.setattr("paramserver.consensus.storage.wal.records.FORMAT_VERSION", 9)
     open_log(disk)[0].close()
@@ -472,7 +500,7 @@ def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     assert {path: disk.read(path) for path in segment_files(disk).values()} == before
 
 
-def test_a_newer_head_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_head_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryFileSystem()
     monkeypatch.setattr("paramserver.consensus.storage.wal.tables.HEAD_VERSION", 9)
     open_log(disk)[0].close()
@@ -481,9 +509,10 @@ def test_a_newer_head_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         open_log(disk)
 
 
-def test_no_rubbish_breaks_the_reader() -> None:
-    """Any number of holes, in any files, also cut ones: never an entry that was not written, and never a word less than
-    there was without a report, as long as something written later is left to tell."""
+def test_random_corruption_never_causes_silent_loss() -> None:
+    """Random ranges before the log's tail are overwritten, and files are truncated. Recovery returns a correct
+    prefix of each log, and reports any loss.
+    """
     for seed in range(150):
         chance = random.Random(seed)
         disk = MemoryFileSystem()
@@ -499,15 +528,15 @@ def test_no_rubbish_breaks_the_reader() -> None:
         for _ in range(chance.randrange(1, 6)):
             path = chance.choice(paths)
             length = chance.choice([1, 8, 64, 600, 5000])
-            rubbish = chance.choice([bytes(length), chance.randbytes(length)])
+            garbage = chance.choice([bytes(length), chance.randbytes(length)])
             at = chance.randrange(0, last_end - 12_288 if path == last else 60_000)
-            disk.overwrite(path, rubbish[: last_end - 12_288 - at] if path == last else rubbish, at)
+            disk.overwrite(path, garbage[: last_end - 12_288 - at] if path == last else garbage, at)
         if chance.randrange(4) == 0:
             path = chance.choice([path for path in paths if path != last])
-            whole = disk.read(path)
+            intact = disk.read(path)
             disk.unlink(path)
             disk.open(path, create=True)
-            disk.overwrite(path, whole[: chance.randrange(0, len(whole))])
+            disk.overwrite(path, intact[: chance.randrange(0, len(intact))])
         for _ in range(2):
             disk.kill()
             recovery = open_log(disk)[1]

@@ -1,4 +1,4 @@
-"""Files that are written past the page cache hold what others do, also where the file system refuses that."""
+"""Direct I/O (O_DIRECT), and the fallback to buffered writes where the file system rejects it."""
 
 import errno
 import fcntl
@@ -18,7 +18,7 @@ SECTOR = b"s" * SECTOR_BYTES
 
 
 class Kernel:
-    """Notes which writes were direct, whatever file system the tests run on. `fails`: the call that gives `error`."""
+    """Mocks O_DIRECT and records which writes used it. The system call named by `fails` raises `error`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, fails: str = "", error: int = errno.EINVAL) -> None:
         self.writes: list[bool] = []
@@ -40,14 +40,16 @@ class Kernel:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_writes_of_any_length_and_place_are_read_back(tmp_path: Path, seed: int) -> None:
-    """Also by a reader that had the bytes of before in the page cache."""
+def test_writes_of_any_length_and_offset_are_read_back(tmp_path: Path, seed: int) -> None:
+    """Aligned and unaligned writes are visible, even to a second reader that has cached the old contents."""
     draw, disk, expected = random.Random(seed), DirectFileSystem(), bytearray(3 * STAGING_BYTES + 5)
     file, reader = disk.open(f"{tmp_path}/x", create=True), disk.open(f"{tmp_path}/x")
     file.preallocate(len(expected))
     lengths = [0, 7, SECTOR_BYTES, 40 * SECTOR_BYTES, STAGING_BYTES, 2 * STAGING_BYTES + SECTOR_BYTES]
-    for length, beside in draw.sample([(length, beside) for length in lengths for beside in (0, 3)], 12):
-        data, offset = draw.randbytes(length), draw.randrange(9) * SECTOR_BYTES + beside
+    for length, misalignment in draw.sample(
+        [(length, misalignment) for length in lengths for misalignment in (0, 3)], 12
+    ):
+        data, offset = draw.randbytes(length), draw.randrange(9) * SECTOR_BYTES + misalignment
         cuts = sorted([0, length, *(draw.randint(0, length) for _ in range(5))])
         file.pwrite([memoryview(data)[start:end] for start, end in pairwise(cuts)], offset)
         expected[offset : offset + length] = data
@@ -62,9 +64,10 @@ def test_writes_of_any_length_and_place_are_read_back(tmp_path: Path, seed: int)
 @pytest.mark.parametrize(
     ("fails", "direct"), [("", [True, False, True]), ("fcntl", [False] * 3), ("pwritev", [True, False, False, False])]
 )
-def test_whole_sectors_are_written_directly_until_that_is_refused(
+def test_aligned_writes_are_direct_with_buffered_fallback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: str, direct: list[bool]
 ) -> None:
+    """Only complete sectors use O_DIRECT. After EINVAL, all writes are buffered and the contents are still correct."""
     file, kernel = DirectFileSystem().open(f"{tmp_path}/x", create=True), Kernel(monkeypatch, fails)
     file.pwrite([SECTOR], 0)
     file.pwrite([b"end"], 2 * SECTOR_BYTES)
@@ -75,7 +78,9 @@ def test_whole_sectors_are_written_directly_until_that_is_refused(
 
 
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
-def test_a_write_that_failed_is_not_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int) -> None:
+def test_direct_write_is_not_retried_after_disk_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int
+) -> None:
     file, kernel = DirectFileSystem().open(f"{tmp_path}/x", create=True), Kernel(monkeypatch, "pwritev", error)
     with pytest.raises(OSError, match=os.strerror(error)):
         file.pwrite([SECTOR], 0)
@@ -83,8 +88,8 @@ def test_a_write_that_failed_is_not_tried_again(tmp_path: Path, monkeypatch: pyt
     assert kernel.writes == [True]
 
 
-def test_a_direct_write_is_synced_all_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disk has a cache of its own."""
+def test_direct_write_is_still_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """O_DIRECT does not bypass the disk's own cache, so `datasync` must still call fdatasync."""
     file, synced = DirectFileSystem().open(f"{tmp_path}/x", create=True), []
     monkeypatch.setattr(os, "fdatasync", synced.append)
     file.pwrite([SECTOR], 0)
@@ -94,6 +99,6 @@ def test_a_direct_write_is_synced_all_the_same(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.parametrize(("durability", "direct"), [("fsync", True), ("replicated", False)])
-def test_a_server_that_answers_before_the_sync_keeps_the_page_cache(durability: str, direct: bool) -> None:
+def test_server_uses_direct_io_only_with_fsync_durability(durability: str, direct: bool) -> None:
     config = NodeConfig(node=1, members={1: "127.0.0.1:7101"}, data_dir="data", durability=durability)
     assert isinstance(filesystem_for(config), DirectFileSystem) == direct

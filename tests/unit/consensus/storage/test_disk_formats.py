@@ -1,4 +1,4 @@
-"""The formats of docs/formats.md, byte by byte: a change here is a change of version."""
+"""The on-disk formats match docs/formats.md byte for byte. Any change requires a new format version."""
 
 import struct
 
@@ -100,7 +100,7 @@ def record(index: int, payload: bytes, group: int = 1, term: int = 3) -> Record:
 
 @settings(SEEDED)
 @given(HEADS)
-def test_heads_come_back(head: Head) -> None:
+def test_segment_head_round_trips_and_rejects_wrong_length(head: Head) -> None:
     raw = encode_head(head)
     assert decode_head(raw) == head
     for bad in (raw[:-1], raw + b"\0", b""):
@@ -110,20 +110,22 @@ def test_heads_come_back(head: Head) -> None:
 
 @settings(SEEDED)
 @given(METAS, STATES, CREATIONS)
-def test_metas_hard_states_and_creations_come_back(meta: SnapshotMeta, state: HardState, create: Creation) -> None:
+def test_snapshot_meta_hard_state_and_creation_round_trip(
+    meta: SnapshotMeta, state: HardState, create: Creation
+) -> None:
     assert decode_meta(encode_meta(meta)) == meta
     assert decode_hard_state(encode_hard_state(state)) == state
     assert decode_creation(encode_creation(create)) == create
 
 
-def test_overlong_metas_are_refused() -> None:
+def test_oversized_snapshot_meta_is_rejected() -> None:
     with pytest.raises(ValueError, match="over the limit"):
         encode_meta(SnapshotMeta(1, 1, Configuration((1,)), "x" * 201))
     with pytest.raises(ValueError, match="more than 1024 members"):
         encode_meta(SnapshotMeta(1, 1, Configuration(tuple(range(1, 1026))), "x"))
 
 
-def test_the_header_is_as_documented() -> None:
+def test_record_header_matches_documented_layout() -> None:
     raw = encode_header(record(7, b"abc"), segment=5, offset=4096, batch=9)
     assert len(raw) == HEADER_BYTES == 64
     assert raw[0:8] == b"PSWL" + bytes([2, 5, 1, 0])
@@ -134,7 +136,7 @@ def test_the_header_is_as_documented() -> None:
     assert struct.unpack("<I", raw[60:64])[0] == reference_crc(raw[:60], seed)
 
 
-def test_a_batch_is_as_documented() -> None:
+def test_batch_matches_documented_layout() -> None:
     records = [record(1, b"a" * 10), record(2, b"b" * 20), record(9, b"", group=2)]
     raw = b"".join(encode_batch(plan_batch(records), segment=4, offset=8192, batch=6, durable=5))
     data = bytes(8192) + raw
@@ -159,7 +161,8 @@ def test_a_batch_is_as_documented() -> None:
     st.integers(0, 3),
     U64.filter(bool),
 )
-def test_batches_come_back(parts: list[tuple[int, int, int]], block: int, number: int) -> None:
+def test_batch_round_trips(parts: list[tuple[int, int, int]], block: int, number: int) -> None:
+    """A random batch decodes to the same records. Reading it with a wrong segment or batch number raises BadBatch."""
     records = [record(index, bytes(size), group, term) for index, (group, term, size) in enumerate(parts, 1)]
     offset = block * 4096
     plan = plan_batch(records)
@@ -177,7 +180,7 @@ def test_batches_come_back(parts: list[tuple[int, int, int]], block: int, number
             wrong()
 
 
-def test_every_flipped_bit_of_a_batch_is_found() -> None:
+def test_bit_flip_in_any_byte_of_batch_is_detected() -> None:
     raw = b"".join(
         encode_batch(plan_batch([record(1, b"a" * 10), record(2, b"")]), segment=1, offset=0, batch=1, durable=0)
     )
@@ -188,7 +191,7 @@ def test_every_flipped_bit_of_a_batch_is_found() -> None:
             read_batch(bytes(data), 0, 1, 1)
 
 
-def test_a_wrong_crc_is_not_written() -> None:
+def test_encoding_rejects_payload_with_wrong_crc() -> None:
     bad = Record(kind=Kind.ENTRY, group=1, term=1, index=1, detail=1, payload=b"abc", crc=5)
     with pytest.raises(InvariantViolated, match="does not match its CRC"):
         encode_batch(plan_batch([bad]), segment=1, offset=0, batch=1, durable=0)

@@ -1,5 +1,4 @@
-"""A full disk refuses pushes before it is touched; votes go on in the reserve; it clears by itself (Fault: a full disk,
-W5 disk-reserve)."""
+"""The log and snapshot files on a full disk (Fault: a full disk, W5 disk-reserve)."""
 
 import contextlib
 import random
@@ -14,7 +13,8 @@ from paramserver.consensus.storage.snapshots import SnapshotFiles
 from tests.unit.consensus.storage.logs import append, entry, indexes, open_log, segment_files, snapshot, span, vote
 
 
-def test_pushes_are_refused_and_votes_go_on() -> None:
+def test_full_log_rejects_commands_but_accepts_votes() -> None:
+    """Commands raise StorageFull, while votes and no-ops use the reserve. All accepted writes are recovered later."""
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     disk.faults.capacity_bytes = disk.used_bytes()
@@ -43,7 +43,7 @@ def test_pushes_are_refused_and_votes_go_on() -> None:
     assert recovery.groups[2].hard_state.term == 4
 
 
-def test_a_disk_without_room_for_one_spare_more_is_not_full() -> None:
+def test_failing_to_allocate_extra_spare_does_not_mark_log_full() -> None:
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     disk.faults.capacity_bytes = disk.used_bytes()
@@ -54,7 +54,8 @@ def test_a_disk_without_room_for_one_spare_more_is_not_full() -> None:
     wal.write([append(1, 1, 10, size=900)])
 
 
-def test_it_clears_when_space_returns() -> None:
+def test_writes_resume_when_space_is_freed() -> None:
+    """The disk repeatedly fills up and gains more space. Recovery returns exactly the accepted entries."""
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     disk.faults.capacity_bytes = disk.used_bytes()
@@ -75,7 +76,8 @@ def test_it_clears_when_space_returns() -> None:
     assert indexes(open_log(disk)[1], 1) == span(1, last)
 
 
-def test_half_made_segments_are_not_left() -> None:
+def test_failed_allocation_leaves_no_partial_segment() -> None:
+    """An append that needs too many segments fails without creating a file. A smaller append then succeeds."""
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     disk.faults.capacity_bytes = disk.used_bytes() + 1000
@@ -101,7 +103,8 @@ def test_a_node_starts_on_a_full_disk() -> None:
         assert indexes(open_log(disk)[1], 1) == span(1, 3)
 
 
-def test_a_snapshot_that_does_not_fit_leaves_nothing() -> None:
+def test_snapshot_that_does_not_fit_is_removed() -> None:
+    """The write raises StorageFull and leaves no file. The same snapshot succeeds once there is space."""
     disk = MemoryFileSystem()
     files = SnapshotFiles(disk, "/data/snapshots")
     disk.faults.capacity_bytes = 1_500_000

@@ -1,5 +1,7 @@
-"""Disk use of the log: on a full copy-on-write file system, where overwriting needs space too (W5 disk-reserve), after
-a delete, and at a start."""
+"""Disk usage of the write-ahead log (W5 disk-reserve).
+
+Several tests use a full copy-on-write file system, where even overwriting a preallocated file needs free space.
+"""
 
 import contextlib
 import errno
@@ -35,14 +37,15 @@ from tests.unit.consensus.storage.logs import (
 PLENTY = 1 << 40
 
 
-def copying() -> tuple[MemoryFileSystem, Wal]:
+def copy_on_write_log() -> tuple[MemoryFileSystem, Wal]:
     disk = MemoryFileSystem()
     disk.faults.copy_on_write = True
     return disk, open_log(disk)[0]
 
 
 def test_spare_files_make_room_for_votes() -> None:
-    disk, wal = copying()
+    """On a full copy-on-write disk, the log frees its spare files, and four votes become durable."""
+    disk, wal = copy_on_write_log()
     disk.faults.capacity_bytes = disk.used_bytes()
     for term in range(1, 5):
         wal.write([vote(1, term)])
@@ -53,9 +56,10 @@ def test_spare_files_make_room_for_votes() -> None:
     assert open_log(disk)[1].groups[1].hard_state.term == 4
 
 
-def test_a_write_without_space_is_finished_later_and_only_once() -> None:
-    disk, wal = copying()
-    created = GroupAppend(group=2, create=Creation(7, CONFIGURATION))  # twice would be an error
+def test_retried_write_on_full_disk_is_stored_once() -> None:
+    """A write fails twice for lack of space. After space is freed, retrying it stores each record exactly once."""
+    disk, wal = copy_on_write_log()
+    created = GroupAppend(group=2, create=Creation(7, CONFIGURATION))  # Writing this twice would raise.
     waiting = [created, append(1, 1, 20, size=900)]
     disk.faults.capacity_bytes = 0
     for _ in range(2):
@@ -75,8 +79,8 @@ def test_a_write_without_space_is_finished_later_and_only_once() -> None:
     assert (recovery.groups[2].create.replica, recovery.groups[3].hard_state.term) == (7, 5)
 
 
-def test_the_log_is_not_released_for_a_snapshot_whose_record_found_no_space() -> None:
-    disk, wal = copying()
+def test_log_is_kept_if_snapshot_record_cannot_be_written() -> None:
+    disk, wal = copy_on_write_log()
     wal.write([append(1, 1, 200, size=900)])
     wal.sync()
     disk.faults.capacity_bytes = 0
@@ -91,9 +95,11 @@ def test_the_log_is_not_released_for_a_snapshot_whose_record_found_no_space() ->
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_space_comes_and_goes_at_any_moment(seed: int) -> None:
-    """Group 1 is busy and takes snapshots. The few entries of group 2 are moved to later segments."""
-    source, (disk, wal), queue = random.Random(seed), copying(), FlushQueue(50_000)
+def test_acknowledged_entries_survive_random_space_shortages(seed: int) -> None:
+    """Free space changes at random while group 1 compacts and group 2's few entries are rewritten. Everything
+    acknowledged survives a final power cut.
+    """
+    source, (disk, wal), queue = random.Random(seed), copy_on_write_log(), FlushQueue(50_000)
     last, durable = {1: 0, 2: 0}, {1: 0, 2: 0}
     for _ in range(150):
         if source.randrange(4) == 0:
@@ -123,9 +129,10 @@ def test_space_comes_and_goes_at_any_moment(seed: int) -> None:
         assert (found.snapshot.index if found.snapshot else 0) + len(indexes(recovery, group)) >= durable[group]
 
 
-def test_only_a_sync_of_the_log_without_space_is_fatal() -> None:
-    """Each call in turn gets ENOSPC once, including renames, deletions and syncs of directories. Real file
-    systems need no space to open an existing file."""
+def test_enospc_is_fatal_only_during_log_sync() -> None:
+    """Each I/O call in turn gets ENOSPC once. A failed `open` is also tolerated here, because real file systems need
+    no space to open an existing file.
+    """
     for call in range(1, 1000):
         disk = MemoryFileSystem()
         wal, _ = open_log(disk, replace(OPTIONS, retired_segments_max=1))
@@ -152,6 +159,9 @@ def test_only_a_sync_of_the_log_without_space_is_fatal() -> None:
 
 
 def test_files_for_recycling_are_deleted_when_the_state_shrinks() -> None:
+    """With a 1 MiB snapshot, more than ten released segments are kept for reuse. With a 100-byte snapshot, only one
+    is.
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk, replace(OPTIONS, retired_bytes_min=OPTIONS.segment_bytes))
     empty, kept = len(segment_files(disk)), []
@@ -166,7 +176,7 @@ def test_files_for_recycling_are_deleted_when_the_state_shrinks() -> None:
     assert kept[1] == 1
 
 
-def test_a_start_reads_spare_files_once_and_retired_ones_not_at_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovery_skips_retired_segments_and_reads_others_once(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 1000, size=900), install(1, 1000)])

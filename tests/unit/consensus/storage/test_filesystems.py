@@ -1,4 +1,4 @@
-"""All file systems keep the same promises; the one in memory loses what a power cut may lose."""
+"""The buffered, direct and in-memory file systems behave alike, and the in-memory one simulates faults."""
 
 import errno
 import os
@@ -28,7 +28,8 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[FileSystem, 
     return memory, "/root"
 
 
-def test_files_and_folders(folder: tuple[FileSystem, str]) -> None:
+def test_basic_file_and_directory_operations(folder: tuple[FileSystem, str]) -> None:
+    """Creating, writing, reading, renaming and deleting files give the same results on all three file systems."""
     disk, root = folder
     base = f"{root}/a/b"
     disk.mkdir(base)
@@ -60,7 +61,7 @@ def test_files_and_folders(folder: tuple[FileSystem, str]) -> None:
     assert not disk.exists(f"{base}/y")
 
 
-def test_more_buffers_than_one_call_takes(folder: tuple[FileSystem, str]) -> None:
+def test_pwrite_accepts_more_buffers_than_one_system_call(folder: tuple[FileSystem, str]) -> None:
     disk, root = folder
     parts = [bytes([number % 256]) * (number % 7) for number in range(3000)]
     file = disk.open(f"{root}/many", create=True)
@@ -70,7 +71,8 @@ def test_more_buffers_than_one_call_takes(folder: tuple[FileSystem, str]) -> Non
     file.close()
 
 
-def test_short_writes_are_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pwrite_continues_after_short_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With five bytes written per system call, all data still arrives. A call that writes nothing raises OSError."""
     real = os.pwritev
 
     def short(descriptor: int, buffers: list[bytes], offset: int) -> int:
@@ -86,31 +88,33 @@ def test_short_writes_are_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     file.close()
 
 
-def test_a_log_on_a_real_disk(tmp_path: Path) -> None:
+def test_log_recovers_across_restarts_on_real_disk(tmp_path: Path) -> None:
+    """Four incarnations write and compact a log. Each recovers its predecessor's state, and at most 16 files remain."""
     options = WalOptions(segment_bytes=256 << 10, reserve_bytes=64 << 10)
     directory = f"{tmp_path}/data/wal"
     last = 0
-    for life in range(1, 5):
+    for incarnation in range(1, 5):
         wal, recovery = Wal.open(OsFileSystem(), directory, IDENTITY, options)
-        assert recovery.incarnation == life
+        assert recovery.incarnation == incarnation
         if last:
             assert indexes(recovery, 1) == span(last - 4, last)
-            assert recovery.groups[2].hard_state.term == life - 1
+            assert recovery.groups[2].hard_state.term == incarnation - 1
         for _ in range(10):
-            wal.write([append(1, last + 1, last + 20, size=5000), vote(2, life)])
+            wal.write([append(1, last + 1, last + 20, size=5000), vote(2, incarnation)])
             wal.sync()
             last += 20
             wal.write([install(1, last - 5)])
             wal.sync()
             wal.release(1, last - 4)
             wal.prepare()
-        if life % 2:
+        if incarnation % 2:
             wal.close()
     assert len(os.listdir(directory)) <= 16
     assert all(type(OsFileSystem().open(f"{directory}/{name}")) is OsFile for name in os.listdir(directory)[:1])
 
 
 def test_power_cut_loses_what_was_not_synced() -> None:
+    """A simulated crash reverts an unsynced write, creation and rename, and invalidates open files."""
     disk = MemoryFileSystem()
     disk.mkdir("/d")
     file = disk.open("/d/x", create=True)
@@ -128,7 +132,9 @@ def test_power_cut_loses_what_was_not_synced() -> None:
     assert caught.value.errno == errno.EBADF
 
 
-def test_power_cut_may_tear_but_stays_the_same_for_a_seed() -> None:
+def test_torn_writes_are_deterministic_per_seed() -> None:
+    """Depending on the seed, an unsynced write survives completely, partly or not at all."""
+
     def outcome(seed: int) -> bytes:
         disk = MemoryFileSystem()
         file = disk.open("/x", create=True)
@@ -156,6 +162,7 @@ def test_a_kill_keeps_the_page_cache() -> None:
 
 
 def test_a_failed_sync_drops_the_dirty_pages() -> None:
+    """After a failed sync, a retry succeeds and the data is readable. The data is nevertheless lost in a power cut."""
     disk = MemoryFileSystem()
     file = disk.open("/x", create=True)
     disk.sync_directory("/")
@@ -169,7 +176,8 @@ def test_a_failed_sync_drops_the_dirty_pages() -> None:
     assert disk.read("/x") == b""
 
 
-def test_full_and_stopped() -> None:
+def test_memory_disk_simulates_enospc_and_power_loss() -> None:
+    """Growing beyond the capacity raises ENOSPC. From `stop_call` on, every call raises PowerLost."""
     disk = MemoryFileSystem()
     disk.faults.capacity_bytes = 100
     file = disk.open("/x", create=True)
@@ -188,7 +196,8 @@ def test_full_and_stopped() -> None:
     assert disk.read("/x") == b"y" * 100
 
 
-def test_spares_are_made_on_another_thread(tmp_path: Path) -> None:
+def test_spare_segments_can_be_prepared_concurrently_with_writes(tmp_path: Path) -> None:
+    """One thread calls `prepare` in a loop while another writes and compacts. Neither fails, and the log recovers."""
     options = WalOptions(segment_bytes=128 << 10, reserve_bytes=64 << 10, spare_segments=2)
     wal, _ = Wal.open(OsFileSystem(), str(tmp_path), IDENTITY, options)
     stop = threading.Event()

@@ -1,4 +1,4 @@
-"""Whose folder this is (I2 node-identity): made once, durable, never silently made anew."""
+"""The identity file records which node owns a data directory, and which peers it knows (I2 node-identity)."""
 
 import contextlib
 import errno
@@ -21,14 +21,14 @@ def load(disk: MemoryFileSystem, cluster: bytes = CLUSTER, node: int = 1, seed: 
     return load_or_create(disk, "/data", cluster, node, random_bytes=random.Random(seed).randbytes)
 
 
-def test_made_once_and_durable() -> None:
+def test_identity_is_created_once_and_survives_power_cut() -> None:
     disk = MemoryFileSystem()
-    made = load(disk, seed=1)
-    assert len(made.uuid) == 16
-    assert (made.peers, made.activated) == ({}, False)
+    created = load(disk, seed=1)
+    assert len(created.uuid) == 16
+    assert (created.peers, created.activated) == ({}, False)
     disk.crash(random.Random(1), torn=False)
     again = load(disk, seed=2)
-    assert (again.uuid, again.identity().node_uuid, again.identity().cluster) == (made.uuid, made.uuid, CLUSTER)
+    assert (again.uuid, again.identity().node_uuid, again.identity().cluster) == (created.uuid, created.uuid, CLUSTER)
 
 
 def test_peers_and_activation_are_durable() -> None:
@@ -45,8 +45,8 @@ def test_peers_and_activation_are_durable() -> None:
     assert again.activated
 
 
-def test_a_peer_that_could_not_be_written_down_is_not_held(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else it would be confirmed when it asks again, and forgotten in the next life (I2 node-identity)."""
+def test_peer_is_not_remembered_if_write_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, the node would confirm the peer on a retry and forget it after a restart (I2 node-identity)."""
     disk = MemoryFileSystem()
     identity = load(disk)
 
@@ -63,7 +63,7 @@ def test_a_peer_that_could_not_be_written_down_is_not_held(monkeypatch: pytest.M
     assert load(disk).peers == {2: b"2" * 16}
 
 
-def test_another_folder_under_a_known_node_is_refused() -> None:
+def test_conflicting_or_malformed_peer_uuid_is_rejected() -> None:
     identity = load(MemoryFileSystem())
     identity.remember_peer(2, b"2" * 16)
     with pytest.raises(IdentityMismatch, match="it was wiped or replaced"):
@@ -75,7 +75,7 @@ def test_another_folder_under_a_known_node_is_refused() -> None:
     assert identity.peers == {2: b"2" * 16}
 
 
-def test_another_owner_is_refused() -> None:
+def test_directory_of_another_node_or_cluster_is_rejected() -> None:
     disk = MemoryFileSystem()
     load(disk)
     with pytest.raises(IdentityMismatch, match="belongs to node 1"):
@@ -84,7 +84,7 @@ def test_another_owner_is_refused() -> None:
         load(disk, cluster=b"z" * 16)
 
 
-def test_damage_is_refused_never_replaced() -> None:
+def test_corrupt_identity_file_is_rejected_not_replaced() -> None:
     disk = MemoryFileSystem()
     load(disk).remember_peer(2, b"2" * 16)
     size = len(disk.read("/data/identity"))
@@ -96,7 +96,7 @@ def test_damage_is_refused_never_replaced() -> None:
     load(disk)
 
 
-def test_a_log_without_identity_is_refused() -> None:
+def test_log_without_identity_file_is_rejected() -> None:
     disk = MemoryFileSystem()
     load(disk)
     disk.mkdir("/data/wal")
@@ -106,7 +106,7 @@ def test_a_log_without_identity_is_refused() -> None:
         load(disk)
 
 
-def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_identity_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryFileSystem()
     monkeypatch.setattr("paramserver.consensus.storage.identity.FORMAT_VERSION", 9)
     load(disk)
@@ -115,11 +115,14 @@ def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         load(disk)
 
 
-def test_lives_only_go_up_and_belong_to_a_folder() -> None:
+def test_peer_incarnation_only_increases_and_resets_on_replacement() -> None:
+    """The highest incarnation of a known peer is stored durably. It is discarded when the peer gets a new data
+    directory.
+    """
     disk = MemoryFileSystem()
     identity = load(disk)
     identity.meet(2, b"2" * 16, 3, b"early")
-    assert identity.lives == {}, "a folder that is not known is none to remember lives of"
+    assert identity.lives == {}, "an unknown peer's incarnation must not be stored"
     identity.remember_peer(2, b"2" * 16)
     for incarnation, life in ((3, b"a"), (2, b"b"), (3, b"c")):
         identity.meet(2, b"2" * 16, incarnation, life)
@@ -131,7 +134,10 @@ def test_lives_only_go_up_and_belong_to_a_folder() -> None:
     assert load(disk).lives == {}
 
 
-def test_features_are_durable_and_belong_to_a_data_directory() -> None:
+def test_peer_features_are_durable_and_reset_on_replacement() -> None:
+    """A peer's features survive a crash. After it gets a new data directory, features reported under the old UUID
+    are ignored.
+    """
     disk = MemoryFileSystem()
     identity = load(disk)
     identity.remember_peer(2, b"2" * 16)
@@ -145,7 +151,8 @@ def test_features_are_durable_and_belong_to_a_data_directory() -> None:
 
 
 @pytest.mark.parametrize("fault", ["stop", "fail"])
-def test_a_crash_at_every_call_keeps_what_was_told(fault: str) -> None:
+def test_completed_identity_updates_survive_fault_at_every_call(fault: str) -> None:
+    """After a power cut or I/O error at any call, the file holds every update that had returned."""
     for call in range(1, 1000):
         disk = MemoryFileSystem()
         if fault == "stop":
@@ -176,11 +183,11 @@ def test_a_crash_at_every_call_keeps_what_was_told(fault: str) -> None:
         assert again.lives.get(3, (0, b""))[0] >= met
         if not fired:
             return
-    pytest.fail("a run without a fault never came")
+    pytest.fail("the scenario exceeded the limit on I/O calls")
 
 
-def test_whoever_gets_no_descriptor_waits_for_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A peer that introduces itself while connections take all there are."""
+def test_identity_update_retries_when_out_of_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Open connections may use up all file descriptors. `remember_peer` retries until it can store the peer."""
     monkeypatch.setattr(patience, "PAUSE_S", 0)
     disk = MemoryFileSystem()
     identity = load(disk, seed=1)
@@ -190,7 +197,7 @@ def test_whoever_gets_no_descriptor_waits_for_one(monkeypatch: pytest.MonkeyPatc
     assert load(disk).peers == {2: b"2" * 16}
 
 
-def test_two_processes_on_one_folder(tmp_path: object) -> None:
+def test_directory_lock_is_exclusive_until_released(tmp_path: object) -> None:
     lock = DirectoryLock(f"{tmp_path}/data")
     with pytest.raises(IdentityMismatch, match="in use by another process"):
         DirectoryLock(f"{tmp_path}/data")
@@ -199,29 +206,29 @@ def test_two_processes_on_one_folder(tmp_path: object) -> None:
     DirectoryLock(f"{tmp_path}/data").release()
 
 
-def test_two_threads_may_change_it_at_a_time(tmp_path: object) -> None:
-    """As when one member refuses this node while another one has just been met: both are written down."""
+def test_concurrent_identity_updates_are_both_stored(tmp_path: object) -> None:
+    """One thread records a peer while another records that the node has joined. The file contains both changes."""
     both = threading.Barrier(2)
 
-    class Meeting(OsFileSystem):
+    class RacingFileSystem(OsFileSystem):
         def rename(self, source: str, target: str) -> None:
             with contextlib.suppress(threading.BrokenBarrierError):
                 both.wait(0.2)
             super().rename(source, target)
 
-    made = load_or_create(OsFileSystem(), f"{tmp_path}/a", CLUSTER, 3)
-    made._filesystem = Meeting()
+    created = load_or_create(OsFileSystem(), f"{tmp_path}/a", CLUSTER, 3)
+    created._filesystem = RacingFileSystem()
     with ThreadPoolExecutor(2) as threads:
-        changes = [threads.submit(made.remember_peer, 1, b"1" * 16), threads.submit(made.join)]
+        changes = [threads.submit(created.remember_peer, 1, b"1" * 16), threads.submit(created.join)]
     for change in changes:
         change.result()
     again = load_or_create(OsFileSystem(), f"{tmp_path}/a", CLUSTER, 3)
     assert (again.peers, again.joined) == ({1: b"1" * 16}, True)
 
 
-def test_on_a_real_disk(tmp_path: object) -> None:
+def test_identity_round_trips_on_real_disk(tmp_path: object) -> None:
     disk = OsFileSystem()
-    made = load_or_create(disk, f"{tmp_path}/a/b", CLUSTER, 3)
-    made.remember_peer(1, b"1" * 16)
+    created = load_or_create(disk, f"{tmp_path}/a/b", CLUSTER, 3)
+    created.remember_peer(1, b"1" * 16)
     again = load_or_create(disk, f"{tmp_path}/a/b", CLUSTER, 3)
-    assert (again.uuid, again.peers) == (made.uuid, {1: b"1" * 16})
+    assert (again.uuid, again.peers) == (created.uuid, {1: b"1" * 16})

@@ -1,5 +1,8 @@
-"""What a life under durability `replicated` leaves behind for the next one (W7 forgetful-replicas, W8 durability): a
-process that was killed has forgotten nothing; a machine that stopped may have, and is marked before anything else."""
+"""Detecting possible data loss under durability `replicated` (W7 forgetful-replicas, W8 durability).
+
+In this mode, entries are acknowledged before they are synced. They survive a killed process, but not always a machine
+crash. A marker file named `life` lets the next start distinguish the two.
+"""
 
 import random
 
@@ -14,212 +17,216 @@ from paramserver.consensus.storage.memory import FaultPlan, MemoryFileSystem, Po
 from paramserver.consensus.storage.wal.wal import Wal
 from tests.unit.consensus.storage.logs import IDENTITY, OPTIONS, append, indexes, span, vote
 
-FOLDER = "/data"
+DATA_DIRECTORY = "/data"
 
 
-def open_folder(disk: MemoryFileSystem, *, replicated: bool = True) -> tuple[Wal, Recovery]:
+def open_directory(disk: MemoryFileSystem, *, replicated: bool = True) -> tuple[Wal, Recovery]:
     disk.faults = FaultPlan()
-    return open_log(disk, FOLDER, IDENTITY, OPTIONS, replicated=replicated)
+    return open_log(disk, DATA_DIRECTORY, IDENTITY, OPTIONS, replicated=replicated)
 
 
-def used(disk: MemoryFileSystem) -> Wal:
-    """A life in which group 1 acknowledged entries 1 to 5, of which only the first two are synced; group 2 is new."""
-    wal, _ = open_folder(disk)
+def write_unsynced_entries(disk: MemoryFileSystem) -> Wal:
+    """Open the log and write entries 1 to 5 of group 1, but sync only the first two."""
+    wal, _ = open_directory(disk)
     wal.write([vote(1, 1), append(1, 1, 2)])
     wal.sync()
     wal.write([append(1, 3, 5)])
     return wal
 
 
-def stop_machine(disk: MemoryFileSystem) -> None:
+def cut_power(disk: MemoryFileSystem) -> None:
     disk.crash(random.Random(1), torn=False)
 
 
-def test_a_killed_process_has_forgotten_nothing() -> None:
+def test_killed_process_loses_no_entries() -> None:
+    """After kill -9, recovery finds the unsynced entries in the page cache, and the group is not forgetful."""
     disk = MemoryFileSystem()
-    used(disk)
+    write_unsynced_entries(disk)
     disk.kill()
-    _, recovery = open_folder(disk)
+    _, recovery = open_directory(disk)
     assert indexes(recovery, 1) == span(1, 5)
     assert not recovery.groups[1].forgetful
-    # What it recovered is synced (W3 recovered-is-rewritten): the mark of the next crash is there all the same, for
-    # what may come.
-    stop_machine(disk)
-    _, recovery = open_folder(disk)
+    # Recovery synced these entries (W3 recovered-is-rewritten). A power cut still marks the group, because later writes
+    # could have been lost.
+    cut_power(disk)
+    _, recovery = open_directory(disk)
     assert indexes(recovery, 1) == span(1, 5)
     assert recovery.groups[1].forgetful
 
 
-def test_a_stopped_machine_may_have_forgotten_and_stays_marked() -> None:
+def test_power_cut_marks_group_forgetful() -> None:
+    """The unsynced entries are lost, but the term survives. The group is still forgetful after another restart."""
     disk = MemoryFileSystem()
-    used(disk)
-    stop_machine(disk)
-    _, recovery = open_folder(disk)
+    write_unsynced_entries(disk)
+    cut_power(disk)
+    _, recovery = open_directory(disk)
     assert indexes(recovery, 1) == span(1, 2)
     assert recovery.groups[1].forgetful
     assert recovery.groups[1].hard_state.term == 1
     assert not recovery.groups[1].hard_state_lost
     assert "machine stopped" in recovery.groups[1].damage
     disk.kill()
-    _, recovery = open_folder(disk)
+    _, recovery = open_directory(disk)
     assert recovery.groups[1].forgetful
 
 
-def test_one_that_never_had_a_term_has_nothing_to_forget() -> None:
+def test_power_cut_with_empty_log_marks_no_group() -> None:
     disk = MemoryFileSystem()
-    open_folder(disk)
-    stop_machine(disk)
-    wal, recovery = open_folder(disk)
+    open_directory(disk)
+    cut_power(disk)
+    wal, recovery = open_directory(disk)
     assert recovery.groups == {}
     wal.write([vote(1, 1)])
     wal.sync()
 
 
-def test_a_clean_stop_forgets_nothing_whatever_the_machine_does_next() -> None:
+def test_power_cut_after_clean_shutdown_loses_nothing() -> None:
     disk = MemoryFileSystem()
-    wal = used(disk)
+    wal = write_unsynced_entries(disk)
     wal.close()
-    clean_shutdown.record(disk, FOLDER)
-    stop_machine(disk)
-    _, recovery = open_folder(disk)
+    clean_shutdown.record(disk, DATA_DIRECTORY)
+    cut_power(disk)
+    _, recovery = open_directory(disk)
     assert indexes(recovery, 1) == span(1, 5)
     assert not recovery.groups[1].forgetful
-    # The mark of the clean stop is gone before that life acknowledges anything.
-    stop_machine(disk)
-    assert clean_shutdown.possible_loss(disk, FOLDER)
+    # Starting removed the clean-shutdown marker, so the next power cut is detected.
+    cut_power(disk)
+    assert clean_shutdown.possible_loss(disk, DATA_DIRECTORY)
 
 
-def test_going_back_to_fsync_still_honours_a_crash_of_the_life_before() -> None:
+def test_switch_to_fsync_still_detects_earlier_power_cut() -> None:
+    """The old group is marked forgetful, and the marker file is removed. A group written under `fsync` stays intact."""
     disk = MemoryFileSystem()
-    used(disk)
-    stop_machine(disk)
-    wal, recovery = open_folder(disk, replicated=False)
+    write_unsynced_entries(disk)
+    cut_power(disk)
+    wal, recovery = open_directory(disk, replicated=False)
     assert recovery.groups[1].forgetful
-    assert not disk.exists(f"{FOLDER}/life")
+    assert not disk.exists(f"{DATA_DIRECTORY}/life")
     wal.write([vote(2, 1), append(2, 1, 1)])
     wal.sync()
-    stop_machine(disk)
-    _, recovery = open_folder(disk, replicated=False)
+    cut_power(disk)
+    _, recovery = open_directory(disk, replicated=False)
     assert recovery.groups[1].forgetful
     assert not recovery.groups[2].forgetful
 
 
-def test_a_failed_disk_counts_as_a_crash_in_the_same_boot() -> None:
+def test_failed_sync_marks_group_forgetful_without_reboot() -> None:
     disk = MemoryFileSystem()
-    wal = used(disk)
+    wal = write_unsynced_entries(disk)
     disk.faults.fail_syncs = 1
     with pytest.raises(StorageFailed):
         wal.sync()
-    clean_shutdown.record_failure(disk, FOLDER)
+    clean_shutdown.record_failure(disk, DATA_DIRECTORY)
     disk.kill()
-    _, recovery = open_folder(disk)
+    _, recovery = open_directory(disk)
     assert recovery.groups[1].forgetful
     assert "disk failed" in recovery.groups[1].damage
-    assert not clean_shutdown.possible_loss(disk, FOLDER)
+    assert not clean_shutdown.possible_loss(disk, DATA_DIRECTORY)
 
 
-def test_a_life_under_fsync_leaves_no_trace_and_no_doubt() -> None:
+def test_fsync_durability_writes_no_marker_file() -> None:
     disk = MemoryFileSystem()
-    open_folder(disk, replicated=False)
-    clean_shutdown.record_failure(disk, FOLDER)
-    clean_shutdown.record(disk, FOLDER)
-    assert disk.listdir(FOLDER) == ["wal"]
+    open_directory(disk, replicated=False)
+    clean_shutdown.record_failure(disk, DATA_DIRECTORY)
+    clean_shutdown.record(disk, DATA_DIRECTORY)
+    assert disk.listdir(DATA_DIRECTORY) == ["wal"]
 
 
 @pytest.mark.parametrize("boot", ["", "boot 7"])
-def test_a_damaged_file_counts_as_a_crash_and_a_newer_one_is_refused(boot: str) -> None:
+def test_corrupt_marker_counts_as_crash_and_newer_format_is_rejected(boot: str) -> None:
     disk = MemoryFileSystem()
-    used(disk)
-    clean_shutdown._write(disk, FOLDER, boot)
-    disk.flip_bit(f"{FOLDER}/life", 3)
-    assert clean_shutdown.possible_loss(disk, FOLDER)
-    disk.overwrite(f"{FOLDER}/life", b'{"boot": "", "format": 9}\n')
+    write_unsynced_entries(disk)
+    clean_shutdown._write(disk, DATA_DIRECTORY, boot)
+    disk.flip_bit(f"{DATA_DIRECTORY}/life", 3)
+    assert clean_shutdown.possible_loss(disk, DATA_DIRECTORY)
+    disk.overwrite(f"{DATA_DIRECTORY}/life", b'{"boot": "", "format": 9}\n')
     line = b'{"boot": "", "format": 9}\n'
-    disk.unlink(f"{FOLDER}/life")
-    disk.open(f"{FOLDER}/life", create=True).pwrite([line, f"{clean_shutdown.crc32c(line):08x}\n".encode()], 0)
+    disk.unlink(f"{DATA_DIRECTORY}/life")
+    disk.open(f"{DATA_DIRECTORY}/life", create=True).pwrite([line, f"{clean_shutdown.crc32c(line):08x}\n".encode()], 0)
     with pytest.raises(UnknownFormat):
-        clean_shutdown.possible_loss(disk, FOLDER)
+        clean_shutdown.possible_loss(disk, DATA_DIRECTORY)
 
 
-def test_a_boot_that_is_not_known_is_never_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_boot_id_counts_as_reboot(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryFileSystem()
     monkeypatch.setattr(disk, "boot_id", lambda: clean_shutdown.UNKNOWN_BOOT)
-    used(disk)
+    write_unsynced_entries(disk)
     disk.kill()
-    _, recovery = open_folder(disk)
+    _, recovery = open_directory(disk)
     assert recovery.groups[1].forgetful
 
 
-def test_the_machine_tells_its_boot() -> None:
+def test_os_boot_id_is_nonempty_and_stable() -> None:
     boot = OsFileSystem().boot_id()
     assert boot
     assert boot == OsFileSystem().boot_id()
 
 
 @pytest.mark.parametrize("fault", ["power cut", "power cut, torn", "error", "full disk"])
-def test_a_fault_at_every_call_never_hides_a_crash(fault: str) -> None:
-    """A life that is used, its machine stopped, the start after that interrupted at the n-th call, for every n, and
-    then one that works: what was forgotten is known there, at the latest, and nobody was told before."""
+def test_interrupted_start_never_hides_earlier_power_cut(fault: str) -> None:
+    """After a power cut, the next start fails at each I/O call in turn. The start after that always marks the group."""
     for call in range(1, 200):
         disk = MemoryFileSystem()
-        used(disk)
-        stop_machine(disk)
-        fired = interrupted(disk, fault, call)
-        _, recovery = open_folder(disk)
+        write_unsynced_entries(disk)
+        cut_power(disk)
+        fired = start_with_fault(disk, fault, call)
+        _, recovery = open_directory(disk)
         assert recovery.groups[1].forgetful, f"{fault} at call {call}"
         if not fired:
             return
-    raise AssertionError("a start takes more calls than this test counts")
+    raise AssertionError("startup exceeded the limit on I/O calls")
 
 
 @pytest.mark.parametrize("fault", ["power cut", "power cut, torn", "error"])
-def test_a_fault_at_every_call_of_a_first_life_never_loses_the_mark(fault: str) -> None:
-    """A start under `replicated` that comes through, or is told to have, after a fault at the n-th call of another
-    start: what it acknowledges and a stopped machine loses is known to be lost."""
+def test_power_cut_is_detected_after_interrupted_switch_to_replicated(fault: str) -> None:
+    """The first start under `replicated` fails at each I/O call in turn. A power cut in the next run still marks the
+    group.
+    """
     for call in range(1, 200):
         disk = MemoryFileSystem()
-        wal, _ = open_folder(disk, replicated=False)
+        wal, _ = open_directory(disk, replicated=False)
         wal.close()
-        fired = interrupted(disk, fault, call)
-        used(disk)
-        stop_machine(disk)
-        _, recovery = open_folder(disk)
+        fired = start_with_fault(disk, fault, call)
+        write_unsynced_entries(disk)
+        cut_power(disk)
+        _, recovery = open_directory(disk)
         assert recovery.groups[1].forgetful, f"{fault} at call {call}"
         if not fired:
             return
-    raise AssertionError("a start takes more calls than this test counts")
+    raise AssertionError("startup exceeded the limit on I/O calls")
 
 
 @pytest.mark.parametrize("torn", [False, True])
-def test_a_power_cut_at_every_call_of_a_clean_stop_is_clean_or_marked(torn: bool) -> None:
+def test_interrupted_shutdown_leaves_log_complete_or_marked(torn: bool) -> None:
+    """Power fails at each I/O call of a clean shutdown. Either all entries survive, or the group is forgetful."""
     for call in range(1, 50):
         disk = MemoryFileSystem()
-        wal = used(disk)
+        wal = write_unsynced_entries(disk)
         disk.faults = FaultPlan(stop_call=call)
         try:
             wal.close()
-            clean_shutdown.record(disk, FOLDER)
+            clean_shutdown.record(disk, DATA_DIRECTORY)
         except PowerLost:
             pass
         fired = disk.faults.fired
         disk.crash(random.Random(call), torn=torn)
-        _, recovery = open_folder(disk)
-        whole = indexes(recovery, 1) == span(1, 5)
-        assert whole or recovery.groups[1].forgetful, f"call {call}"
+        _, recovery = open_directory(disk)
+        complete = indexes(recovery, 1) == span(1, 5)
+        assert complete or recovery.groups[1].forgetful, f"call {call}"
         if not fired:
-            assert whole
+            assert complete
             assert not recovery.groups[1].forgetful
             return
-    raise AssertionError("a stop takes more calls than this test counts")
+    raise AssertionError("shutdown exceeded the limit on I/O calls")
 
 
-def interrupted(disk: MemoryFileSystem, fault: str, call: int) -> bool:
-    """A start that something happens to; whether it did. The machine stops with it, unless only a call failed."""
+def start_with_fault(disk: MemoryFileSystem, fault: str, call: int) -> bool:
+    """Start with an injected fault, then cut the power or kill the process. Return whether the fault occurred."""
     disk.faults = FaultPlan(**{"error": {"fail_call": call}, "full disk": {}}.get(fault, {"stop_call": call}))
     if fault == "full disk":
         disk.faults.capacity_bytes = disk.used_bytes() + call * 4096
     try:
-        open_log(disk, FOLDER, IDENTITY, OPTIONS, replicated=True)
+        open_log(disk, DATA_DIRECTORY, IDENTITY, OPTIONS, replicated=True)
     except (PowerLost, StorageFailed, StorageFull):
         pass
     fired = disk.faults.fired

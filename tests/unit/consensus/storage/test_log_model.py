@@ -1,5 +1,8 @@
-"""Random histories against a model in a few lines: whatever is appended, superseded, covered by snapshots, released,
-torn by crashes and read again, the log says what the model says; and what it was left, it gives back while it runs."""
+"""Model-based test of the write-ahead log.
+
+Hypothesis generates appends, truncations, snapshots, releases and crashes. Both recovery and reads of the running log
+must agree with a simple reference model.
+"""
 
 import random
 from dataclasses import dataclass, field
@@ -21,7 +24,7 @@ GROUPS = st.integers(0, 2)
 
 @dataclass(frozen=True)
 class Group:
-    """What one group's log should be: (index, term, size) of the entries above the snapshot."""
+    """The expected state of one group. `log` holds the (index, term, size) of each entry above the snapshot."""
 
     hard_state: HardState = field(default_factory=HardState)
     snapshot: SnapshotMeta | None = None
@@ -45,6 +48,8 @@ class Model:
 
 
 class LogMachine(RuleBasedStateMachine):
+    """Applies each operation to both the log and the model. `history` holds the states that a crash may leave."""
+
     @initialize(
         segment=st.sampled_from([16, 32, 128]),
         flush=st.sampled_from([2_000, 50_000]),
@@ -82,15 +87,17 @@ class LogMachine(RuleBasedStateMachine):
             assert group.damage == ""
             log = tuple((entry.index, entry.term, size_of(entry)) for entry in group.entries)
             assert sum(len(entry.payload) for entry in group.entries) <= self.options.recovered_bytes_max
-            whole = self.wal.load(number, group.entries)
-            assert whole == tuple(entries(index, index, term, size)[0] for index, term, size in log)
+            loaded = self.wal.load(number, group.entries)
+            assert loaded == tuple(entries(index, index, term, size)[0] for index, term, size in log)
             found[number] = Group(group.hard_state, group.snapshot, log)
         assert found in [model.groups for model in self.history]
         self.now = Model(found)
         self.history = [Model(dict(found))]
 
     def write(self, appends: list[GroupAppend]) -> None:
-        """Batches may be cut, so every state between two records is legal after a crash."""
+        """Write to the log and the model. A write may be split into batches, so a crash may stop it after any
+        record.
+        """
         for append in appends:
             group = self.now.get(append.group)
             if append.install is not None:
@@ -185,7 +192,7 @@ class LogMachine(RuleBasedStateMachine):
         self.open()
 
     @invariant()
-    def what_stands_in_it_can_be_read_back_and_nothing_else(self) -> None:
+    def only_live_entries_can_be_loaded(self) -> None:
         for number, group in self.now.groups.items():
             some = (*group.log[:2], *group.log[2:][-3:])
             log = tuple(entries(index, index, term, size)[0] for index, term, size in some)
@@ -195,7 +202,7 @@ class LogMachine(RuleBasedStateMachine):
                     assert self.wal.load(number, [entries(index, index, term, size)[0].left_out()]) is None
 
     @invariant()
-    def the_log_does_not_grow_for_nothing(self) -> None:
+    def segment_count_is_limited(self) -> None:
         assert self.wal.segment_count < 200
 
 

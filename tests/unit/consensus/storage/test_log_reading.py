@@ -1,4 +1,4 @@
-"""Entries that were left to the log on disk, read back while it is written."""
+"""`Wal.load` reads entry payloads back from disk while the log is being written."""
 
 from collections.abc import Callable
 
@@ -12,7 +12,7 @@ from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.wal.wal import Wal
 from tests.unit.consensus.storage.logs import OPTIONS, append, entries, entry, install, open_log, segment_files
 
-LEFT = WalOptions(
+NO_RECOVERED_PAYLOADS = WalOptions(
     segment_bytes=64 << 10,
     flush_bytes_max=32 << 10,
     reserve_bytes=32 << 10,
@@ -21,12 +21,13 @@ LEFT = WalOptions(
 )
 
 
-def left(*whole: Entry) -> list[Entry]:
+def unloaded(*whole: Entry) -> list[Entry]:
+    """Return the entries without their payloads."""
     return [each.left_out() for each in whole]
 
 
 class Reads:
-    """Counts reads of an opened log, and calls back before the first."""
+    """Counts reads of newly opened files, and calls `before` ahead of the first read."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, before: Callable[[], None] = lambda: None) -> None:
         self.count = 0
@@ -53,49 +54,56 @@ def disk() -> MemoryFileSystem:
     return MemoryFileSystem()
 
 
-def test_it_comes_back_as_it_was_across_batches_and_segments(disk: MemoryFileSystem) -> None:
+def test_load_returns_entries_across_batches_and_segments(disk: MemoryFileSystem) -> None:
     wal, _ = open_log(disk)
     for index in range(1, 41, 2):
         wal.write([append(1, index, index + 1, size=5000), append(2, index, index + 1, size=10)])
     assert wal.segment_count > 2
     for group, size in ((1, 5000), (2, 10)):
         whole = entries(1, 40, size=size)
-        assert wal.load(group, left(*whole)) == whole
+        assert wal.load(group, unloaded(*whole)) == whole
     mixed = (entry(3, kind=EntryKind.CONFIGURATION), *entries(4, 5, size=5000), entry(6, size=0))
-    assert left(*mixed)[0] is mixed[0], "configurations and what is empty stay"
-    assert wal.load(1, left(*mixed)) == mixed
+    assert unloaded(*mixed)[0] is mixed[0], "a configuration entry must keep its payload"
+    assert wal.load(1, unloaded(*mixed)) == mixed
 
 
-def test_small_ones_are_read_together(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_adjacent_small_entries_are_loaded_in_one_read(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 100, size=20)])
     reads = Reads(monkeypatch)
-    assert wal.load(1, left(*entries(1, 100, size=20))) == entries(1, 100, size=20)
+    assert wal.load(1, unloaded(*entries(1, 100, size=20))) == entries(1, 100, size=20)
     assert reads.count == 1
 
 
-def test_what_was_superseded_released_or_covered_is_not_there(disk: MemoryFileSystem) -> None:
+def test_load_returns_none_for_entries_no_longer_in_log(disk: MemoryFileSystem) -> None:
+    """Overwritten, released and deleted entries cannot be loaded, while the remaining entries can."""
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 9), append(2, 1, 9), append(3, 1, 9)])
     wal.write([append(1, 5, 6, term=2), install(2, 4), install(3, 20, term=2)])
     wal.sync()
     wal.release(2, 5)
-    assert wal.load(1, left(*entries(5, 5))) is None, "of another term"
-    assert wal.load(1, left(*entries(7, 7))) is None, "behind what superseded it"
-    assert wal.load(1, left(*entries(4, 4), *entries(5, 6, term=2))) == (*entries(4, 4), *entries(5, 6, term=2))
-    assert wal.load(2, left(*entries(4, 5))) is None, "released"
-    assert wal.load(2, left(*entries(5, 9))) == entries(5, 9)
-    assert wal.load(3, left(*entries(9, 9))) is None, "a foreign snapshot took the place of all"
-    assert wal.load(7, left(*entries(1, 1))) is None, "no such group"
+    assert wal.load(1, unloaded(*entries(5, 5))) is None, "overwritten by another term"
+    assert wal.load(1, unloaded(*entries(7, 7))) is None, "truncated"
+    assert wal.load(1, unloaded(*entries(4, 4), *entries(5, 6, term=2))) == (*entries(4, 4), *entries(5, 6, term=2))
+    assert wal.load(2, unloaded(*entries(4, 5))) is None, "released"
+    assert wal.load(2, unloaded(*entries(5, 9))) == entries(5, 9)
+    assert wal.load(3, unloaded(*entries(9, 9))) is None, "replaced by a conflicting snapshot"
+    assert wal.load(7, unloaded(*entries(1, 1))) is None, "no such group"
     wal.write([GroupAppend(group=1, tombstone=1)])
-    assert wal.load(1, left(*entries(1, 1))) is None, "its replica was deleted"
+    assert wal.load(1, unloaded(*entries(1, 1))) is None, "its replica was deleted"
 
 
-def test_what_recovery_left_there_can_be_read_wherever_it_was_copied_to(disk: MemoryFileSystem) -> None:
-    wal, _ = open_log(disk, LEFT)
+def test_entries_can_be_loaded_after_recovery_moves_them(disk: MemoryFileSystem) -> None:
+    """The log is reopened with different options, some of which copy entries to a new segment. All stay readable."""
+    wal, _ = open_log(disk, NO_RECOVERED_PAYLOADS)
     wal.write([append(1, 1, 30, size=3000), append(2, 1, 3)])
     wal.sync()
-    for options in (LEFT, OPTIONS, LEFT, WalOptions(segment_bytes=256 << 10, reserve_bytes=32 << 10)):
+    for options in (
+        NO_RECOVERED_PAYLOADS,
+        OPTIONS,
+        NO_RECOVERED_PAYLOADS,
+        WalOptions(segment_bytes=256 << 10, reserve_bytes=32 << 10),
+    ):
         disk.kill()
         wal, recovery = open_log(disk, options)
         found = recovery.groups[1].entries
@@ -103,10 +111,10 @@ def test_what_recovery_left_there_can_be_read_wherever_it_was_copied_to(disk: Me
         assert held == min(90_000, options.recovered_bytes_max)
         assert [each.stored_bytes or len(each.payload) for each in found] == [3000] * 30
         assert wal.load(1, found) == entries(1, 30, size=3000)
-        assert wal.load(2, left(*recovery.groups[2].entries)) == entries(1, 3)
+        assert wal.load(2, unloaded(*recovery.groups[2].entries)) == entries(1, 3)
 
 
-def test_only_the_newest_come_with_their_payload(disk: MemoryFileSystem) -> None:
+def test_recovery_loads_only_newest_payloads_up_to_limit(disk: MemoryFileSystem) -> None:
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 30, size=1000)])
     wal.sync()
@@ -115,8 +123,12 @@ def test_only_the_newest_come_with_their_payload(disk: MemoryFileSystem) -> None
     assert [each.index for each in recovery.groups[1].entries if len(each.payload)] == [27, 28, 29, 30]
 
 
-def test_a_segment_may_be_recycled_under_a_reader(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between looking the place up and reading there: what lies there now does not verify, and it is gone."""
+def test_load_returns_none_if_segment_is_recycled_during_read(
+    disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The entries are released and their file is reused between the lookup and the read. This is not reported as
+    corruption.
+    """
     options = WalOptions(segment_bytes=64 << 10, reserve_bytes=32 << 10, retired_segments_max=8)
     wal, _ = open_log(disk, options)
     wal.write([append(1, 1, 10, size=5000)])
@@ -130,13 +142,11 @@ def test_a_segment_may_be_recycled_under_a_reader(disk: MemoryFileSystem, monkey
             wal.sync()
 
     Reads(monkeypatch, before=recycle)
-    assert wal.load(1, left(*entries(1, 10, size=5000))) is None
+    assert wal.load(1, unloaded(*entries(1, 10, size=5000))) is None
 
 
-def test_one_that_moved_under_a_reader_is_found_where_it_went(
-    disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """W4 segment-heads: the last entries of an old segment are written again, and its file is used for another one."""
+def test_load_finds_entries_that_move_during_read(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The entries are rewritten to a new segment between the lookup and the read, and still load (W4 segment-heads)."""
     options = WalOptions(segment_bytes=64 << 10, reserve_bytes=32 << 10, held_segments_max=0, open_copy_bytes_max=0)
     wal, _ = open_log(disk, options)
     wal.write([append(2, 1, 2, size=1000), append(1, 1, 10, size=5000)])
@@ -150,32 +160,32 @@ def test_one_that_moved_under_a_reader_is_found_where_it_went(
             wal.prepare()
 
     Reads(monkeypatch, before=move)
-    assert wal.load(2, left(*entries(1, 2, size=1000))) == entries(1, 2, size=1000)
+    assert wal.load(2, unloaded(*entries(1, 2, size=1000))) == entries(1, 2, size=1000)
     assert wal._groups[2].place(1, 1) != before
 
 
-def damage(wal: Wal, disk: MemoryFileSystem) -> None:
+def corrupt_entry_3(wal: Wal, disk: MemoryFileSystem) -> None:
     place = wal._groups[1].place(3, 1)
     assert place is not None
     disk.flip_bit(segment_files(disk)[place[0]], place[1] + 7)
 
 
-def test_damage_is_never_handed_out(disk: MemoryFileSystem) -> None:
-    """W7 forgetful-replicas: the process ends, and its next start finds what the replica may have forgotten."""
+def test_loading_corrupt_entry_raises(disk: MemoryFileSystem) -> None:
+    """The read raises StorageFailed, and the next start marks the group forgetful (W7 forgetful-replicas)."""
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 5)])
     wal.sync()
     wal.idle()
-    damage(wal, disk)
-    assert wal.load(1, left(*entries(4, 5))) == entries(4, 5)
+    corrupt_entry_3(wal, disk)
+    assert wal.load(1, unloaded(*entries(4, 5))) == entries(4, 5)
     with pytest.raises(StorageFailed, match=r"is damaged: cannot read entries 2 to 4 of group 1: entry 3 at offset"):
-        wal.load(1, left(*entries(2, 4)))
+        wal.load(1, unloaded(*entries(2, 4)))
     disk.kill()
     _, recovery = open_log(disk)
     assert recovery.groups[1].forgetful
 
 
-def test_a_disk_that_does_not_read_ends_it_too(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_error_during_load_raises_storage_failed(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail() -> None:
         raise OSError(5, "Input/output error")
 
@@ -183,4 +193,4 @@ def test_a_disk_that_does_not_read_ends_it_too(disk: MemoryFileSystem, monkeypat
     wal.write([append(1, 1, 5)])
     Reads(monkeypatch, before=fail)
     with pytest.raises(StorageFailed, match="Input/output error"):
-        wal.load(1, left(*entries(2, 4)))
+        wal.load(1, unloaded(*entries(2, 4)))

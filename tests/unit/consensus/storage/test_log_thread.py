@@ -1,4 +1,4 @@
-"""The log and the threads that drive it, together."""
+"""The write-ahead log driven by a real `ThreadLogWriter`."""
 
 import threading
 
@@ -8,8 +8,8 @@ from paramserver.consensus.storage.memory import MemoryFileSystem
 from tests.unit.consensus.storage.logs import append, indexes, open_log, reopen, span
 
 
-class SlowToMake(MemoryFileSystem):
-    """A disk on which a new file takes until `gate` is set: zeroing a segment is real work."""
+class SlowCreateDisk(MemoryFileSystem):
+    """A disk on which creating a file blocks until `gate` is set, which simulates zeroing a large segment."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -23,10 +23,11 @@ class SlowToMake(MemoryFileSystem):
         return super().open(path, create=create)
 
 
-def test_an_append_after_a_pause_does_not_wait_for_a_file_that_is_made_ready() -> None:
-    """The thread of the log made spare files ready itself when nothing came for 100 ms, and waited for the thread whose
-    work that is: appends stood still until a whole segment was zeroed, and leaders took their disk for stalled."""
-    disk = SlowToMake()
+def test_append_after_idle_does_not_wait_for_spare_segment() -> None:
+    """An append completes while the creation of a spare segment is blocked. Waiting for it would make a leader treat
+    its disk as stalled.
+    """
+    disk = SlowCreateDisk()
     wal, _ = open_log(disk)
     idled, durable = threading.Event(), threading.Event()
     cover = wal.idle
@@ -39,7 +40,7 @@ def test_an_append_after_a_pause_does_not_wait_for_a_file_that_is_made_ready() -
     writer = ThreadLogWriter(wal, lambda report: report(), idle_ms=20)
     disk.gate.clear()
     try:
-        for first in (1, 41):  # More than a segment: the spare one is taken.
+        for first in (1, 41):  # This exceeds one segment and uses up the spare.
             writer.submit(append(1, first, first + 39, size=900), lambda: None)
         assert disk.making.wait(30)
         assert idled.wait(30)
@@ -53,7 +54,9 @@ def test_an_append_after_a_pause_does_not_wait_for_a_file_that_is_made_ready() -
 
 
 def test_a_full_disk_clears_without_an_append() -> None:
-    """The empty batch that an idle log writes finds no space. Leaders reject commands then, so no append follows."""
+    """An idle log finds no space for its empty batch. The writer must retry without a new append, because the leader
+    rejects commands in this state.
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     disk.faults.copy_on_write, disk.faults.capacity_bytes = True, 0

@@ -1,4 +1,4 @@
-"""Snapshot files: whole and durable, or not there; damage is found before anything is handed out as good."""
+"""Snapshot files: atomic writes, resumable transfers and corruption detection."""
 
 import random
 from dataclasses import replace
@@ -11,7 +11,7 @@ from paramserver.consensus.storage.snapshots import CHUNK_BYTES, HEADER, Snapsho
 from paramserver.consensus.storage.wal.wal import Wal
 from tests.unit.consensus.storage.logs import IDENTITY, OPTIONS, append, install, snapshot
 
-FOLDER = "/data/snapshots"
+SNAPSHOT_DIRECTORY = "/data/snapshots"
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def disk() -> MemoryFileSystem:
 
 @pytest.fixture
 def files(disk: MemoryFileSystem) -> SnapshotFiles:
-    return SnapshotFiles(disk, FOLDER)
+    return SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
 
 
 def write(files: SnapshotFiles, index: int, *chunks: bytes, group: int = 1) -> None:
@@ -37,7 +37,7 @@ def content(files: SnapshotFiles, index: int, group: int = 1) -> bytes:
 
 
 @pytest.mark.parametrize("sizes", [(), (0,), (5,), (CHUNK_BYTES,), (CHUNK_BYTES + 1, 7), (3, 3 * CHUNK_BYTES, 9)])
-def test_content_comes_back_in_chunks(files: SnapshotFiles, sizes: tuple[int, ...]) -> None:
+def test_snapshot_round_trips_in_fixed_size_chunks(files: SnapshotFiles, sizes: tuple[int, ...]) -> None:
     parts = [random.Random(size).randbytes(size) for size in sizes]
     write(files, 5, *parts)
     chunks = list(files.read(1, snapshot(5).snapshot_id))
@@ -47,7 +47,7 @@ def test_content_comes_back_in_chunks(files: SnapshotFiles, sizes: tuple[int, ..
     files.verify(1, snapshot(5))
 
 
-def test_reading_goes_on_from_an_offset(files: SnapshotFiles) -> None:
+def test_read_can_start_at_any_offset(files: SnapshotFiles) -> None:
     data = random.Random(1).randbytes(5 * CHUNK_BYTES // 2)
     write(files, 5, data)
     for offset in (0, 17, CHUNK_BYTES - 1, CHUNK_BYTES, 2 * CHUNK_BYTES + 5, len(data)):
@@ -60,84 +60,88 @@ def receive(files: SnapshotFiles, size: int):  # type: ignore[no-untyped-def]
     return files.receive(1, replace(snapshot(6), size_bytes=size))
 
 
-def test_a_half_received_file_is_gone_on_with_by_the_next_life(disk: MemoryFileSystem) -> None:
+def test_partial_file_is_resumed_after_restart(disk: MemoryFileSystem) -> None:
+    """The receiver is killed during the third chunk. It resumes after the second, and commits the correct contents."""
     data = random.Random(1).randbytes(3 * CHUNK_BYTES + 100)
-    files = SnapshotFiles(disk, FOLDER)
+    files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
     writer = receive(files, len(data))
     assert writer.held_bytes == 0
     writer.write(data[: 2 * CHUNK_BYTES + 50])
     assert writer.held_bytes == 2 * CHUNK_BYTES + 50
     disk.kill()
-    again = SnapshotFiles(disk, FOLDER)
+    again = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
     writer = receive(again, len(data))
-    assert writer.held_bytes == 2 * CHUNK_BYTES, "whole chunks"
+    assert writer.held_bytes == 2 * CHUNK_BYTES, "only complete chunks are kept"
     writer.write(data[2 * CHUNK_BYTES :])
     assert writer.commit().size_bytes == len(data)
     assert content(again, 6) == data
-    assert disk.listdir(f"{FOLDER}/group-1") == ["1-6.snapshot"]
+    assert disk.listdir(f"{SNAPSHOT_DIRECTORY}/group-1") == ["1-6.snapshot"]
 
 
 @pytest.mark.parametrize("torn", [True, False])
-def test_a_power_cut_in_a_half_received_file_costs_what_does_not_verify(torn: bool) -> None:
+def test_partial_file_is_resumed_after_power_cut(torn: bool) -> None:
+    """At least seven of ten received chunks survive. The completed file is correct and survives another power cut."""
     data = random.Random(1).randbytes(12 * CHUNK_BYTES)
     for seed in range(20):
         disk = MemoryFileSystem()
-        files = SnapshotFiles(disk, FOLDER)
-        disk.mkdir(f"{FOLDER}/group-1")
+        files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
+        disk.mkdir(f"{SNAPSHOT_DIRECTORY}/group-1")
         writer = receive(files, len(data))
-        disk.sync_directory(f"{FOLDER}/group-1")
+        disk.sync_directory(f"{SNAPSHOT_DIRECTORY}/group-1")
         writer.write(data[: 10 * CHUNK_BYTES])
         disk.crash(random.Random(seed), torn=torn)
-        again = SnapshotFiles(disk, FOLDER)
+        again = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
         writer = receive(again, len(data))
         held = writer.held_bytes
-        assert held >= 7 * CHUNK_BYTES, "synced as it grew"
+        assert held >= 7 * CHUNK_BYTES, "the file must be synced periodically"
         writer.write(data[held:])
         writer.commit()
         disk.crash(random.Random(seed), torn=False)
-        assert content(SnapshotFiles(disk, FOLDER), 6) == data, "all of it is durable"
+        assert content(SnapshotFiles(disk, SNAPSHOT_DIRECTORY), 6) == data, "the committed file must be durable"
 
 
-def test_a_flipped_bit_in_a_half_received_file_is_fetched_again(disk: MemoryFileSystem) -> None:
+def test_partial_file_is_resumed_at_first_corrupt_chunk(disk: MemoryFileSystem) -> None:
     data = random.Random(1).randbytes(3 * CHUNK_BYTES)
-    files = SnapshotFiles(disk, FOLDER)
+    files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
     receive(files, len(data)).write(data[: 2 * CHUNK_BYTES])
-    (name,) = disk.listdir(f"{FOLDER}/group-1")
-    disk.flip_bit(f"{FOLDER}/group-1/{name}", CHUNK_BYTES + 500)
+    (name,) = disk.listdir(f"{SNAPSHOT_DIRECTORY}/group-1")
+    disk.flip_bit(f"{SNAPSHOT_DIRECTORY}/group-1/{name}", CHUNK_BYTES + 500)
     assert receive(files, len(data)).held_bytes == CHUNK_BYTES
 
 
-def test_the_last_chunk_always_comes_again(files: SnapshotFiles) -> None:
-    """It ends the transfer: without it nobody would commit the file."""
+def test_resumed_transfer_always_needs_last_chunk(files: SnapshotFiles) -> None:
+    """The last chunk triggers the commit, so it is requested again even if it is already in the file."""
     writer = receive(files, 2 * CHUNK_BYTES)
     writer.write(bytes(2 * CHUNK_BYTES))
     writer.leave()
     assert receive(files, 2 * CHUNK_BYTES).held_bytes == CHUNK_BYTES
 
 
-def test_half_received_files_are_swept(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+def test_sweep_removes_partial_files_except_named_one(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
     files.sweep(1, "")
     for index in (5, 6, 7):
         files.receive(1, snapshot(index)).write(bytes(CHUNK_BYTES))
     write(files, 4, b"x")
     files.sweep(1, snapshot(6).snapshot_id)
-    assert disk.listdir(f"{FOLDER}/group-1") == ["1-4.snapshot", "1-6.snapshot.receiving"]
+    assert disk.listdir(f"{SNAPSHOT_DIRECTORY}/group-1") == ["1-4.snapshot", "1-6.snapshot.receiving"]
     files.sweep(1, "")
-    assert disk.listdir(f"{FOLDER}/group-1") == ["1-4.snapshot"]
+    assert disk.listdir(f"{SNAPSHOT_DIRECTORY}/group-1") == ["1-4.snapshot"]
 
 
-def test_what_is_longer_than_the_snapshot_does_not_become_one(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+def test_partial_file_longer_than_snapshot_is_rejected_and_removed(
+    disk: MemoryFileSystem, files: SnapshotFiles
+) -> None:
     receive(files, 9 * CHUNK_BYTES).write(bytes(5 * CHUNK_BYTES))
     writer = receive(files, 2 * CHUNK_BYTES)
     writer.write(bytes(2 * CHUNK_BYTES - writer.held_bytes))
     with pytest.raises(SnapshotDamaged, match="does not belong"):
         writer.commit()
-    assert disk.listdir(f"{FOLDER}/group-1") == []
+    assert disk.listdir(f"{SNAPSHOT_DIRECTORY}/group-1") == []
 
 
-def test_every_flipped_bit_is_found(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+def test_bit_flip_in_any_byte_of_snapshot_is_detected(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
     write(files, 5, bytes(range(256)) * 4)
-    path = snapshot_path(FOLDER, 1, snapshot(5).snapshot_id)
+    path = snapshot_path(SNAPSHOT_DIRECTORY, 1, snapshot(5).snapshot_id)
     for offset in range(len(disk.read(path))):
         disk.flip_bit(path, offset, offset % 8)
         with pytest.raises(SnapshotDamaged):
@@ -146,9 +150,9 @@ def test_every_flipped_bit_is_found(disk: MemoryFileSystem, files: SnapshotFiles
     files.verify(1, snapshot(5))
 
 
-def test_a_chunk_of_another_place_is_found(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+def test_swapped_chunks_are_detected(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
     write(files, 5, bytes(2 * CHUNK_BYTES))
-    path = snapshot_path(FOLDER, 1, snapshot(5).snapshot_id)
+    path = snapshot_path(SNAPSHOT_DIRECTORY, 1, snapshot(5).snapshot_id)
     data = disk.read(path)
     half = CHUNK_BYTES + HEADER.size
     disk.overwrite(path, data[half : 2 * half] + data[:half])
@@ -156,21 +160,22 @@ def test_a_chunk_of_another_place_is_found(disk: MemoryFileSystem, files: Snapsh
         content(files, 5)
 
 
-def test_cut_short_missing_or_of_another_index(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+def test_missing_mismatched_or_truncated_snapshot_is_rejected(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+    """SnapshotDamaged is raised if the file is absent, holds another index or snapshot ID, or is cut short."""
     with pytest.raises(SnapshotDamaged, match="missing"):
         content(files, 5)
     write(files, 5, bytes(1000))
     write(files, 6, bytes(1000))
     with pytest.raises(SnapshotDamaged, match="holds index 5 term 1, the log says index 7"):
         files.verify(1, snapshot(5).__class__(7, 1, snapshot(5).configuration, snapshot(5).snapshot_id))
-    path = snapshot_path(FOLDER, 1, snapshot(5).snapshot_id)
-    disk.overwrite(path, disk.read(snapshot_path(FOLDER, 1, snapshot(6).snapshot_id)))
+    path = snapshot_path(SNAPSHOT_DIRECTORY, 1, snapshot(5).snapshot_id)
+    disk.overwrite(path, disk.read(snapshot_path(SNAPSHOT_DIRECTORY, 1, snapshot(6).snapshot_id)))
     with pytest.raises(SnapshotDamaged, match="its manifest describes snapshot '1-6'"):
         content(files, 5)
     for cut in range(0, 1100, 7):
         other = MemoryFileSystem()
-        again = SnapshotFiles(other, FOLDER)
-        other.mkdir(f"{FOLDER}/group-1")
+        again = SnapshotFiles(other, SNAPSHOT_DIRECTORY)
+        other.mkdir(f"{SNAPSHOT_DIRECTORY}/group-1")
         other.open(path, create=True)
         other.overwrite(path, disk.read(path)[:cut])
         with pytest.raises(SnapshotDamaged):
@@ -178,51 +183,53 @@ def test_cut_short_missing_or_of_another_index(disk: MemoryFileSystem, files: Sn
 
 
 @pytest.mark.parametrize("name", ["", ".", "../x", "a/b", ".hidden", "x" * 101, "a\n", "a\0", "ä"])
-def test_names_from_outside_stay_in_their_folder(files: SnapshotFiles, name: str) -> None:
+def test_unsafe_snapshot_id_is_rejected(files: SnapshotFiles, name: str) -> None:
     with pytest.raises(ValueError, match="snapshot id"):
         files.create(1, snapshot(5).__class__(5, 1, snapshot(5).configuration, name))
     with pytest.raises(ValueError, match="snapshot id"):
         files.meta(1, name)
 
 
-def test_leftovers_are_removed_when_opened(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+def test_uncommitted_local_snapshot_is_removed_at_startup(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
     write(files, 5, b"five")
     files.create(1, snapshot(6)).write(bytes(CHUNK_BYTES))
     disk.kill()
-    assert len(disk.listdir(f"{FOLDER}/group-1")) == 2
-    again = SnapshotFiles(disk, FOLDER)
-    assert disk.listdir(f"{FOLDER}/group-1") == ["1-5.snapshot"]
+    assert len(disk.listdir(f"{SNAPSHOT_DIRECTORY}/group-1")) == 2
+    again = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
+    assert disk.listdir(f"{SNAPSHOT_DIRECTORY}/group-1") == ["1-5.snapshot"]
     assert content(again, 5) == b"five"
 
 
-def test_abort_leaves_nothing(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+def test_abort_removes_file_and_prevents_commit(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
     writer = files.create(1, snapshot(6))
     writer.write(b"x")
     writer.abort()
     writer.abort()
-    assert disk.listdir(f"{FOLDER}/group-1") == []
+    assert disk.listdir(f"{SNAPSHOT_DIRECTORY}/group-1") == []
     with pytest.raises(StorageFailed, match="is closed"):
         writer.commit()
 
 
-def test_older_ones_go_newer_ones_stay(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
-    """Two snapshots close together (bug: log_released_before_record): the newer one may be on its way into the log."""
+def test_delete_older_keeps_newer_snapshots_and_other_groups(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+    """A newer snapshot may be waiting for its log record, so it stays (bug: log_released_before_record). If the
+    snapshot to keep is corrupt, the older one stays too.
+    """
     for index in (3, 5, 9):
         write(files, index, b"x")
     write(files, 3, b"y", group=2)
-    path = snapshot_path(FOLDER, 1, snapshot(3).snapshot_id)
+    path = snapshot_path(SNAPSHOT_DIRECTORY, 1, snapshot(3).snapshot_id)
     disk.flip_bit(path, len(disk.read(path)) - 10)
     files.delete_older(1, snapshot(5).snapshot_id)
-    assert disk.listdir(f"{FOLDER}/group-1") == ["1-5.snapshot", "1-9.snapshot"]
+    assert disk.listdir(f"{SNAPSHOT_DIRECTORY}/group-1") == ["1-5.snapshot", "1-9.snapshot"]
     assert content(files, 3, group=2) == b"y"
-    path = snapshot_path(FOLDER, 1, snapshot(9).snapshot_id)
+    path = snapshot_path(SNAPSHOT_DIRECTORY, 1, snapshot(9).snapshot_id)
     disk.flip_bit(path, len(disk.read(path)) - 10)
     with pytest.raises(SnapshotDamaged):
         files.delete_older(1, snapshot(9).snapshot_id)
     assert content(files, 5) == b"x"
 
 
-def test_a_failed_sync_says_so(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+def test_failed_sync_during_commit_raises_storage_failed(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
     writer = files.create(1, snapshot(5))
     writer.write(b"x")
     disk.faults.fail_syncs = 1
@@ -230,7 +237,7 @@ def test_a_failed_sync_says_so(disk: MemoryFileSystem, files: SnapshotFiles) -> 
         writer.commit()
 
 
-def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch, files: SnapshotFiles) -> None:
+def test_newer_snapshot_format_is_rejected(monkeypatch: pytest.MonkeyPatch, files: SnapshotFiles) -> None:
     monkeypatch.setattr("paramserver.consensus.storage.snapshots.FORMAT_VERSION", 9)
     write(files, 5, b"x")
     monkeypatch.undo()
@@ -239,10 +246,10 @@ def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch, files: Snaps
 
 
 @pytest.mark.parametrize("fault", ["stop", "fail"])
-def test_the_state_and_the_index_it_goes_up_to_never_part(fault: str) -> None:
-    """bug: applied_index_apart. The state here is its own applied index. Whatever call a crash hits between writing
-    state and telling the log, a later start finds the state of exactly the index that the log says: nothing is applied
-    twice or left out."""
+def test_snapshot_contents_match_recorded_index_after_any_fault(fault: str) -> None:
+    """Each snapshot contains its own index. After a fault at any I/O call, the contents equal the index in the log,
+    so no entry is skipped or applied twice (bug: applied_index_apart).
+    """
     for call in range(1, 10_000):
         disk = MemoryFileSystem()
         if fault == "stop":
@@ -251,7 +258,7 @@ def test_the_state_and_the_index_it_goes_up_to_never_part(fault: str) -> None:
             disk.faults.fail_call = call
         durable = 0
         try:
-            files = SnapshotFiles(disk, FOLDER)
+            files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
             wal, _ = Wal.open(disk, "/data/wal", IDENTITY, OPTIONS)
             for index in (10, 20, 30):
                 wal.write([append(1, index - 9, index)])
@@ -271,19 +278,20 @@ def test_the_state_and_the_index_it_goes_up_to_never_part(fault: str) -> None:
         meta = group.snapshot if group is not None else None
         assert (meta.index if meta is not None else 0) >= durable
         if meta is not None:
-            again = SnapshotFiles(disk, FOLDER)
+            again = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
             again.verify(1, meta)
             assert int(b"".join(again.read(1, meta.snapshot_id))) == meta.index
         if not fired:
             return
-    pytest.fail("a run without a fault never came")
+    pytest.fail("the scenario exceeded the limit on I/O calls")
 
 
-def test_distrust_is_durable_until_trust_is(disk: MemoryFileSystem) -> None:
+def test_distrust_and_trust_are_durable_on_return(disk: MemoryFileSystem) -> None:
+    """Power fails at each I/O call in turn. A completed call keeps its effect, and the snapshot always stays intact."""
     for call in range(1, 40):
         for act in ("distrust", "trust"):
             disk = MemoryFileSystem()
-            files = SnapshotFiles(disk, FOLDER)
+            files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
             write(files, 5, b"five")
             if act == "trust":
                 files.distrust(1, "a block differs")
@@ -300,8 +308,8 @@ def test_distrust_is_durable_until_trust_is(disk: MemoryFileSystem) -> None:
                 pass
             disk.crash(random.Random(call))
             disk.faults.stop_call = 0
-            found = SnapshotFiles(disk, FOLDER).distrusted(1)
+            found = SnapshotFiles(disk, SNAPSHOT_DIRECTORY).distrusted(1)
             if done:
                 assert found == ("a block differs" if act == "distrust" else "")
-            assert content(SnapshotFiles(disk, FOLDER), 5) == b"five"
-    assert SnapshotFiles(disk, FOLDER).distrusted(2) == ""
+            assert content(SnapshotFiles(disk, SNAPSHOT_DIRECTORY), 5) == b"five"
+    assert SnapshotFiles(disk, SNAPSHOT_DIRECTORY).distrusted(2) == ""

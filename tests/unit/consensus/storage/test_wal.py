@@ -1,4 +1,4 @@
-"""The log as its host sees it: what was written comes back, in order, and nothing else."""
+"""The write-ahead log: recovery, snapshots, segment recycling and tombstones."""
 
 import random
 from dataclasses import replace
@@ -39,7 +39,7 @@ def disk() -> MemoryFileSystem:
     return MemoryFileSystem()
 
 
-def test_a_new_log_is_empty_and_counts_its_starts(disk: MemoryFileSystem) -> None:
+def test_new_log_is_empty_and_each_start_increments_incarnation(disk: MemoryFileSystem) -> None:
     wal, recovery = open_log(disk)
     assert (recovery.incarnation, recovery.groups, recovery.damage) == (1, {}, "")
     wal.close()
@@ -47,14 +47,16 @@ def test_a_new_log_is_empty_and_counts_its_starts(disk: MemoryFileSystem) -> Non
     assert reopen(disk).incarnation == 3
 
 
-def test_a_node_that_took_part_never_starts_on_an_empty_log(disk: MemoryFileSystem) -> None:
-    """Its identity may outlive its log: what it voted and acknowledged would be forgotten."""
+def test_activated_node_rejects_empty_log(disk: MemoryFileSystem) -> None:
+    """The log files of an activated node are deleted. Opening fails, because its votes and entries would be
+    forgotten.
+    """
     disk.mkdir("/data")
     identity = load_or_create(disk, "/data", b"c" * 16, 1)
     Wal.open(disk, DIRECTORY, identity.identity(), OPTIONS)[0].close()
     for name in disk.listdir(DIRECTORY):
         disk.unlink(f"{DIRECTORY}/{name}")
-    # Before it takes part an empty log is as good as another.
+    # Before activation, an empty log is accepted.
     Wal.open(disk, DIRECTORY, identity.identity(), OPTIONS)[0].close()
     identity.activate()
     assert Wal.open(disk, DIRECTORY, identity.identity(), OPTIONS)[1].incarnation == 2
@@ -66,7 +68,7 @@ def test_a_node_that_took_part_never_starts_on_an_empty_log(disk: MemoryFileSyst
         assert disk.listdir(DIRECTORY) == []
 
 
-def test_what_many_groups_wrote_comes_back(disk: MemoryFileSystem) -> None:
+def test_interleaved_writes_of_several_groups_are_recovered(disk: MemoryFileSystem) -> None:
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 3), vote(1, 7, 2, 1), append(2, 1, 2, term=4), vote(3, 9, 3)])
     wal.write([append(1, 4, 5), append(2, 3, 3, term=5)])
@@ -80,7 +82,7 @@ def test_what_many_groups_wrote_comes_back(disk: MemoryFileSystem) -> None:
     assert all(group.damage == "" for group in recovery.groups.values())
 
 
-def test_kinds_and_empty_and_large_payloads_survive(disk: MemoryFileSystem) -> None:
+def test_all_entry_kinds_and_sizes_are_recovered(disk: MemoryFileSystem) -> None:
     wal, _ = open_log(disk)
     written = (
         entry(1, size=0, kind=EntryKind.NOOP),
@@ -95,7 +97,7 @@ def test_kinds_and_empty_and_large_payloads_survive(disk: MemoryFileSystem) -> N
     assert reopen(disk).groups[1].entries == written
 
 
-def test_an_entry_supersedes_what_is_at_and_above_it(disk: MemoryFileSystem) -> None:
+def test_overwriting_entry_truncates_only_its_groups_log(disk: MemoryFileSystem) -> None:
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 10), append(2, 1, 10)])
     wal.write([append(1, 5, 6, term=2)])
@@ -105,7 +107,7 @@ def test_an_entry_supersedes_what_is_at_and_above_it(disk: MemoryFileSystem) -> 
     assert indexes(recovery, 2) == span(1, 10)
 
 
-def test_a_snapshot_of_an_entry_in_the_log_keeps_what_is_above(disk: MemoryFileSystem) -> None:
+def test_snapshot_matching_log_keeps_later_entries(disk: MemoryFileSystem) -> None:
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 10)])
     wal.write([install(1, 6)])
@@ -115,7 +117,7 @@ def test_a_snapshot_of_an_entry_in_the_log_keeps_what_is_above(disk: MemoryFileS
     assert indexes(recovery, 1) == span(7, 10)
 
 
-def test_a_snapshot_of_a_foreign_entry_drops_the_log(disk: MemoryFileSystem) -> None:
+def test_snapshot_conflicting_with_log_discards_old_entries(disk: MemoryFileSystem) -> None:
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 10)])
     wal.write([GroupAppend(group=1, install=snapshot(6, 3), hard_state=HardState(3), entries=entries(7, 8, 3))])
@@ -125,8 +127,10 @@ def test_a_snapshot_of_a_foreign_entry_drops_the_log(disk: MemoryFileSystem) -> 
     assert indexes(recovery, 1) == span(7, 8, 3)
 
 
-def test_a_snapshot_whose_entry_went_with_a_recycled_segment_keeps_what_is_above(disk: MemoryFileSystem) -> None:
-    """The record itself says that the log held its entry; a reader could not tell any more."""
+def test_later_entries_survive_release_of_snapshots_last_entry(disk: MemoryFileSystem) -> None:
+    """The snapshot record notes that it matched the log, because recovery cannot check this once the segment is
+    recycled.
+    """
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 100, size=200)])
     wal.sync()
@@ -140,6 +144,9 @@ def test_a_snapshot_whose_entry_went_with_a_recycled_segment_keeps_what_is_above
 
 
 def test_entries_that_no_durable_snapshot_covers_are_not_released(disk: MemoryFileSystem) -> None:
+    """`release` is called before any snapshot is durable. After a crash, all entries above the eventual snapshot
+    remain.
+    """
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 200, size=900)])
     wal.sync()
@@ -153,7 +160,8 @@ def test_entries_that_no_durable_snapshot_covers_are_not_released(disk: MemoryFi
     assert indexes(recovery, 1) == span(151, 200)
 
 
-def test_segments_are_recycled_and_their_numbers_never_come_back(disk: MemoryFileSystem) -> None:
+def test_recycled_segments_get_new_numbers_and_limit_disk_use(disk: MemoryFileSystem) -> None:
+    """Sixty rounds of writing and compaction use more than 15 segment numbers, but less than 12 segments of space."""
     wal, _ = open_log(disk)
     seen: set[int] = set()
     used_bytes_max = 0
@@ -175,9 +183,10 @@ def test_segments_are_recycled_and_their_numbers_never_come_back(disk: MemoryFil
     assert indexes(reopen(disk), 1) == span(last - 4, last)
 
 
-def test_idle_groups_never_pin_the_log(disk: MemoryFileSystem) -> None:
-    """W4 segment-heads: many groups with a few entries and no snapshot, some of which now and then get one more, beside
-    a busy one: the number of segments stays bounded, and nothing of the idle ones is lost."""
+def test_idle_groups_do_not_prevent_segment_release(disk: MemoryFileSystem) -> None:
+    """Forty mostly idle groups share the log with a busy one. The log stays within seven segments, and no entry is
+    lost (W4 segment-heads).
+    """
     options = replace(OPTIONS, held_segments_max=4)
     wal, _ = open_log(disk, options)
     groups = range(2, 42)
@@ -207,8 +216,10 @@ def test_idle_groups_never_pin_the_log(disk: MemoryFileSystem) -> None:
             assert recovery.groups[group].hard_state.term == group
 
 
-def test_segments_that_hold_next_to_nothing_go_early(disk: MemoryFileSystem) -> None:
-    """A catalogue that writes a line now and then held eight segments beside the busy groups' own."""
+def test_nearly_empty_segments_are_released_early(disk: MemoryFileSystem) -> None:
+    """One group leaves a few tiny entries in every segment. The log stays within five segments, although eight may
+    be held.
+    """
     options = replace(OPTIONS, segment_bytes=256 << 10, held_segments_max=8)
     wal, _ = open_log(disk, options)
     most, last = 0, 0
@@ -226,8 +237,8 @@ def test_segments_that_hold_next_to_nothing_go_early(disk: MemoryFileSystem) -> 
     assert [index for index, _ in indexes(recovery, 2)] == list(range(1, 41))
 
 
-def test_what_is_rewritten_is_read_alone(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It was found by reading the whole segment: for 64 bytes of an idle group 64 MiB were read, into fresh memory."""
+def test_rewrite_reads_only_live_entries(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Moving six live entries out of an old segment takes three small reads instead of a read of the entire segment."""
     options = replace(OPTIONS, segment_bytes=512 << 10, held_segments_max=0)
     wal, _ = open_log(disk, options)
     wal.write([append(2, 1, 3), append(3, 1, 1, size=70_000), append(4, 1, 2)])
@@ -244,7 +255,7 @@ def test_what_is_rewritten_is_read_alone(disk: MemoryFileSystem, monkeypatch: py
     wal.prepare()
     assert not wal._rewriter.unread
     assert wal._rewriter.segment
-    assert read[:2] == [64 << 10, HEADER_BYTES + 70_000], "small entries lie side by side; a large one is read whole"
+    assert read[:2] == [64 << 10, HEADER_BYTES + 70_000], "small entries share a read; a large one gets its own"
     assert len(read) == 3
     gathered = wal._rewriter.take()
     assert gathered is not None
@@ -252,8 +263,8 @@ def test_what_is_rewritten_is_read_alone(disk: MemoryFileSystem, monkeypatch: py
     assert lengths == [(2, 1, 100), (2, 2, 100), (2, 3, 100), (3, 1, 70_000), (4, 1, 100), (4, 2, 100)]
 
 
-def test_a_segment_that_rotted_is_not_rewritten(disk: MemoryFileSystem) -> None:
-    """What does not verify is left for the next start to judge; it is never copied, and never released."""
+def test_corrupt_segment_is_neither_rewritten_nor_released(disk: MemoryFileSystem) -> None:
+    """The segment stays on disk, so the next start finds the corrupt entry and marks its group forgetful."""
     options = replace(OPTIONS, held_segments_max=0)
     wal, _ = open_log(disk, options)
     wal.write([append(2, 1, 3)])
@@ -278,7 +289,9 @@ def test_a_segment_that_rotted_is_not_rewritten(disk: MemoryFileSystem) -> None:
 
 
 def test_votes_outlive_the_segment_they_were_written_to(disk: MemoryFileSystem) -> None:
-    """bug: recycled_records_verify, second half."""
+    """The segment with a group's only vote record is recycled. Recovery still returns the vote
+    (bug: recycled_records_verify).
+    """
     wal, _ = open_log(disk)
     wal.write([vote(7, 42, 3, 0)])
     wal.sync()
@@ -295,8 +308,8 @@ def test_votes_outlive_the_segment_they_were_written_to(disk: MemoryFileSystem) 
     assert reopen(disk).groups[7].hard_state == HardState(42, 3, 0)
 
 
-def test_a_creation_comes_back_with_its_group(disk: MemoryFileSystem) -> None:
-    """I1 replica-identity: also when the record's segment is long recycled."""
+def test_creation_record_survives_segment_recycling(disk: MemoryFileSystem) -> None:
+    """Recovery still returns the replica's creation, and creating it again raises (I1 replica-identity)."""
     create = Creation(65_540, CONFIGURATION)
     wal, _ = open_log(disk)
     wal.write([GroupAppend(group=7, create=create)])
@@ -315,8 +328,10 @@ def test_a_creation_comes_back_with_its_group(disk: MemoryFileSystem) -> None:
         wal.write([GroupAppend(group=7, create=create)])
 
 
-def test_a_tombstone_outlives_everything_else_of_its_group(disk: MemoryFileSystem) -> None:
-    """I1 replica-identity: what the group held is released, its id never comes back, another replica may be made."""
+def test_tombstone_releases_log_and_prevents_id_reuse(disk: MemoryFileSystem) -> None:
+    """Deleting a replica frees its segments. The group can get a new replica, but never a deleted ID
+    (I1 replica-identity).
+    """
     wal, _ = open_log(disk)
     wal.write([GroupAppend(group=7, create=Creation(65_540, CONFIGURATION))])
     for first in range(1, 200, 20):
@@ -350,17 +365,21 @@ def test_a_tombstone_outlives_everything_else_of_its_group(disk: MemoryFileSyste
         wal.write([GroupAppend(group=7, create=other)])
 
 
-def test_a_tombstone_of_another_replica_leaves_the_log_alone(disk: MemoryFileSystem) -> None:
-    """Of a later replica, and of the bootstrap's, which carry their node's id. That of their own takes it along."""
+def test_tombstone_deletes_only_named_replica(disk: MemoryFileSystem) -> None:
+    """A created replica and a bootstrap replica both survive tombstones for other IDs, and are deleted by their own."""
     wal, _ = open_log(disk)
-    made = Creation(65_540, CONFIGURATION)
-    wal.write([GroupAppend(group=7, create=made), append(7, 1, 3), append(1, 1, 3)])
+    created = Creation(65_540, CONFIGURATION)
+    wal.write([GroupAppend(group=7, create=created), append(7, 1, 3), append(1, 1, 3)])
     wal.write([GroupAppend(group=7, tombstone=65_539), GroupAppend(group=7, tombstone=IDENTITY.node)])
     wal.write([GroupAppend(group=1, tombstone=65_538), append(7, 4, 5), append(1, 4, 5)])
     wal.sync()
     for _ in range(2):
         recovery = reopen(disk)
-        assert (recovery.groups[7].create, indexes(recovery, 7), indexes(recovery, 1)) == (made, span(1, 5), span(1, 5))
+        assert (recovery.groups[7].create, indexes(recovery, 7), indexes(recovery, 1)) == (
+            created,
+            span(1, 5),
+            span(1, 5),
+        )
         assert recovery.tombstones == ((1, 65_538), (7, IDENTITY.node), (7, 65_539))
     disk.kill()
     wal, _ = open_log(disk)
@@ -369,7 +388,8 @@ def test_a_tombstone_of_another_replica_leaves_the_log_alone(disk: MemoryFileSys
     assert reopen(disk).groups == {}
 
 
-def test_a_small_log_is_copied_whole_when_it_is_opened(disk: MemoryFileSystem) -> None:
+def test_small_log_is_copied_into_one_segment_on_open(disk: MemoryFileSystem) -> None:
+    """Ten restarts keep all entries without accumulating segment files."""
     options = WalOptions(segment_bytes=64 << 10, reserve_bytes=32 << 10, retired_segments_max=1)
     wal, _ = open_log(disk, options)
     for index in range(1, 101):
@@ -384,7 +404,8 @@ def test_a_small_log_is_copied_whole_when_it_is_opened(disk: MemoryFileSystem) -
     assert len(segment_files(disk)) <= 5
 
 
-def test_incarnation_head_and_peers_are_of_this_start(disk: MemoryFileSystem) -> None:
+def test_open_rejects_log_of_another_identity(disk: MemoryFileSystem) -> None:
+    """A different node ID, cluster or UUID raises IdentityMismatch and does not increment the incarnation."""
     open_log(disk)[0].close()
     other = Identity(cluster=b"c" * 16, node=2, node_uuid=b"u" * 16)
     for wrong in (
@@ -397,7 +418,8 @@ def test_incarnation_head_and_peers_are_of_this_start(disk: MemoryFileSystem) ->
     assert Wal.open(disk, DIRECTORY, IDENTITY, OPTIONS)[1].incarnation == 2
 
 
-def test_a_payload_that_does_not_match_its_crc_ends_it(disk: MemoryFileSystem) -> None:
+def test_payload_with_wrong_crc_is_fatal(disk: MemoryFileSystem) -> None:
+    """The write raises, and the log then rejects a sync. Earlier entries are still recovered."""
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 1)])
     wal.sync()
@@ -409,7 +431,7 @@ def test_a_payload_that_does_not_match_its_crc_ends_it(disk: MemoryFileSystem) -
 
 
 @pytest.mark.parametrize("bad", [append(1, 3, 3), append(2, 2, 2)])
-def test_a_gap_ends_it(disk: MemoryFileSystem, bad: GroupAppend) -> None:
+def test_index_gap_is_fatal(disk: MemoryFileSystem, bad: GroupAppend) -> None:
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 1)])
     with pytest.raises(InvariantViolated, match="leaves a gap"):
@@ -418,8 +440,8 @@ def test_a_gap_ends_it(disk: MemoryFileSystem, bad: GroupAppend) -> None:
         wal.write([append(1, 2, 2)])
 
 
-def test_payloads_are_written_where_they_lie(disk: MemoryFileSystem) -> None:
-    """A gathered write: large payloads are not copied on the way."""
+def test_large_payloads_are_written_without_copying(disk: MemoryFileSystem) -> None:
+    """`pwrite` receives the original payload objects of three 1 MiB entries."""
     wal, _ = open_log(disk, WalOptions(reserve_bytes=64 << 10, segment_bytes=16 << 20))
     seen: list[object] = []
     active = wal._active
@@ -431,7 +453,7 @@ def test_payloads_are_written_where_they_lie(disk: MemoryFileSystem) -> None:
     assert all(any(each.payload is buffer for buffer in seen) for each in large)
 
 
-def test_closed_takes_nothing(disk: MemoryFileSystem) -> None:
+def test_closed_log_rejects_writes(disk: MemoryFileSystem) -> None:
     wal, _ = open_log(disk)
     wal.close()
     wal.close()
@@ -441,18 +463,20 @@ def test_closed_takes_nothing(disk: MemoryFileSystem) -> None:
             call()
 
 
-def test_options_name_all_their_problems() -> None:
+def test_options_validation_reports_all_problems() -> None:
     with pytest.raises(ValueError, match=r"segment_bytes is 5.*reserve_bytes.*spare_segments is -1"):
         WalOptions(segment_bytes=5, spare_segments=-1).validate()
 
 
-def test_a_log_that_grows_again_makes_no_new_files(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It gives all its segments back at once: making and zeroing as many again would cost as much as writing it."""
-    made: list[str] = []
+def test_log_reuses_segment_files_after_compaction(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log grows and is compacted four times. The last two cycles create no files, which avoids the cost of
+    zeroing them.
+    """
+    created: list[str] = []
     make = SegmentPool._create
 
     def create(pool: SegmentPool, capacity: int, path: str) -> File:
-        made.append(path)
+        created.append(path)
         return make(pool, capacity, path)
 
     monkeypatch.setattr(SegmentPool, "_create", create)
@@ -471,14 +495,16 @@ def test_a_log_that_grows_again_makes_no_new_files(disk: MemoryFileSystem, monke
         wal.release(1, first + 400)
         wal.sync()
         wal.prepare()
-        counts.append(len(made))
+        counts.append(len(created))
     assert counts[0] > 5
-    assert counts[0] <= counts[1] <= counts[0] + 1  # it began in the middle of a segment
+    assert counts[0] <= counts[1] <= counts[0] + 1  # The second cycle starts in the middle of a segment.
     assert counts[2:] == [counts[1]] * 2
 
 
-def test_a_burst_after_a_rest_makes_no_new_file(disk: MemoryFileSystem) -> None:
-    """Filling one with zeros meanwhile would take half of the disk from it."""
+def test_write_burst_after_idle_creates_no_file(disk: MemoryFileSystem) -> None:
+    """An idle log prepares enough spares for the next rotation. Zeroing a file during a burst would halve disk
+    bandwidth.
+    """
     wal, _ = open_log(disk)
     last = 0
     for _ in range(3):
@@ -493,8 +519,10 @@ def test_a_burst_after_a_rest_makes_no_new_file(disk: MemoryFileSystem) -> None:
         assert set(segment_files(disk)) == files
 
 
-def test_a_log_that_is_long_for_good_reason_is_not_rewritten(disk: MemoryFileSystem) -> None:
-    """Only segments beside those that live entries fill count as too many."""
+def test_segments_full_of_live_entries_are_not_rewritten(disk: MemoryFileSystem) -> None:
+    """Only mostly empty segments count toward `held_segments_max`. A busy group's long log stays in place, while an
+    idle group's entries are rewritten.
+    """
     options = replace(OPTIONS, held_segments_max=4)
     wal, _ = open_log(disk, options)
     wal.write([append(2, 1, 3)])
@@ -503,12 +531,12 @@ def test_a_log_that_is_long_for_good_reason_is_not_rewritten(disk: MemoryFileSys
         wal.sync()
     wal.write([install(1, 150)])
     wal.sync()
-    wal.release(1, 151)  # what is left before pins a segment
+    wal.release(1, 151)  # Group 2's entries still keep the first segment alive.
     for first in range(161, 801, 10):
         wal.write([append(1, first, first + 9, size=1000)])
         wal.sync()
         wanted = wal._rewriter._wanted
-        assert wanted is None or {group for group, _, _ in wanted.entries} == {2}, "next to nothing may go"
+        assert wanted is None or {group for group, _, _ in wanted.entries} == {2}, "only group 2 may move"
     assert wal.segment_count > 10
     wal.write([install(1, 800)])
     wal.sync()
@@ -520,4 +548,4 @@ def test_a_log_that_is_long_for_good_reason_is_not_rewritten(disk: MemoryFileSys
         wal.release(1, first + 10)
         if wal._rewriter.segment:
             return
-    pytest.fail("an idle group pins the log")
+    pytest.fail("the idle group's entries were never rewritten")
