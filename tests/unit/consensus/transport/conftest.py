@@ -1,3 +1,5 @@
+"""Releases the loopback ports that each transport test reserved."""
+
 from collections.abc import Iterator
 
 import pytest
@@ -6,7 +8,7 @@ from tests.unit.consensus.transport.network import reserved
 
 
 @pytest.fixture(autouse=True)
-def ports_given_back() -> Iterator[None]:
+def release_reserved_ports() -> Iterator[None]:
     yield
     while reserved:
         reserved.pop().close()

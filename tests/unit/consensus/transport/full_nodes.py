@@ -1,4 +1,4 @@
-"""Whole nodes of consensus in one event loop: real gRPC, real log and snapshot files, real threads."""
+"""Complete consensus nodes in one event loop, with real gRPC, files and threads."""
 
 import asyncio
 import random
@@ -26,8 +26,9 @@ from tests.unit.consensus.transport.network import CLUSTER, FAST, addresses, unt
 
 SEGMENT_BYTES = 1 << 20
 PATIENT = RuntimeOptions(raft=RaftConfig(election_timeout_ms=1000), storage_stall_ms=60_000, prefer_after_ms=600_000)
-"""All nodes share one thread with the test: on a busy machine it stands still for longer than a follower usually waits,
-and a leader that is replaced can't say what became of a command."""
+"""Long timeouts. All nodes share the test's thread, so a busy machine could otherwise cause an election and leave a
+proposal's outcome unknown.
+"""
 GROUP = 1
 
 
@@ -88,7 +89,7 @@ class FullNode:
         self.ticker.start()
 
     async def stop(self) -> None:
-        """Sudden: connections first, nothing flushed on purpose."""
+        """Stop abruptly, without draining requests or transferring leadership."""
         self.ticker.stop()
         self.runtime.stop()
         await self.server.stop(None)
@@ -129,7 +130,7 @@ class FullCluster:
         return next(node for node in self.nodes.values() if node.handle.ready_to_serve)
 
     async def propose(self, payload: bytes) -> Outcome:
-        """Again while it is refused, as clients do: on a busy machine a leader may hand over at any time."""
+        """Propose a command, and retry if it is rejected. On a busy machine, the leader may change at any time."""
         while True:
             leader = await self.leader()
             outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
@@ -139,5 +140,6 @@ class FullCluster:
             await asyncio.sleep(0.002)
 
     def agree(self, count: int) -> bool:
+        """Return whether all running nodes have applied the same `count` commands."""
         states = {tuple(node.machine.commands) for node in self.nodes.values()}
         return len(states) == 1 and len(next(iter(states))) == count

@@ -1,4 +1,4 @@
-"""Real gRPC between transports in one event loop, on free loopback ports."""
+"""Transport endpoints that share one event loop and connect over free loopback ports."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -18,11 +18,11 @@ from paramserver.processes.ports import ReservedPorts
 
 CLUSTER = b"cluster-for-test"
 FAST = TransportOptions(reconnect_ms_min=20, reconnect_ms_max=50, introduce_ms=10_000)
-"""Quick to dial again, slow to give up: tests count the connections that broke."""
+"""Fast reconnects and a long handshake timeout, so that a slow machine causes no extra broken connections."""
 
 
 class Folder:
-    """A data folder's identity, in memory."""
+    """An in-memory mock of a data directory's identity file."""
 
     def __init__(self, node: NodeId, *, cluster: bytes = CLUSTER, uuid: bytes = b"", activated: bool = False) -> None:
         self.cluster = cluster
@@ -57,7 +57,7 @@ class Folder:
 
 
 class Inbox:
-    """A `Receiver` that keeps everything."""
+    """A `Receiver` that records all messages and connection events."""
 
     def __init__(self) -> None:
         self.envelopes: list[tuple[NodeId, Envelope]] = []
@@ -74,7 +74,7 @@ class Inbox:
 
 
 reserved: list[ReservedPorts] = []
-"""Held until a test ends: a port that was only found free may be taken before a server binds it."""
+"""Ports stay reserved until the test ends, so that no other process takes one before its server binds it."""
 
 
 def addresses(count: int) -> dict[NodeId, str]:
@@ -83,7 +83,7 @@ def addresses(count: int) -> dict[NodeId, str]:
 
 
 class End:
-    """One node: a server and a transport on it."""
+    """One node's endpoint: a gRPC server and its transport."""
 
     def __init__(
         self,
@@ -123,7 +123,7 @@ class End:
         await self.server.stop(None)
 
     async def abort(self) -> None:
-        """As sudden as it gets inside one process."""
+        """Stop the server before the transport, to approximate a crash."""
         await self.server.stop(None)
         await self.transport.close()
 
@@ -131,13 +131,13 @@ class End:
 async def until(condition: Callable[[], bool], seconds: float = 15.0) -> None:
     patience = Patience(seconds)
     while not condition():
-        assert not patience.over, "it never came true"
+        assert not patience.over, "timed out waiting for the condition"
         await asyncio.sleep(0.002)
 
 
 @asynccontextmanager
 async def ends(count: int, security: Security | None = None) -> AsyncIterator[list[End]]:
-    """Connected to each other. `security`: of the sockets between them, not of gRPC."""
+    """Yield `count` connected endpoints. `security` applies to their peer sockets, not to gRPC."""
     members = addresses(count)
     started = [End(Folder(node), members, security=security) for node in members]
     try:

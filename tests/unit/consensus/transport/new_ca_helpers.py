@@ -1,4 +1,4 @@
-"""Helpers shared with test_transport_new_ca.py."""
+"""A helper that checks whether two sets of certificates can connect over gRPC."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ HOST = "127.0.0.1"
 
 
 def greeted(server: Tls, client: Tls) -> bool:
-    """Over gRPC, whose TLS is not Python's. Both ends judge the other."""
+    """Return whether a mutual TLS handshake succeeds in gRPC, which uses a different TLS library from Python."""
     loaded = certificates_of(server).current()
     credentials = grpc.ssl_server_credentials([(loaded.key, loaded.cert)], loaded.ca, require_client_auth=True)
     serving = grpc.server(None)  # type: ignore[arg-type]  # nothing is served

@@ -1,4 +1,4 @@
-"""Helpers shared with test_transport_sockets.py."""
+"""Builders for heartbeats and append requests from replica 2 to replica 1."""
 
 from crc32c import crc32c
 

@@ -1,4 +1,4 @@
-"""Headers and payloads of frames: what comes out is what went in; whatever comes from outside is checked."""
+"""The frame codec: valid messages round-trip, and malformed input is rejected."""
 
 import random
 from collections import Counter
@@ -106,8 +106,8 @@ MESSAGES = [
 ]
 ENTRIES = next(message for message in MESSAGES if isinstance(message, AppendRequest) and message.entries)
 BEAT = next(message for message in MESSAGES if isinstance(message, Heartbeat))
-"""Messages of groups."""
-PAIR = [
+"""A heartbeat of a single group."""
+NODE_MESSAGES = [
     NodeHeartbeat(incarnation=12),
     NodeHeartbeat(
         incarnation=12,
@@ -125,7 +125,7 @@ PAIR = [
         differing=(3, 4),
     ),
 ]
-"""Messages of a pair of nodes."""
+"""Node-level messages, which belong to no group."""
 
 
 def received(envelopes: Sequence[Envelope]) -> tuple[Envelope, ...]:
@@ -133,32 +133,32 @@ def received(envelopes: Sequence[Envelope]) -> tuple[Envelope, ...]:
     return decode(header, memoryview(b"".join(payloads)), INCARNATION)
 
 
-def sound(envelopes: Sequence[Envelope]) -> list[Envelope]:
-    """What arrives of them."""
+def round_trip(envelopes: Sequence[Envelope]) -> list[Envelope]:
+    """Encode and decode the envelopes, and return those that pass the checksum test."""
     *_, last = verified(received(envelopes), Counter())
     assert last is not None
     return last
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_every_message_survives_the_way(message) -> None:  # type: ignore[no-untyped-def]
-    assert sound([Envelope(7, message, b"note")]) == [Envelope(7, message, b"note")]
+def test_group_message_round_trips(message) -> None:  # type: ignore[no-untyped-def]
+    assert round_trip([Envelope(7, message, b"note")]) == [Envelope(7, message, b"note")]
 
 
-@pytest.mark.parametrize("message", PAIR, ids=lambda message: type(message).__name__)
-def test_what_a_pair_of_nodes_says_survives_the_way(message) -> None:  # type: ignore[no-untyped-def]
-    assert sound([Envelope(0, message)]) == [Envelope(0, message)]
+@pytest.mark.parametrize("message", NODE_MESSAGES, ids=lambda message: type(message).__name__)
+def test_node_message_round_trips(message) -> None:  # type: ignore[no-untyped-def]
+    assert round_trip([Envelope(0, message)]) == [Envelope(0, message)]
 
 
-def test_rows_between_nodes_count_as_carried() -> None:
-    assert carried_bytes(PAIR[0]) == 0
-    assert carried_bytes(PAIR[1]) == 4 * ROW_BYTES
-    assert carried_bytes(PAIR[3]) == 3 * ROW_BYTES + len(b"digests")
+def test_carried_bytes_includes_heartbeat_rows_and_notes() -> None:
+    assert carried_bytes(NODE_MESSAGES[0]) == 0
+    assert carried_bytes(NODE_MESSAGES[1]) == 4 * ROW_BYTES
+    assert carried_bytes(NODE_MESSAGES[3]) == 3 * ROW_BYTES + len(b"digests")
 
 
 def test_many_messages_share_a_frame_in_order() -> None:
-    envelopes = [Envelope(group, message) for group in range(3) for message in [*MESSAGES, *PAIR]]
-    assert sound(envelopes) == envelopes
+    envelopes = [Envelope(group, message) for group in range(3) for message in [*MESSAGES, *NODE_MESSAGES]]
+    assert round_trip(envelopes) == envelopes
 
 
 def test_payloads_are_views_into_the_received_bytes() -> None:
@@ -172,7 +172,7 @@ def test_payloads_are_views_into_the_received_bytes() -> None:
             assert one.payload.obj is data
 
 
-def test_memoryviews_are_sent_without_being_made_bytes_first() -> None:
+def test_memoryview_payload_is_encoded_without_copying() -> None:
     payload = memoryview(bytearray(b"abc" * 10))
     sent = AppendRequest(
         **BASE, previous_index=4, previous_term=3, commit=2, entries=(Entry(4, 5, EntryKind.NORMAL, payload, 1),)
@@ -181,7 +181,8 @@ def test_memoryviews_are_sent_without_being_made_bytes_first() -> None:
     assert carried_bytes(sent) == 30 + ENTRY_HEADER_BYTES
 
 
-def test_damaged_payloads_are_dropped_and_counted_and_the_rest_is_not() -> None:
+def test_corrupt_payload_drops_only_its_message() -> None:
+    """One of three messages in a frame has a flipped bit. It is counted as dropped, and the other two are delivered."""
     header, payloads = encode([Envelope(1, MESSAGES[0]), Envelope(1, ENTRIES), Envelope(1, BEAT)])
     payload = bytearray(b"".join(payloads))
     payload[-1] ^= 1
@@ -191,7 +192,7 @@ def test_damaged_payloads_are_dropped_and_counted_and_the_rest_is_not() -> None:
     assert dropped == {"payload_damaged": 1}
 
 
-def test_large_payloads_are_checked_in_pieces() -> None:
+def test_large_payload_is_verified_incrementally() -> None:
     payload = random.Random(1).randbytes(3 * CHECK_BYTES + 5)
     sent = AppendRequest(**BASE, previous_index=4, previous_term=3, commit=2, entries=(entry(5, payload),))
     steps = list(verified(received([Envelope(1, sent)]), Counter()))
@@ -283,14 +284,14 @@ def chunk_of(configuration: bytes) -> tuple[bytes, bytes]:
         ),
     ],
 )
-def test_bad_frames_are_refused_by_a_message_that_names_the_field(data: tuple[bytes, bytes], words: str) -> None:
+def test_malformed_frame_error_names_invalid_field(data: tuple[bytes, bytes], words: str) -> None:
     with pytest.raises(BadFrame) as caught:
         decode(data[0], memoryview(data[1]), INCARNATION)
     assert words in str(caught.value)
 
 
-def judged(header: bytes, payload: bytes) -> None:
-    """It is a frame or a bad one, and nothing else happens."""
+def decode_or_reject(header: bytes, payload: bytes) -> None:
+    """Decode and verify a frame, and ignore only TransportError."""
     try:
         list(verified(decode(header, memoryview(payload), INCARNATION), Counter()))
     except TransportError:
@@ -299,22 +300,25 @@ def judged(header: bytes, payload: bytes) -> None:
 
 @settings(SEEDED, max_examples=300)
 @given(st.binary(max_size=200), st.binary(max_size=20))
-def test_random_bytes_are_a_frame_or_a_bad_frame(header: bytes, payload: bytes) -> None:
-    judged(header, payload)
+def test_random_bytes_decode_or_raise_transport_error(header: bytes, payload: bytes) -> None:
+    decode_or_reject(header, payload)
 
 
 @settings(SEEDED, max_examples=300)
 @given(st.integers(min_value=0), st.integers(min_value=0, max_value=255))
-def test_damaged_frames_are_a_frame_or_a_bad_frame(position: int, byte: int) -> None:
-    header, payloads = encode([Envelope(1, message) for message in [*MESSAGES, *PAIR]])
+def test_corrupt_or_truncated_frame_decodes_or_raises_transport_error(position: int, byte: int) -> None:
+    header, payloads = encode([Envelope(1, message) for message in [*MESSAGES, *NODE_MESSAGES]])
     data = bytearray(header + b"".join(payloads))
     data[position % len(data)] = byte
-    judged(bytes(data[: len(header)]), bytes(data[len(header) :]))
+    decode_or_reject(bytes(data[: len(header)]), bytes(data[len(header) :]))
     for length in (position % len(data), 0):
-        judged(bytes(data[: min(length, len(header))]), bytes(data[len(header) : length]))
+        decode_or_reject(bytes(data[: min(length, len(header))]), bytes(data[len(header) : length]))
 
 
-def test_what_never_travels_is_a_bug() -> None:
+def test_encoding_unsendable_message_is_fatal() -> None:
+    """A local-only SnapshotOffer, an oversized note and a vote request in a heartbeat row each raise
+    InvariantViolated.
+    """
     with pytest.raises(InvariantViolated):
         encode([Envelope(1, SnapshotOffer(**BASE, meta=META))])
     with pytest.raises(InvariantViolated):

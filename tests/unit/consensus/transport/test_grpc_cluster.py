@@ -1,4 +1,4 @@
-"""Three whole nodes on loopback with real logs: elect, replicate, lose a node, catch up; heartbeats beside payload."""
+"""Three complete nodes with real logs on loopback: failover, catch-up, and isolation of control from bulk traffic."""
 
 import asyncio
 import threading
@@ -18,6 +18,8 @@ from tests.unit.consensus.transport.network import until
 
 
 def test_three_nodes_elect_replicate_and_survive_a_stopped_leader(tmp_path: Path) -> None:
+    """The leader stops after 20 commands. The others commit another, and the old leader catches up after a restart."""
+
     async def main() -> None:
         async with FullCluster(tmp_path) as cluster:
             for number in range(20):
@@ -32,7 +34,9 @@ def test_three_nodes_elect_replicate_and_survive_a_stopped_leader(tmp_path: Path
     asyncio.run(main())
 
 
-def test_all_stop_and_start_on_the_same_folders(tmp_path: Path) -> None:
+def test_cluster_recovers_after_all_nodes_restart(tmp_path: Path) -> None:
+    """All nodes restart on their data directories. They apply the ten earlier commands and commit a new one."""
+
     async def main() -> None:
         async with FullCluster(tmp_path) as cluster:
             for number in range(10):
@@ -52,29 +56,32 @@ def _compacted(node: FullNode) -> bool:
 
 
 def test_a_node_that_fell_behind_catches_up_by_snapshot(tmp_path: Path) -> None:
+    """The other nodes compact their logs while a follower is down. It restores a snapshot and then applies new
+    commands.
+    """
     options = replace(PATIENT, snapshot_log_bytes_min=200_000, keep_bytes_max=0)
 
     async def main() -> None:
         async with FullCluster(tmp_path, options) as cluster:
             await cluster.propose(b"first")
             leader = await cluster.leader()
-            away = next(node for node in cluster.nodes if node != leader.node)
-            await cluster.stop(away)
+            lagging = next(node for node in cluster.nodes if node != leader.node)
+            await cluster.stop(lagging)
             for number in range(60):
                 await cluster.propose(b"%d" % number + bytes(50_000))
-            # Either may lead by then, and one whose log still has the entries would send them instead.
+            # Wait for both nodes, because either may lead and would send entries if it still had them.
             await until(lambda: all(_compacted(node) for node in cluster.nodes.values()))
-            started = await cluster.start(away)
+            started = await cluster.start(lagging)
             await until(lambda: cluster.agree(61))
-            await until(lambda: started.listener.of("restored"))  # The loop hears of it after the state has changed.
+            await until(lambda: started.listener.of("restored"))  # This callback follows the state change.
             await cluster.propose(b"on")
             await until(lambda: cluster.agree(62))
 
     asyncio.run(main())
 
 
-class Held:
-    """The bulk connections to some nodes are not read, from `hold` to `release`."""
+class BulkBlocker:
+    """Stops the given nodes from reading their bulk connections between `hold` and `release`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._nodes: set[NodeId] = set()
@@ -95,10 +102,12 @@ class Held:
         self._free.set()
 
 
-def test_a_held_bulk_connection_starts_no_election(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """bug: control_over_bulk: a follower stops reading payload; heartbeats and their answers go on."""
-    held = Held(monkeypatch)
-    raft = RaftConfig(election_timeout_ms=2000)  # The nodes' one thread has the payload, too.
+def test_blocked_bulk_connection_causes_no_election(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower stops reading entries. Heartbeats continue, so the leader and term stay the same
+    (bug: control_over_bulk).
+    """
+    blocker = BulkBlocker(monkeypatch)
+    raft = RaftConfig(election_timeout_ms=2000)  # The shared event loop also handles the payloads.
     latest_ms = raft.election_timeout_ms + raft.election_spread_ms + 2 * raft.place_delay_ms
     beats = latest_ms // raft.heartbeat_ms + 1
     options = replace(PATIENT, raft=raft)
@@ -108,24 +117,24 @@ def test_a_held_bulk_connection_starts_no_election(tmp_path: Path, monkeypatch: 
             leader = await cluster.leader()
             term = leader.handle.leader()[2]
             follower = next(node for node in cluster.nodes.values() if node is not leader)
-            held.hold(follower.node)
+            blocker.hold(follower.node)
             payload = bytes(1 << 20)
             for _ in range(12):
                 leader.handle.propose(payload, crc32c(payload), lambda _: None)
             follower.listener.own_note = b"alive"
-            # So many heartbeats take longer than the longest election timeout.
+            # This many heartbeats take longer than the longest election timeout.
             await until(lambda: leader.listener.notes.count((follower.node, b"alive")) >= beats, seconds=20)
             assert leader.handle.ready_to_serve
             assert {node.handle.leader()[2] for node in cluster.nodes.values()} == {term}
             assert follower.listener.of("leader")[-1] == ("leader", leader.node, term)
-            held.release()
+            blocker.release()
             await until(lambda: cluster.agree(12))
 
     asyncio.run(main())
 
 
-def stuffing(sender: NodeId, to: NodeId) -> tuple[Channel, list[Envelope]]:
-    """Payload of a group that nobody has: it fills the connection, and is dropped when it is read."""
+def filler_messages(sender: NodeId, to: NodeId) -> tuple[Channel, list[Envelope]]:
+    """Return 12 MiB of appends for an unknown group. They fill a connection and are dropped on arrival."""
     payload = bytes(1 << 20)
     entry = Entry(1, 1, EntryKind.NORMAL, payload, crc32c(payload))
     request = AppendRequest(
@@ -134,27 +143,29 @@ def stuffing(sender: NodeId, to: NodeId) -> tuple[Channel, list[Envelope]]:
     return Channel.BULK, [Envelope(99, request)] * 12
 
 
-def test_votes_go_on_while_bulk_connections_are_held(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """bug: control_over_bulk: nobody reads payload, the leader goes, and the others still elect one of them."""
-    held = Held(monkeypatch)
+def test_election_succeeds_while_bulk_connections_are_blocked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader stops while neither follower reads bulk traffic. They still elect a leader
+    (bug: control_over_bulk).
+    """
+    blocker = BulkBlocker(monkeypatch)
 
     async def main() -> None:
         async with FullCluster(tmp_path) as cluster:
             leader = await cluster.leader()
             term = leader.handle.leader()[2]
             others = [node for node in cluster.nodes.values() if node is not leader]
-            held.hold(*(node.node for node in others))
+            blocker.hold(*(node.node for node in others))
             payload = bytes(1 << 20)
             for node in others:
-                # Fill the ways between the two that stay.
+                # Fill the bulk connections between the two followers.
                 to = next(other for other in others if other is not node)
-                node.runtime._transport.send(to.node, *stuffing(node.node, to.node))
+                node.runtime._transport.send(to.node, *filler_messages(node.node, to.node))
             for _ in range(4):
                 leader.handle.propose(payload, crc32c(payload), lambda _: None)
             await cluster.stop(leader.node)
             await until(lambda: max(node.handle.leader()[2] for node in others) > term, seconds=20)
             await until(lambda: any(node.handle.status().core.role.name == "LEADER" for node in others), seconds=20)
-            held.release()
+            blocker.release()
             await cluster.leader()
 
     asyncio.run(main())

@@ -1,4 +1,4 @@
-"""kill -9 of a real process is seen on the control stream at once: the hint of C2 closed-connection."""
+"""A peer's death is detected through its closed control connection (C2 closed-connection)."""
 
 import asyncio
 import os
@@ -13,7 +13,9 @@ from tests.unit.consensus.transport.network import End, Folder, addresses, ends,
 ROOT = Path(__file__).resolve().parents[4]
 
 
-def test_a_killed_process_is_noticed_at_once() -> None:
+def test_killed_peer_is_detected_without_keepalive_timeout() -> None:
+    """A real peer process gets SIGKILL. The transport reports the closed connection before any keepalive expires."""
+
     async def main() -> None:
         members = addresses(2)
         one = End(Folder(1, activated=True), members)
@@ -25,7 +27,7 @@ def test_a_killed_process_is_noticed_at_once() -> None:
             await until(lambda: one.inbox.connections == [(2, False)], seconds=20)
             os.kill(process.pid, signal.SIGKILL)
             await until(lambda: one.inbox.connections[-1] == (2, True), seconds=5)
-            assert one.transport.dropped["connection_silent"] == 0, "its silence told, not its end"
+            assert one.transport.dropped["connection_silent"] == 0, "detected only by the keepalive timeout"
         finally:
             if process.returncode is None:
                 try:
@@ -38,8 +40,10 @@ def test_a_killed_process_is_noticed_at_once() -> None:
     asyncio.run(main())
 
 
-def test_a_heartbeat_that_is_read_after_the_break_is_followed_by_another_report() -> None:
-    """A dead peer's two control connections close separately, and its last heartbeat may be read in between."""
+def test_disconnect_is_reported_again_after_late_heartbeat() -> None:
+    """A dead peer's two control connections close separately, and its last heartbeat arrives in between. The second
+    close is reported too, so the peer does not appear alive.
+    """
 
     async def main() -> None:
         async with ends(2) as (one, two):

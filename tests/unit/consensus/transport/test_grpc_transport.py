@@ -1,5 +1,7 @@
-"""The transport between nodes on loopback: delivery, order, closed connections, control apart from bulk,
-introductions."""
+"""The node transport on loopback: ordered delivery, reconnection and introductions.
+
+An introduction is the gRPC handshake in which two nodes check each other's identity and features.
+"""
 
 import asyncio
 import socket
@@ -69,7 +71,8 @@ def test_messages_arrive_in_order_on_both_channels() -> None:
     asyncio.run(main())
 
 
-def test_what_is_queued_at_once_shares_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_burst_of_messages_is_batched_into_few_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two hundred heartbeats that are sent together arrive in fewer than 20 frames."""
     frames: list[int] = []
     monkeypatch.setattr(
         "paramserver.consensus.transport.sockets.link.encode",
@@ -87,16 +90,19 @@ def test_what_is_queued_at_once_shares_frames(monkeypatch: pytest.MonkeyPatch) -
     asyncio.run(main())
 
 
-def test_frames_that_bypass_the_queue_keep_their_order_when_the_socket_takes_a_part(
+def test_messages_stay_ordered_after_partial_socket_write(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """The socket accepts only five bytes of each frame that bypasses the queue. Later messages do not overtake the
+    rest.
+    """
     write_now, bypassed = link._write_now, []
 
-    def a_part(connection: socket.socket, parts: list[memoryview]) -> list[memoryview]:
+    def partial_write(connection: socket.socket, parts: list[memoryview]) -> list[memoryview]:
         bypassed.append(len(parts))
         return [*write_now(connection, [parts[0][:5]]), parts[0][5:]]
 
-    monkeypatch.setattr(link, "_write_now", a_part)
+    monkeypatch.setattr(link, "_write_now", partial_write)
     monkeypatch.setattr(link, "BURST_S", 0.0)
 
     async def main() -> None:
@@ -110,7 +116,7 @@ def test_frames_that_bypass_the_queue_keep_their_order_when_the_socket_takes_a_p
     asyncio.run(main())
 
 
-def test_nothing_is_sent_to_strangers_and_nothing_raises_for_peers_that_are_away() -> None:
+def test_send_to_unknown_or_disconnected_peer_is_dropped_and_counted() -> None:
     async def main() -> None:
         members = addresses(2)
         one = End(Folder(1), members)
@@ -129,13 +135,15 @@ def test_nothing_is_sent_to_strangers_and_nothing_raises_for_peers_that_are_away
 # --- connections ----------------------------------------------------------------------------------------------------
 
 
-def test_a_peer_that_goes_is_noticed_at_once_and_its_return_soon() -> None:
+def test_peer_disconnect_and_reconnect_are_reported() -> None:
+    """A stopped peer is reported without a keepalive timeout. After it restarts, messages reach it again."""
+
     async def main() -> None:
         async with ends(2) as (one, two):
             await until(lambda: one.inbox.connections == [(2, False)])
             await two.abort()
             await until(lambda: one.inbox.connections[-1] == (2, True))
-            assert one.transport.dropped["connection_silent"] == 0, "its silence told, not its end"
+            assert one.transport.dropped["connection_silent"] == 0, "detected only by the keepalive timeout"
             again = End(two.folder, two.members, incarnation=2)
             await again.start()
             try:
@@ -148,7 +156,11 @@ def test_a_peer_that_goes_is_noticed_at_once_and_its_return_soon() -> None:
     asyncio.run(main())
 
 
-def test_a_new_life_of_a_peer_is_told_as_a_break() -> None:
+def test_new_peer_incarnation_is_reported_as_reconnect() -> None:
+    """A connection from a newer incarnation is reported as closed, then open. A late close of the old one is
+    ignored.
+    """
+
     async def main() -> None:
         async with ends(2) as (one, _):
             one.transport.control_connection(2, incarnation=5, opened=True)
@@ -160,7 +172,9 @@ def test_a_new_life_of_a_peer_is_told_as_a_break() -> None:
 
 
 def test_heartbeats_do_not_wait_behind_payload(monkeypatch: pytest.MonkeyPatch) -> None:
-    """bug: control_over_bulk: the peer stops reading the bulk connection; what is control arrives all the same."""
+    """The peer stops reading bulk traffic until the send queue overflows. All heartbeats still arrive
+    (bug: control_over_bulk).
+    """
     real, over = FrameReader._frame, threading.Event()
 
     def frame(reader: FrameReader) -> None:
@@ -185,7 +199,7 @@ def test_heartbeats_do_not_wait_behind_payload(monkeypatch: pytest.MonkeyPatch) 
     asyncio.run(main())
 
 
-def test_a_broken_bulk_connection_comes_back_without_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_connection_reconnects_without_reporting_peer_down(monkeypatch: pytest.MonkeyPatch) -> None:
     real = FrameListener.identified
     broken: list[int] = []
 
@@ -209,10 +223,10 @@ def test_a_broken_bulk_connection_comes_back_without_a_hint(monkeypatch: pytest.
     asyncio.run(main())
 
 
-def test_a_bulk_connection_that_a_defect_ends_comes_back_and_is_told_of_once(
+def test_bulk_link_recovers_from_exception_and_logs_it_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """An exception that nobody expected ended the link for good, without a word."""
+    """The encoder raises twice. The link reconnects each time, delivers the third message, and logs one traceback."""
     real, calls = link.encode, []
 
     def broken(envelopes: Sequence[Envelope]) -> tuple[bytes, list[Payload]]:
@@ -235,16 +249,17 @@ def test_a_bulk_connection_that_a_defect_ends_comes_back_and_is_told_of_once(
             assert one.inbox.connections == [(2, False)]
 
     asyncio.run(main())
-    told = [record for record in caplog.records if "RuntimeError: a defect" in record.getMessage()]
-    assert [record.getMessage() for record in told] == ["the bulk link to node 2: RuntimeError: a defect"]
-    assert told[0].exc_info is not None
+    logged = [record for record in caplog.records if "RuntimeError: a defect" in record.getMessage()]
+    assert [record.getMessage() for record in logged] == ["the bulk link to node 2: RuntimeError: a defect"]
+    assert logged[0].exc_info is not None
 
 
-# --- introductions (I2 node-identity)
-# ---------------------------------------------------------------------------------------
+# --- introductions (I2 node-identity) -------------------------------------------------------------------------------
 
 
-def test_a_new_folder_waits_for_every_member_and_says_for_whom() -> None:
+def test_new_node_waits_for_all_members_and_reports_missing_ones() -> None:
+    """Two new nodes report that they are waiting for node 3. All three are activated once it starts."""
+
     async def main() -> None:
         members = addresses(3)
         started = [End(Folder(node), members) for node in (1, 2)]
@@ -272,8 +287,10 @@ def test_a_new_folder_waits_for_every_member_and_says_for_whom() -> None:
     asyncio.run(main())
 
 
-def test_peers_of_another_durability_are_told_of_until_they_have_the_same(caplog: pytest.LogCaptureFixture) -> None:
-    """They were neither refused nor told of; a cluster is changed from one to the other node by node."""
+def test_durability_mismatch_warns_but_allows_connection(caplog: pytest.LogCaptureFixture) -> None:
+    """Durability can be changed one node at a time. Each node warns once, and the mismatch clears when the settings
+    agree.
+    """
 
     async def main() -> None:
         members = addresses(2)
@@ -297,14 +314,14 @@ def test_peers_of_another_durability_are_told_of_until_they_have_the_same(caplog
             await one.stop()
 
     asyncio.run(main())
-    told = sorted(record.getMessage().partition(":")[0] for record in caplog.records if record.levelname == "WARNING")
-    assert told == [
+    logged = sorted(record.getMessage().partition(":")[0] for record in caplog.records if record.levelname == "WARNING")
+    assert logged == [
         "node 1 runs with --durability fsync, node 2 with replicated",
         "node 2 runs with --durability replicated, node 1 with fsync",
     ]
 
 
-def test_a_folder_that_was_confirmed_before_does_not_wait() -> None:
+def test_activated_node_does_not_wait_for_peers() -> None:
     async def main() -> None:
         one = End(Folder(1, activated=True), addresses(3))
         await asyncio.wait_for(one.transport.introduced(), 30)
@@ -323,7 +340,11 @@ def test_a_folder_that_was_confirmed_before_does_not_wait() -> None:
     ],
     ids=["wiped", "another cluster", "other arithmetic", "copied"],
 )
-def test_strangers_are_refused_with_the_repair(stranger: Folder, kernel: bytes, words: str) -> None:
+def test_incompatible_node_is_rejected_with_reason(stranger: Folder, kernel: bytes, words: str) -> None:
+    """A node with a wiped or copied directory, another cluster ID or different optimizer results gets a one-line
+    error.
+    """
+
     async def main() -> None:
         members = addresses(2)
         folder = Folder(1, activated=True)
@@ -348,8 +369,10 @@ def test_strangers_are_refused_with_the_repair(stranger: Folder, kernel: bytes, 
     asyncio.run(main())
 
 
-def test_nodes_compare_the_answers_that_both_know() -> None:
-    """A newer build has an optimizer more: the two refused each other, and no cluster was upgraded node by node."""
+def test_nodes_with_different_feature_sets_can_connect() -> None:
+    """Nodes compare only the features that both support, which allows a rolling upgrade. `lacking` lists the peers
+    without a feature.
+    """
 
     async def main() -> None:
         members = addresses(3)
@@ -359,7 +382,7 @@ def test_nodes_compare_the_answers_that_both_know() -> None:
         await older.start()
         try:
             await until(lambda: newer.transport.connected == {2} and older.transport.connected == {1})
-            assert newer.transport.introductions.lacking("adam") == [3]  # it was not there yet
+            assert newer.transport.introductions.lacking("adam") == [3]  # Node 3 has never connected.
             assert newer.transport.introductions.lacking("later") == [2, 3]
             assert older.transport.introductions.lacking("adam") == [3]
         finally:
@@ -370,6 +393,10 @@ def test_nodes_compare_the_answers_that_both_know() -> None:
 
 
 def test_the_features_of_a_dead_peer_survive_a_restart() -> None:
+    """A restarted node still knows the features of a stopped peer. A feature in use is assumed to be supported
+    everywhere.
+    """
+
     async def main() -> None:
         members, folder = addresses(3), Folder(1)
         answers = {"adam": b"same", "later": b"new", "used": b"too"}
@@ -389,8 +416,8 @@ def test_the_features_of_a_dead_peer_survive_a_restart() -> None:
     asyncio.run(main())
 
 
-def test_a_node_that_lacks_what_is_in_use_stays_apart() -> None:
-    """Whoever put an older build back: it cannot read what the logs hold, and would go on with another state."""
+def test_node_without_feature_in_use_is_rejected() -> None:
+    """An older build could not apply the log correctly, so the nodes do not connect and both report the rejection."""
 
     async def main() -> None:
         members = addresses(2)
@@ -414,13 +441,14 @@ def test_a_node_that_lacks_what_is_in_use_stays_apart() -> None:
     asyncio.run(main())
 
 
-# --- lives of a folder ------------------------------------------------------------------------------------------------
+# --- outdated data directories --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("shown", [4, 5], ids=["an older incarnation", "the same one in another process"])
-def test_a_folder_that_was_put_back_is_refused_with_the_repair(shown: int) -> None:
-    """Each start raises the incarnation durably before it speaks, so one that is not above the last is no restart; the
-    memory outlives those that hold it."""
+def test_rolled_back_data_directory_is_rejected(shown: int) -> None:
+    """Every start increments the incarnation, so a repeated or lower one indicates an old copy of the directory. A
+    peer detects this even after its own restart, and the error gives the repair command.
+    """
 
     async def main() -> None:
         members = addresses(2)
@@ -454,36 +482,42 @@ def test_a_folder_that_was_put_back_is_refused_with_the_repair(shown: int) -> No
     asyncio.run(main())
 
 
-def test_a_folder_of_the_cluster_before_is_noticed_by_all_and_its_node_ends() -> None:
-    """Three nodes began anew on empty folders; one of them comes back with its old one."""
+def test_directory_from_before_cluster_recreation_is_rejected() -> None:
+    """A cluster is recreated, but node 3 starts with its old directory. Both peers reject it, and only node 3 is
+    marked outdated.
+    """
 
     async def main() -> None:
         members = addresses(3)
-        began = [End(Folder(node, uuid=bytes([10 + node]) * 16), members) for node in (1, 2)]
-        for end in began:
+        recreated = [End(Folder(node, uuid=bytes([10 + node]) * 16), members) for node in (1, 2)]
+        for end in recreated:
             end.folder.peers = {node: bytes([10 + node]) * 16 for node in members if node != end.folder.node}
             end.folder.activated = True
         old = End(Folder(3, activated=True), members)
         old.folder.peers = {1: bytes([1]) * 16, 2: bytes([2]) * 16}
-        for end in (*began, old):
+        for end in (*recreated, old):
             await end.start()
         try:
             error = await asyncio.wait_for(old.transport.outdated(), 10)
             assert str(error).count("the cluster was recreated, and one of the two directories is from") == 2
             assert "\n" not in str(error)
-            for end in began:
+            for end in recreated:
                 refusals = end.transport.introductions.refusals
                 await until(lambda refusals=refusals: "the cluster was recreated" in refusals.get(3, ""))
                 assert not end.transport.introductions.outdated.is_set()
-            await until(lambda: began[0].transport.connected == {2})
+            await until(lambda: recreated[0].transport.connected == {2})
         finally:
-            for end in (*began, old):
+            for end in (*recreated, old):
                 await end.stop()
 
     asyncio.run(main())
 
 
-def test_restarts_are_no_older_lives_and_a_new_folder_begins_anew() -> None:
+def test_restarted_and_replaced_peers_are_accepted() -> None:
+    """A peer reconnects with increasing incarnations. Once a new directory is admitted, it may start again at
+    incarnation 1.
+    """
+
     async def main() -> None:
         async with ends(2) as (one, two):
             await until(lambda: one.transport.connected == {2})
@@ -508,14 +542,14 @@ def test_restarts_are_no_older_lives_and_a_new_folder_begins_anew() -> None:
     asyncio.run(main())
 
 
-# --- members that come and go ---------------------------------------------------------------------------------------
+# --- membership changes ---------------------------------------------------------------------------------------------
 
 
 def uuid(node: int) -> bytes:
     return bytes([node]) * 16
 
 
-def test_a_node_that_is_admitted_later_is_dialled_and_heard() -> None:
+def test_newly_admitted_node_exchanges_messages() -> None:
     async def main() -> None:
         members = addresses(3)
         async with ends(2) as (one, two):
@@ -537,7 +571,9 @@ def test_a_node_that_is_admitted_later_is_dialled_and_heard() -> None:
     asyncio.run(main())
 
 
-def test_another_folder_takes_a_node_s_place_and_the_old_one_is_cut_off() -> None:
+def test_admitting_replacement_disconnects_old_node() -> None:
+    """Node 2 is admitted with a new UUID. The old process's frames are dropped, and it receives the repair command."""
+
     async def main() -> None:
         async with ends(2) as (one, two):
             await one.transport.admit(2, two.members[2], b"n" * 16)
@@ -551,7 +587,7 @@ def test_another_folder_takes_a_node_s_place_and_the_old_one_is_cut_off() -> Non
     asyncio.run(main())
 
 
-def test_a_dismissed_node_is_not_dialled_and_is_refused() -> None:
+def test_dismissed_node_can_neither_send_nor_receive() -> None:
     async def main() -> None:
         async with ends(2) as (one, two):
             await one.transport.dismiss(2)
@@ -566,26 +602,32 @@ def test_a_dismissed_node_is_not_dialled_and_is_refused() -> None:
     asyncio.run(main())
 
 
-# --- bad input on the Peer service (bad input: random bytes, messages of strangers); that on frames:
-# test_transport_sockets ------------
+# Invalid requests to the Peer service (bad input: random bytes, messages of strangers). For invalid frames, see
+# test_transport_sockets.py.
 
 
-def test_a_bad_introduction_of_somebody_who_is_gone_is_no_defect() -> None:
-    class Gone:
+def test_invalid_introduction_from_disconnected_client_is_cancelled() -> None:
+    """gRPC cannot send the error, because the client is gone. The handler raises CancelledError, not InternalError."""
+
+    class DisconnectedContext:
         async def abort(self, code: grpc.StatusCode, details: str) -> None:
             raise grpc.aio.InternalError("Failed grpc_call_start_batch: 8")
 
     async def main() -> None:
         one = End(Folder(1, activated=True), addresses(2))
         with pytest.raises(asyncio.CancelledError):
-            await one.transport.service._introduce(b"\xff", Gone())  # type: ignore[arg-type]
+            await one.transport.service._introduce(b"\xff", DisconnectedContext())  # type: ignore[arg-type]
         assert one.transport.dropped["bad_introduction"] == 1
         await one.transport.close()
 
     asyncio.run(main())
 
 
-def test_bad_introductions_and_unknown_methods_get_their_status() -> None:
+def test_invalid_introductions_and_unknown_methods_are_rejected() -> None:
+    """Malformed requests get INVALID_ARGUMENT, and unknown methods get UNIMPLEMENTED. A well-formed request with
+    wrong fields gets a rejection with the reason.
+    """
+
     async def main() -> None:
         async with ends(2) as (one, _), open_async_channel(one.members[1]) as channel:
             for data, words in ((b"\xff\xff", "not an IntroduceRequest"), (bytes(20_000), "20000 bytes")):
@@ -614,8 +656,10 @@ def test_bad_introductions_and_unknown_methods_get_their_status() -> None:
 
 
 @pytest.mark.parametrize("trouble", ["disk", "bytes"])
-def test_a_link_outlives_an_introduction_that_goes_wrong(trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once; what was wrong is over when it is tried again."""
+def test_link_retries_after_failed_introduction(trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first introduction fails on a disk error or a malformed response. The link counts one failure and then
+    connects.
+    """
 
     async def main() -> None:
         members = addresses(2)

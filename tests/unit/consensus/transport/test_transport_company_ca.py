@@ -1,4 +1,4 @@
-"""Certificates as other tools issue them: those that are accepted work with gRPC, and the rest are rejected by name."""
+"""Certificates from an external CA either work with gRPC or are rejected with the reason."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def leaf(by: Issued, kind: str = "P-256", usages: tuple[Any, ...] = BOTH, host: 
     return issue("node", by, kind, 900, [names, *([x509.ExtendedKeyUsage(usages)] if usages else [])], **signing)
 
 
-def written(folder: Path, ca: list[Issued], own: Issued, *chain: Issued) -> Tls:
+def write_tls_files(folder: Path, ca: list[Issued], own: Issued, *chain: Issued) -> Tls:
     folder.mkdir(exist_ok=True)
     (folder / "ca.crt").write_bytes(b"".join(one.pem for one in ca))
     (folder / "tls.crt").write_bytes(b"".join(one.pem for one in (own, *chain)))
@@ -83,14 +83,17 @@ def written(folder: Path, ca: list[Issued], own: Issued, *chain: Issued) -> Tls:
 
 
 @pytest.mark.parametrize("chain_length", [0, 1, 2])
-def test_an_intermediate_ca_is_trusted_and_the_rest_of_the_company_is_not(tmp_path: Path, chain_length: int) -> None:
+def test_trusting_intermediate_ca_does_not_trust_its_siblings(tmp_path: Path, chain_length: int) -> None:
+    """A node trusts the cluster's intermediate CA. It rejects a certificate from another intermediate of the same
+    root.
+    """
     root = authority("company")
     ours, web = authority("cluster", root), authority("web", root)
-    node = written(tmp_path / "node", [ours], leaf(ours), *(ours, root)[:chain_length])
+    node = write_tls_files(tmp_path / "node", [ours], leaf(ours), *(ours, root)[:chain_length])
     assert greeted(node, node)
-    other = written(tmp_path / "web", [root], leaf(web), web, root)
+    other = write_tls_files(tmp_path / "web", [root], leaf(web), web, root)
     assert not greeted(node, other)
-    with pytest.raises(ssl.SSLCertVerificationError):  # as on the ports for nodes and data
+    with pytest.raises(ssl.SSLCertVerificationError):  # The peer and data ports use Python's TLS.
         tls._handshake(Certificates(other).current().client, Certificates(node).current().server, HOST)
 
 
@@ -99,23 +102,23 @@ def test_an_intermediate_ca_is_trusted_and_the_rest_of_the_company_is_not(tmp_pa
 )
 def test_accepted_key_types_work_with_grpc(tmp_path: Path, of_ca: str, own: str) -> None:
     ca = authority("cluster", kind=of_ca)
-    files = written(tmp_path, [ca], leaf(ca, own))
+    files = write_tls_files(tmp_path, [ca], leaf(ca, own))
     assert greeted(files, files)
 
 
 def test_rsa_pss_signatures_need_a_salt_of_the_digest_length(tmp_path: Path) -> None:
     ca, mask = authority("cluster", kind="RSA"), padding.MGF1(hashes.SHA256())
-    files = written(tmp_path / "32", [ca], leaf(ca, rsa_padding=padding.PSS(mask, 32)))
+    files = write_tls_files(tmp_path / "32", [ca], leaf(ca, rsa_padding=padding.PSS(mask, 32)))
     assert greeted(files, files)
     with pytest.raises(BadCertificates, match="salt length"):
-        Certificates(written(tmp_path / "64", [ca], leaf(ca, rsa_padding=padding.PSS(mask, 64))))
+        Certificates(write_tls_files(tmp_path / "64", [ca], leaf(ca, rsa_padding=padding.PSS(mask, 64))))
 
 
 @pytest.mark.parametrize("kind", ["secp256k1", "Ed448"])
 def test_a_ca_key_that_grpc_cannot_verify_is_rejected(tmp_path: Path, kind: str) -> None:
     ca = authority("cluster", kind=kind)
     with pytest.raises(BadCertificates, match=f"a CA with a key of type {kind}"):
-        Certificates(written(tmp_path, [ca], leaf(ca)))
+        Certificates(write_tls_files(tmp_path, [ca], leaf(ca)))
 
 
 @pytest.mark.parametrize(
@@ -129,49 +132,57 @@ def test_a_ca_key_that_grpc_cannot_verify_is_rejected(tmp_path: Path, kind: str)
         ({"host": "127.0.0.2"}, f"is not valid for {HOST}"),
     ],
 )
-def test_a_certificate_that_would_cut_a_server_off_is_rejected(
+def test_reload_rejects_unusable_server_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], cause: str
 ) -> None:
+    """A new certificate has a wrong key type, usage or host. The server keeps the old one and raises an alarm until
+    the files are fixed.
+    """
     monkeypatch.setattr(tls, "LOOK_S", 0.0)
     ca = authority("cluster")
-    held = Certificates(written(tmp_path, [ca], leaf(ca)))
+    held = Certificates(write_tls_files(tmp_path, [ca], leaf(ca)))
     credentials(held, f"{HOST}:7101")
     before = held.current()
-    files = written(tmp_path, [ca], leaf(ca, **options))
+    files = write_tls_files(tmp_path, [ca], leaf(ca, **options))
     assert held.current() is before
     (alarm,) = expiry.alarms(held)
     assert cause in alarm
-    if "host" not in options:  # at the start, peers may know the node by another name
+    if "host" not in options:  # At startup, peers may know the node by another name.
         with pytest.raises(BadCertificates, match=cause):
             credentials(Certificates(files))
-    written(tmp_path, [ca], leaf(ca))
+    write_tls_files(tmp_path, [ca], leaf(ca))
     assert held.current() is not before
     assert not list(expiry.alarms(held))
 
 
-def test_mistakes_with_the_chain_are_named(tmp_path: Path) -> None:
+def test_invalid_certificate_chain_error_names_cause(tmp_path: Path) -> None:
+    """A missing intermediate, a leaf given as the CA and an expired CA each produce a specific error."""
     root = authority("company")
     own, expired = leaf(authority("cluster", root)), authority("cluster", root, days=-1)
-    for ca, shown, cause in (
+    for ca, presented, cause in (
         (root, own, "append any intermediate certificates"),
         (own, own, "was also given as the CA"),
         (expired, leaf(expired), "issued by a CA that has expired by this machine's clock"),
     ):
         with pytest.raises(BadCertificates, match=cause):
-            Certificates(written(tmp_path, [ca], shown))
+            Certificates(write_tls_files(tmp_path, [ca], presented))
 
 
 @pytest.mark.parametrize("in_ca_file", [True, False])
 def test_an_intermediate_that_expires_before_the_root_raises_an_alarm(tmp_path: Path, in_ca_file: bool) -> None:
     root = authority("company")
     ours = authority("cluster", root, days=30)
-    files = written(tmp_path, [root, ours], leaf(ours)) if in_ca_file else written(tmp_path, [root], leaf(ours), ours)
+    files = (
+        write_tls_files(tmp_path, [root, ours], leaf(ours))
+        if in_ca_file
+        else write_tls_files(tmp_path, [root], leaf(ours), ours)
+    )
     (alarm,) = expiry.alarms(Certificates(files), lambda: datetime.now(UTC).timestamp() + 29 * 86_400)
     assert "or an intermediate CA, expires at" in alarm
 
 
 def test_certs_create_issues_from_an_intermediate_ca(tmp_path: Path) -> None:
-    """The certificates are also valid on a machine whose clock is set to the wrong time zone."""
+    """Certificates issued from an existing intermediate work, even if the issuer's clock is 14 hours ahead."""
     ours = authority("cluster", authority("company"))
     (tmp_path / "ca.crt").write_bytes(ours.pem)
     (tmp_path / "ca.key").write_bytes(ours.key_pem)

@@ -1,4 +1,4 @@
-"""A CA is replaced while machines have old files and new ones: all accept each other, whatever comes first."""
+"""CA rotation: machines with old and new certificates accept each other, in any order of rollout."""
 
 from __future__ import annotations
 
@@ -19,25 +19,28 @@ from tests.unit.consensus.transport.new_ca_helpers import HOST, greeted
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """The files before, those of a new CA, and those that trust it alone."""
-    made = tmp_path_factory.mktemp("certificates")
-    certificates.create(made / "old", [HOST], days=30)
-    shutil.copytree(made / "old", made / "new")
-    certificates.create(made / "new", [HOST], days=30, new_ca=True)
-    shutil.copytree(made / "new", made / "alone")
-    certificates.create(made / "alone", [HOST], days=30, drop_old_ca=True)
-    return {name: made / name for name in ("old", "new", "alone")}
+    """Certificate directories from before the rotation ("old"), during it ("new") and after the old CA is dropped
+    ("alone").
+    """
+    root = tmp_path_factory.mktemp("certificates")
+    certificates.create(root / "old", [HOST], days=30)
+    shutil.copytree(root / "old", root / "new")
+    certificates.create(root / "new", [HOST], days=30, new_ca=True)
+    shutil.copytree(root / "new", root / "alone")
+    certificates.create(root / "alone", [HOST], days=30, drop_old_ca=True)
+    return {name: root / name for name in ("old", "new", "alone")}
 
 
 def files(trusts: Path, shows: Path, name: str) -> Tls:
+    """Combine the CA file from `trusts` with the certificate and key from `shows`."""
     return Tls(trusts / "ca.crt", shows / f"{name}.crt", shows / f"{name}.key")
 
 
 def test_machines_with_files_of_either_ca_accept_each_other(folders: dict[str, Path]) -> None:
-    """Also where a machine has but some of its new files yet."""
+    """Handshakes succeed even on a machine that has received only the new CA file or only the new certificate."""
     old, new = folders["old"], folders["new"]
     for trusts, shows in product((old, new), repeat=2):
-        # Where files are read, a handshake is made with them in memory.
+        # Loading the files validates them with an in-memory handshake.
         Certificates(files(trusts, shows, HOST))
         assert greeted(files(trusts, shows, HOST), files(old, old, "client"))
         assert greeted(files(old, old, HOST), files(trusts, shows, "client"))
@@ -52,18 +55,23 @@ def test_the_old_ca_is_trusted_until_it_is_dropped(folders: dict[str, Path]) -> 
         Certificates(files(alone, old, HOST))
 
 
-def test_a_host_that_is_added_has_files_of_the_new_ca(folders: dict[str, Path], tmp_path: Path) -> None:
+def test_certificates_issued_during_rotation_work_with_old_servers(folders: dict[str, Path], tmp_path: Path) -> None:
+    """After a host is added, the client certificate still works with an old server. A leftover `ca.key.next` does
+    not change the CA key.
+    """
     folder = Path(shutil.copytree(folders["new"], tmp_path / "more"))
     certificates.create(folder, ["::1"], days=1)
     assert greeted(files(folders["old"], folders["old"], HOST), files(folder, folder, "client"))
     (folder / "ca.key.next").write_bytes((folders["alone"] / "ca.key").read_bytes())
     before = (folder / "ca.key").read_bytes()
     certificates.create(folder, ["::1"], days=1)
-    assert (folder / "ca.key").read_bytes() == before, "a CA that was begun and not finished changes nothing"
+    assert (folder / "ca.key").read_bytes() == before, "an unfinished rotation must not change the key"
 
 
-def test_a_ca_that_is_made_twice_leaves_nobody_out(folders: dict[str, Path], tmp_path: Path) -> None:
-    """Somebody forgot a host, and ran the whole command again. Some machines have files of the first time."""
+def test_second_rotation_stays_compatible_with_both_earlier_cas(folders: dict[str, Path], tmp_path: Path) -> None:
+    """An operator runs the rotation twice. The newest files work with both earlier sets until the old CAs are
+    dropped.
+    """
     old, new = folders["old"], folders["new"]
     again = Path(shutil.copytree(new, tmp_path / "again"))
     certificates.create(again, [HOST], days=30, new_ca=True)
@@ -71,13 +79,13 @@ def test_a_ca_that_is_made_twice_leaves_nobody_out(folders: dict[str, Path], tmp
         assert greeted(files(before, before, HOST), files(again, again, "client"))
         assert greeted(files(again, again, HOST), files(before, before, "client"))
         Certificates(files(before, again, HOST))
-    # In a folder of its own, because who has read files looks at them again after a second.
+    # Use a separate directory, because loaded files are rechecked only once per second.
     alone = Path(shutil.copytree(again, tmp_path / "alone"))
     certificates.create(alone, [HOST], days=30, drop_old_ca=True)
     assert not greeted(files(alone, alone, HOST), files(new, new, "client"))
 
 
-def test_a_host_that_a_new_ca_leaves_out_is_named(
+def test_rotation_warns_about_omitted_host(
     folders: dict[str, Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = shutil.copytree(folders["old"], tmp_path / "fewer")
@@ -86,10 +94,11 @@ def test_a_host_that_a_new_ca_leaves_out_is_named(
         assert (f"issued by an old CA: {HOST}." in capsys.readouterr().err) is named
 
 
-def test_the_end_of_the_ca_is_told_a_year_before(folders: dict[str, Path]) -> None:
-    shown = certificates_of(files(folders["new"], folders["new"], HOST))
+def test_ca_expiry_alarm_starts_one_year_ahead(folders: dict[str, Path]) -> None:
+    """A new CA is valid for about ten years. The alarm is off 400 days before it expires, and on 360 days before."""
+    loaded = certificates_of(files(folders["new"], folders["new"], HOST))
     end = x509.load_pem_x509_certificate((folders["new"] / "ca.crt").read_bytes()).not_valid_after_utc
     assert end - datetime.now(UTC) > timedelta(days=3600)
-    for days, told in ((400, False), (360, True)):
+    for days, expected in ((400, False), (360, True)):
         now_s = (end - timedelta(days=days)).timestamp()
-        assert any("the CA in" in line for line in expiry.alarms(shown, lambda at=now_s: at)) is told
+        assert any("the CA in" in line for line in expiry.alarms(loaded, lambda at=now_s: at)) is expected

@@ -1,4 +1,7 @@
-"""Frames on sockets: what strangers, broken peers and hostile bytes get; whole frames from any pieces; silence."""
+"""Peer sockets: the opening handshake, framing, invalid input and keepalives.
+
+A connection starts with a hello from the sender. The receiver responds with a verdict, which is empty on success.
+"""
 
 import asyncio
 import random
@@ -28,9 +31,9 @@ from tests.unit.consensus.transport.sockets_helpers import append, beat
 from tests.unit.seeded import SEEDED
 
 QUICK = replace(FAST, keepalive_ms=100, keepalive_timeout_ms=50)
-"""Silence is noticed after 150 ms."""
+"""Options that close a silent connection after 150 ms."""
 PATIENT = replace(QUICK, keepalive_ms=2500)
-"""Where none is to be noticed: a busy machine may keep the thread that reads from running for a while."""
+"""A longer keepalive for tests that expect no timeout, because a busy machine may delay the reader thread."""
 
 
 def uuid(node: int) -> bytes:
@@ -50,7 +53,7 @@ def prefix(kind: int, header: bytes, payload_bytes: int, *, magic: bytes = b"PF"
 
 
 class Raw:
-    """Somebody who speaks to a node's port by hand."""
+    """A client that writes raw bytes to a node's peer port."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -64,7 +67,7 @@ class Raw:
         return wire.decode_verdict(head, await self.reader.readexactly(wire.verdict_text_bytes(head)))
 
     async def ended(self) -> None:
-        """The node closes it, whatever it says before."""
+        """Discard incoming bytes until the node closes the connection."""
         try:
             while await self.reader.read(4096):
                 pass
@@ -72,13 +75,14 @@ class Raw:
             pass
 
     async def accepted(self, hello: PeerHello = GOOD) -> "Raw":
+        """Send a hello, and assert that the node accepts it."""
         await self.say(wire.encode_hello(hello))
         assert await self.verdict() == ""
         return self
 
 
 @asynccontextmanager
-async def by_hand(end: End) -> AsyncIterator[Raw]:
+async def raw_connection(end: End) -> AsyncIterator[Raw]:
     host = end.members[end.folder.node].rpartition(":")[0]
     reader, writer = await asyncio.open_connection(host, end.transport.introductions.peer_port)
     try:
@@ -88,8 +92,8 @@ async def by_hand(end: End) -> AsyncIterator[Raw]:
 
 
 @asynccontextmanager
-async def alone(options: TransportOptions = FAST) -> AsyncIterator[End]:
-    """Node 1, which knows node 2; that is not there."""
+async def single_node(options: TransportOptions = FAST) -> AsyncIterator[End]:
+    """Start node 1, which knows node 2. Node 2 is not running."""
     end = End(Folder(1, activated=True), addresses(2), options=options)
     end.folder.remember_peer(2, uuid(2))
     await end.start()
@@ -102,7 +106,8 @@ async def alone(options: TransportOptions = FAST) -> AsyncIterator[End]:
 # --- opening --------------------------------------------------------------------------------------------------------
 
 
-def refused() -> Iterator[tuple[bytes, str, str]]:
+def invalid_hellos() -> Iterator[tuple[bytes, str, str]]:
+    """Yield the test ID, bytes and expected error text of each invalid hello."""
     good = wire.encode_hello(GOOD)
     origin = GOOD.origin
 
@@ -126,46 +131,49 @@ def refused() -> Iterator[tuple[bytes, str, str]]:
         yield name, wire.encode_hello(hello), words
 
 
-@pytest.mark.parametrize(("data", "words"), [pytest.param(*what, id=name) for name, *what in refused()])
+@pytest.mark.parametrize(("data", "words"), [pytest.param(*what, id=name) for name, *what in invalid_hellos()])
 @pytest.mark.parametrize("channel", Channel)
-def test_who_is_not_a_peer_is_refused_with_the_cause(channel: Channel, data: bytes, words: str) -> None:
+def test_invalid_hello_is_rejected_with_reason(channel: Channel, data: bytes, words: str) -> None:
+    """The node reports the reason and closes the connection without delivering anything. A valid peer can still
+    connect.
+    """
     if data[:4] == wire.encode_hello(GOOD)[:4] and data[6] == GOOD.channel:
         head = data[:6] + struct.pack("<H", channel) + data[8:-4]
-        damage = struct.unpack("<I", data[-4:])[0] ^ crc32c(data[:-4])
-        data = head + struct.pack("<I", crc32c(head) ^ damage)
+        crc_difference = struct.unpack("<I", data[-4:])[0] ^ crc32c(data[:-4])
+        data = head + struct.pack("<I", crc32c(head) ^ crc_difference)
 
     async def main() -> None:
-        async with alone() as one:
+        async with single_node() as one:
             one.transport.introductions._lives[2] = (7, b"")
-            async with by_hand(one) as stranger:
+            async with raw_connection(one) as stranger:
                 await stranger.say(data)
                 assert words in await stranger.verdict()
                 await stranger.ended()
             assert one.transport.dropped["bad_frame"] + one.transport.dropped["frame_of_stranger"] == 1
             assert one.inbox.envelopes == []
             assert one.inbox.connections == []
-            async with by_hand(one) as peer:
+            async with raw_connection(one) as peer:
                 await peer.accepted(replace(GOOD, origin=replace(GOOD.origin, incarnation=7)))
 
     asyncio.run(main())
 
 
-def test_who_says_nothing_is_not_waited_for() -> None:
+def test_connection_without_hello_times_out() -> None:
     async def main() -> None:
-        async with alone(replace(QUICK, introduce_ms=200)) as one, AsyncExitStack() as stack:
-            waiting = [await stack.enter_async_context(by_hand(one)) for _ in range(UNKNOWN_MAX)]
+        async with single_node(replace(QUICK, introduce_ms=200)) as one, AsyncExitStack() as stack:
+            waiting = [await stack.enter_async_context(raw_connection(one)) for _ in range(UNKNOWN_MAX)]
             await asyncio.gather(*(each.ended() for each in waiting))
-            async with by_hand(one) as more:
+            async with raw_connection(one) as more:
                 await more.ended()
-            assert one.transport.dropped["hello_late"] == UNKNOWN_MAX + 1, "there was room again for the last one"
+            assert one.transport.dropped["hello_late"] == UNKNOWN_MAX + 1, "timeouts must free their slots"
 
     asyncio.run(main())
 
 
-def test_many_who_say_nothing_take_no_memory() -> None:
+def test_oldest_unidentified_connections_are_closed_above_limit() -> None:
     async def main() -> None:
-        async with alone(replace(FAST, introduce_ms=3_600_000)) as one, AsyncExitStack() as stack:
-            silent = [await stack.enter_async_context(by_hand(one)) for _ in range(UNKNOWN_MAX + 5)]
+        async with single_node(replace(FAST, introduce_ms=3_600_000)) as one, AsyncExitStack() as stack:
+            silent = [await stack.enter_async_context(raw_connection(one)) for _ in range(UNKNOWN_MAX + 5)]
             for oldest in silent[:5]:
                 await oldest.ended()
             assert one.transport.dropped["connections_full"] == 5
@@ -173,15 +181,17 @@ def test_many_who_say_nothing_take_no_memory() -> None:
     asyncio.run(main())
 
 
-def test_who_says_nothing_keeps_no_peer_out() -> None:
+def test_unidentified_connections_do_not_block_valid_peer() -> None:
+    """Silent connections fill every slot. A valid peer evicts the oldest one and is accepted."""
+
     async def main() -> None:
-        async with alone() as one, AsyncExitStack() as stack:
-            silent = [await stack.enter_async_context(by_hand(one)) for _ in range(UNKNOWN_MAX)]
-            async with by_hand(one) as peer:
+        async with single_node() as one, AsyncExitStack() as stack:
+            silent = [await stack.enter_async_context(raw_connection(one)) for _ in range(UNKNOWN_MAX)]
+            async with raw_connection(one) as peer:
                 await peer.accepted()
                 await silent[0].ended()
                 assert one.transport.dropped["connections_full"] == 1
-                late = await stack.enter_async_context(by_hand(one))
+                late = await stack.enter_async_context(raw_connection(one))
                 await silent[-1].accepted(replace(GOOD, channel=Channel.CONTROL))
                 await late.accepted(replace(GOOD, channel=Channel.CONTROL))
 
@@ -189,7 +199,7 @@ def test_who_says_nothing_keeps_no_peer_out() -> None:
 
 
 def test_all_addresses_of_a_host_are_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A name of both families, and a node that listens in one of them."""
+    """A host name resolves to two addresses, and the node listens only on the second. The peers still connect."""
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
@@ -206,9 +216,9 @@ def test_all_addresses_of_a_host_are_tried(monkeypatch: pytest.MonkeyPatch) -> N
     asyncio.run(main())
 
 
-def test_a_hello_may_come_in_pieces() -> None:
+def test_hello_sent_byte_by_byte_is_accepted() -> None:
     async def main() -> None:
-        async with alone() as one, by_hand(one) as peer:
+        async with single_node() as one, raw_connection(one) as peer:
             for byte in wire.encode_hello(GOOD):
                 await peer.say(bytes([byte]))
                 await asyncio.sleep(0)
@@ -219,7 +229,7 @@ def test_a_hello_may_come_in_pieces() -> None:
     asyncio.run(main())
 
 
-class Told:
+class ConnectionRecorder:
     def __init__(self) -> None:
         self.opened: list[bool] = []
 
@@ -228,17 +238,24 @@ class Told:
         self.opened.append(opened)
 
 
-def test_a_newer_connection_takes_the_place_of_an_earlier_one_which_counts_as_a_break() -> None:
-    """A peer that dials again has given up the earlier one, which may be half-open."""
+def test_new_control_connection_replaces_old_one() -> None:
+    """The old connection may be half-open, so the node closes it and reports a reconnect. The bulk connection is
+    unaffected.
+    """
 
     async def main() -> None:
-        async with alone() as one, by_hand(one) as earlier, by_hand(one) as later, by_hand(one) as bulk:
-            told = one.transport._listener.incoming = Told()
+        async with (
+            single_node() as one,
+            raw_connection(one) as earlier,
+            raw_connection(one) as later,
+            raw_connection(one) as bulk,
+        ):
+            recorder = one.transport._listener.incoming = ConnectionRecorder()
             await earlier.accepted(replace(GOOD, channel=Channel.CONTROL))
             await bulk.accepted()
             await later.accepted(replace(GOOD, channel=Channel.CONTROL))
             await earlier.ended()
-            assert told.opened == [True, False, True]
+            assert recorder.opened == [True, False, True]
             for number, each in enumerate((later, bulk), start=1):
                 await each.say(frame(beat(number)))
                 await until(lambda number=number: one.inbox.rounds()[-1:] == [number])
@@ -269,55 +286,57 @@ BAD = {
 
 @pytest.mark.parametrize("data", BAD.values(), ids=BAD)
 @pytest.mark.parametrize("channel", Channel)
-def test_a_bad_frame_ends_its_connection_and_nothing_else(channel: Channel, data: bytes) -> None:
+def test_invalid_frame_closes_only_its_connection(channel: Channel, data: bytes) -> None:
+    """The preceding frame is still delivered, and the peer's other channel keeps working."""
     other = Channel.BULK if channel is Channel.CONTROL else Channel.CONTROL
 
     async def main() -> None:
-        async with alone() as one, by_hand(one) as beside:
-            await beside.accepted(replace(GOOD, channel=other))
-            async with by_hand(one) as peer:
+        async with single_node() as one, raw_connection(one) as other_connection:
+            await other_connection.accepted(replace(GOOD, channel=other))
+            async with raw_connection(one) as peer:
                 await peer.accepted(replace(GOOD, channel=channel))
                 await peer.say(frame(beat(1)) + data)
                 await peer.ended()
             assert one.transport.dropped["bad_frame"] == 1
             assert one.inbox.rounds() == [1]
-            await beside.say(frame(beat(2)))
+            await other_connection.say(frame(beat(2)))
             await until(lambda: one.inbox.rounds() == [1, 2])
 
     asyncio.run(main())
 
 
-def test_memory_for_a_frame_is_taken_after_its_length_is_judged(monkeypatch: pytest.MonkeyPatch) -> None:
-    made: list[int] = []
+def test_frame_length_is_validated_before_allocation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Frames that declare an oversized payload, up to 4 GiB, are rejected without allocating a buffer for them."""
+    allocated: list[int] = []
     real = FrameReader._exactly
 
     def noted(self: FrameReader, length: int, *, aligned: int = 0) -> memoryview:
-        made.append(length)
+        allocated.append(length)
         return real(self, length, aligned=aligned)
 
     monkeypatch.setattr(FrameReader, "_exactly", noted)
 
     async def main() -> None:
-        async with alone() as one:
+        async with single_node() as one:
             for data in (BAD["too long"], BAD["4 GiB"]):
-                async with by_hand(one) as peer:
+                async with raw_connection(one) as peer:
                     await peer.accepted()
                     await peer.say(data)
                     await peer.ended()
-            async with by_hand(one) as peer:
+            async with raw_connection(one) as peer:
                 await peer.accepted()
                 await peer.say(frame(beat(1)))
                 await until(lambda: one.inbox.rounds() == [1])
-            assert {length for length in made if length != wire.PREFIX_BYTES} == {len(HEADER)}
+            assert {length for length in allocated if length != wire.PREFIX_BYTES} == {len(HEADER)}
 
     asyncio.run(main())
 
 
-def test_payload_lies_where_numbers_are_read_fastest() -> None:
-    """Descriptions before it have any length, and an update from numbers at odd places took half as long again."""
+def test_received_payload_is_aligned() -> None:
+    """Payloads are aligned whatever the header's length, because updates from unaligned arrays are slower."""
 
     async def main() -> None:
-        async with alone() as one, by_hand(one) as peer:
+        async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted()
             sent = [append(10**power, bytes(4096)) for power in range(12)]
             await peer.say(b"".join(frame(each) for each in sent))
@@ -329,8 +348,8 @@ def test_payload_lies_where_numbers_are_read_fastest() -> None:
     asyncio.run(main())
 
 
-def test_small_frames_that_wait_are_read_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A heartbeat waited twice for a busy loop: its beginning was read in one turn and its rest in the next."""
+def test_pending_small_frames_are_read_in_one_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One read callback handles a complete frame, or several. A heartbeat therefore waits only once for a busy loop."""
     turns: list[bool] = []
     receive = InboundConnection._receive
 
@@ -341,7 +360,7 @@ def test_small_frames_that_wait_are_read_at_once(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(InboundConnection, "_receive", counted)
 
     async def main() -> None:
-        async with alone() as one, by_hand(one) as peer:
+        async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted(replace(GOOD, channel=Channel.CONTROL))
             for round_ in (1, 2, 3):
                 await peer.say(frame(beat(round_)))
@@ -356,14 +375,15 @@ def test_small_frames_that_wait_are_read_at_once(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("channel", Channel)
-def test_frames_arrive_whole_whatever_the_pieces(channel: Channel, seed: int) -> None:
+def test_frames_are_reassembled_from_arbitrary_fragments(channel: Channel, seed: int) -> None:
+    """A stream of frames and keepalives is split at random points. All messages arrive intact and in order."""
     draw = random.Random(seed)
     sizes = (0, 1, 100, wire.JOIN_BYTES - 1, wire.JOIN_BYTES, 70_000, 3 << 20)
     sent = [beat(0), *(append(10 * at, *(draw.randbytes(draw.choice(sizes)) for _ in range(3))) for at in range(1, 6))]
     data = b"".join(frame(envelope) + (wire.beat() if draw.random() < 0.5 else b"") for envelope in sent)
 
     async def main() -> None:
-        async with alone() as one, by_hand(one) as peer:
+        async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted(replace(GOOD, channel=channel))
             at = 0
             while at < len(data):
@@ -379,7 +399,7 @@ def test_frames_arrive_whole_whatever_the_pieces(channel: Channel, seed: int) ->
     asyncio.run(main())
 
 
-def test_what_is_sent_is_what_comes_from_one_byte_to_many_megabytes() -> None:
+def test_payloads_from_one_byte_to_20_mib_arrive_intact() -> None:
     draw = random.Random(3)
     payloads = [draw.randbytes(size) for size in (1, 1000, 16_384, 300_000, 5 << 20, 20 << 20, 7)]
     many = [draw.randbytes(20_000) for _ in range(3 * 64 + 1)]
@@ -395,8 +415,8 @@ def test_what_is_sent_is_what_comes_from_one_byte_to_many_megabytes() -> None:
     asyncio.run(main())
 
 
-def test_each_frame_is_received_into_memory_of_its_own_that_nobody_can_write() -> None:
-    """R6 immutable-buffers: who holds a payload holds its buffer."""
+def test_each_frame_gets_its_own_read_only_buffer() -> None:
+    """A later frame cannot overwrite a payload that the receiver still holds (R6 immutable-buffers)."""
     first, second = bytes(100_000), b"\x01" * 100_000
 
     async def main() -> None:
@@ -412,16 +432,16 @@ def test_each_frame_is_received_into_memory_of_its_own_that_nobody_can_write() -
     asyncio.run(main())
 
 
-def test_large_payloads_are_sent_as_they_lie() -> None:
+def test_large_payloads_are_sent_without_copying() -> None:
     large, small = bytearray(wire.JOIN_BYTES), b"small"
     parts = wire.frame_parts(b"header", [small, small, large, memoryview(large), small])
     assert [part.obj is large for part in parts] == [False, True, True, False]
     assert b"".join(parts)[wire.PREFIX_BYTES :] == b"header" + small + small + large + large + small
 
 
-def test_a_damaged_payload_is_dropped_and_the_connection_goes_on() -> None:
+def test_corrupt_payload_is_dropped_without_closing_connection() -> None:
     async def main() -> None:
-        async with alone() as one, by_hand(one) as peer:
+        async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted()
             await peer.say(frame(append(1, b"whole"), append(2, b"other"))[:-1] + b"!" + frame(beat(3)))
             await until(lambda: one.inbox.rounds() == [3])
@@ -432,8 +452,10 @@ def test_a_damaged_payload_is_dropped_and_the_connection_goes_on() -> None:
     asyncio.run(main())
 
 
-def test_a_broken_connection_stays_open_while_the_loop_watches_it() -> None:
-    """Closed before, its number may be that of the next connection, which the loop would then not watch."""
+def test_broken_socket_stays_open_until_sender_is_closed() -> None:
+    """If the thread closed the socket early, a new connection could reuse its descriptor while the event loop still
+    had it registered.
+    """
 
     async def main() -> None:
         here, there = socket.socketpair()
@@ -452,9 +474,11 @@ def test_a_broken_connection_stays_open_while_the_loop_watches_it() -> None:
     asyncio.run(main())
 
 
-def test_frames_stop_when_another_folder_has_the_sender_s_place() -> None:
+def test_connection_is_closed_after_sender_is_replaced() -> None:
+    """The peer's UUID changes after the handshake. The next frame on the old connection is dropped."""
+
     async def main() -> None:
-        async with alone() as one, by_hand(one) as peer:
+        async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted()
             one.folder.replace_peer(2, uuid(8))
             await peer.say(frame(beat(1)))
@@ -465,11 +489,10 @@ def test_frames_stop_when_another_folder_has_the_sender_s_place() -> None:
     asyncio.run(main())
 
 
-# --- silence (fault: a link that swallows everything)
-# --------------------------------------------------------------------------------------------
+# --- keepalives (fault: a link that swallows everything) ------------------------------------------------------------
 
 
-def test_an_idle_connection_lives_on_beats() -> None:
+def test_keepalives_keep_idle_connection_open() -> None:
     async def main() -> None:
         members = addresses(2)
         both = [End(Folder(node), members, options=PATIENT) for node in members]
@@ -477,7 +500,7 @@ def test_an_idle_connection_lives_on_beats() -> None:
             await end.start()
         try:
             await until(lambda: all(end.inbox.connections == [(3 - end.folder.node, False)] for end in both))
-            for _ in range(PATIENT.quiet_looks_max + 10):  # nothing happens, which is what is looked for
+            for _ in range(PATIENT.quiet_looks_max + 10):  # Stay idle beyond the keepalive limit.
                 await asyncio.sleep(PATIENT.keepalive_timeout_ms / 1000)
             assert all(end.inbox.connections == [(3 - end.folder.node, False)] for end in both)
             assert all(end.transport.dropped["bulk_broken"] == 0 for end in both)
@@ -489,9 +512,11 @@ def test_an_idle_connection_lives_on_beats() -> None:
 
 
 @pytest.mark.parametrize("channel", Channel)
-def test_a_peer_that_falls_silent_is_given_up(channel: Channel) -> None:
+def test_connection_is_closed_when_peer_goes_silent(channel: Channel) -> None:
+    """A peer stops one byte before the end of a frame. The node closes the connection after the keepalive interval."""
+
     async def main() -> None:
-        async with alone(QUICK) as one, by_hand(one) as peer:
+        async with single_node(QUICK) as one, raw_connection(one) as peer:
             began = asyncio.get_running_loop().time()
             await peer.accepted(replace(GOOD, channel=channel))
             await peer.say(frame(beat(1))[:-1])
@@ -502,13 +527,14 @@ def test_a_peer_that_falls_silent_is_given_up(channel: Channel) -> None:
     asyncio.run(main())
 
 
-def test_a_slow_link_is_not_taken_for_a_silent_one() -> None:
+def test_slow_transfer_does_not_trigger_keepalive_timeout() -> None:
+    """A frame arrives in small pieces over a period longer than the keepalive limit, and is still delivered."""
     data = frame(append(1, bytes(400_000)))
 
     async def main() -> None:
-        async with alone(PATIENT) as one, by_hand(one) as peer:
+        async with single_node(PATIENT) as one, raw_connection(one) as peer:
             await peer.accepted()
-            for at in range(60):  # For longer than silence is borne, less than the receiver is woken for.
+            for at in range(60):  # These pieces are too small to wake the reader.
                 await peer.say(data[500 * at : 500 * (at + 1)])
                 await asyncio.sleep(PATIENT.keepalive_timeout_ms / 1000)
             await peer.say(data[30_000:])
@@ -518,8 +544,8 @@ def test_a_slow_link_is_not_taken_for_a_silent_one() -> None:
     asyncio.run(main())
 
 
-def silenced(monkeypatch: pytest.MonkeyPatch, is_silent: Callable[[InboundConnection], bool]) -> None:
-    """Those ends neither read nor say anything more: a black hole in the middle of a connection."""
+def black_hole(monkeypatch: pytest.MonkeyPatch, is_silent: Callable[[InboundConnection], bool]) -> None:
+    """Make the inbound connections that match `is_silent` stop reading and stop sending keepalives."""
     real = InboundConnection._watch
 
     def watch(self: InboundConnection) -> None:
@@ -531,8 +557,9 @@ def silenced(monkeypatch: pytest.MonkeyPatch, is_silent: Callable[[InboundConnec
     monkeypatch.setattr(InboundConnection, "_watch", watch)
 
 
-def test_who_sends_notices_the_silence_of_who_receives(monkeypatch: pytest.MonkeyPatch) -> None:
-    silenced(monkeypatch, lambda connection: connection._hello.to_node == 2)
+def test_sender_detects_silent_receiver(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The receiver stops reading and responding. The sender reports a disconnect although its send buffer is full."""
+    black_hole(monkeypatch, lambda connection: connection._hello.to_node == 2)
 
     async def main() -> None:
         members = addresses(2)
@@ -542,7 +569,7 @@ def test_who_sends_notices_the_silence_of_who_receives(monkeypatch: pytest.Monke
         try:
             await until(lambda: one.inbox.connections[:1] == [(2, False)])
             payload = bytes(1 << 20)
-            one.transport.send(2, Channel.BULK, [append(at, payload) for at in range(1, 40)])  # It fills the way.
+            one.transport.send(2, Channel.BULK, [append(at, payload) for at in range(1, 40)])  # Fill the buffers.
             await until(lambda: one.inbox.connections[1:2] == [(2, True)])
             assert one.transport.dropped["connection_silent"] >= 1
         finally:
@@ -552,10 +579,11 @@ def test_who_sends_notices_the_silence_of_who_receives(monkeypatch: pytest.Monke
     asyncio.run(main())
 
 
-# --- the bytes ------------------------------------------------------------------------------------------------------
+# --- wire format ----------------------------------------------------------------------------------------------------
 
 
-def test_hellos_and_verdicts_survive_the_way() -> None:
+def test_hello_and_verdict_round_trip() -> None:
+    """Both decode to their input, except that a long reason is truncated. A malformed verdict raises BadFrame."""
     for channel in Channel:
         hello = replace(GOOD, channel=channel)
         assert wire.decode_hello(wire.encode_hello(hello)) == hello
@@ -572,7 +600,8 @@ def test_hellos_and_verdicts_survive_the_way() -> None:
 
 @settings(SEEDED, max_examples=200)
 @given(st.binary(min_size=wire.HELLO_BYTES, max_size=wire.HELLO_BYTES), st.integers(0, 8 * wire.HELLO_BYTES - 1))
-def test_random_and_damaged_heads_are_refused(data: bytes, bit: int) -> None:
+def test_corrupt_hello_or_frame_header_is_rejected(data: bytes, bit: int) -> None:
+    """Random bytes, a flipped bit and an out-of-range incarnation each raise BadFrame."""
     damaged = bytearray(wire.encode_hello(GOOD))
     damaged[bit // 8] ^= 1 << bit % 8
     for hello in (data, bytes(damaged)):
@@ -592,11 +621,13 @@ def read(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("turns", range(4))
-def test_a_link_ends_though_its_peer_is_heard_of_in_the_same_moment(turns: int) -> None:
-    """`asyncio.wait_for` forgot the cancellation, and a server that stopped waited for ever."""
+def test_link_close_does_not_hang_when_racing_with_reconnect(turns: int) -> None:
+    """The peer connects just as the link is closed. `asyncio.wait_for` once lost the cancellation here and blocked
+    shutdown.
+    """
 
     async def main() -> None:
-        async with alone(replace(FAST, reconnect_ms_min=60_000, reconnect_ms_max=60_000)) as one:
+        async with single_node(replace(FAST, reconnect_ms_min=60_000, reconnect_ms_max=60_000)) as one:
             link = one.transport._links[2]
             link.peer_connected()
             await until(lambda: not link._sign_of_life.is_set())

@@ -1,4 +1,4 @@
-"""Sockets under TLS are used as plain ones: by event loops, by threads, and by two threads at a time."""
+"""TLS sockets, certificate loading and reloading, and access tokens."""
 
 import asyncio
 import errno
@@ -32,13 +32,15 @@ from tests.unit.consensus.transport.tls_helpers import HOST, files
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    made: Path = tmp_path_factory.mktemp("certificates")
-    certificates.create(made, [HOST], days=1)
-    return made
+    created: Path = tmp_path_factory.mktemp("certificates")
+    certificates.create(created, [HOST], days=1)
+    return created
 
 
-def test_frames_of_every_size_arrive_whole_and_in_order(folder: Path) -> None:
-    """Also those of which the kernel knows nothing any more, because they came in one record with others."""
+def test_frames_of_every_size_arrive_over_tls(folder: Path) -> None:
+    """All frames arrive, and heartbeats stay in order. This includes frames that share a TLS record and so get no
+    separate socket event.
+    """
 
     async def main() -> None:
         async with ends(2, SocketSecurity(certificates_of(files(folder)))) as (one, other):
@@ -58,7 +60,7 @@ def test_frames_of_every_size_arrive_whole_and_in_order(folder: Path) -> None:
 
 
 def pair(folder: Path) -> tuple[socket.socket, socket.socket]:
-    """Both ends of a connection, after the handshake; they block."""
+    """Return two connected blocking sockets that have completed the TLS handshake."""
     loaded = certificates_of(files(folder)).current()
     with socket.create_server((HOST, 0)) as listening:
         near = socket.create_connection(listening.getsockname(), 10)
@@ -75,7 +77,8 @@ def pair(folder: Path) -> tuple[socket.socket, socket.socket]:
     return mine, theirs
 
 
-def test_both_directions_go_at_a_time(folder: Path) -> None:
+def test_tls_socket_is_full_duplex(folder: Path) -> None:
+    """Four threads send and receive 8 MiB in both directions at once. Both sides receive the data intact."""
     ends = pair(folder)
     data = os.urandom(8 << 20)
     got: dict[int, bytes] = {}
@@ -101,8 +104,8 @@ def test_both_directions_go_at_a_time(folder: Path) -> None:
         end.close()
 
 
-def test_what_a_full_connection_did_not_take_is_sent_next(folder: Path) -> None:
-    """Its beginning is encrypted already, so it must neither be left out nor go twice."""
+def test_send_resumes_correctly_after_blocking_io_error(folder: Path) -> None:
+    """Part of the unsent data is already encrypted when the buffer fills. It must be neither skipped nor sent twice."""
     mine, theirs = pair(folder)
     data = memoryview(os.urandom(24 << 20))
     mine.setblocking(False)
@@ -125,8 +128,8 @@ def test_what_a_full_connection_did_not_take_is_sent_next(folder: Path) -> None:
     theirs.close()
 
 
-def test_a_header_leaves_together_with_its_block(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Alone it would wake whoever receives, once a block for nothing."""
+def test_header_and_payload_share_one_send(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sending the header separately would wake the receiver one extra time per block."""
     mine, theirs = pair(folder)
     sent: list[int] = []
     send = socket.socket.send
@@ -144,8 +147,8 @@ def test_a_header_leaves_together_with_its_block(folder: Path, monkeypatch: pyte
     theirs.close()
 
 
-def test_what_came_with_the_end_of_the_handshake_is_pending(folder: Path) -> None:
-    """The kernel has nothing any more, so that no event loop would tell."""
+def test_data_received_with_handshake_is_reported_as_pending(folder: Path) -> None:
+    """The data has already left the kernel's buffer, so the event loop will not signal it. `pending` must."""
     loaded = certificates_of(files(folder)).current()
     near, far = socket.socketpair()
     far.setblocking(False)
@@ -173,7 +176,7 @@ def test_what_came_with_the_end_of_the_handshake_is_pending(folder: Path) -> Non
     secured.close()
 
 
-def test_an_end_wakes_whoever_receives_and_gives_no_encrypted_bytes(folder: Path) -> None:
+def test_shutdown_wakes_blocked_reader_with_eof(folder: Path) -> None:
     mine, theirs = pair(folder)
     got: list[bytes] = []
     reader = threading.Thread(target=lambda: got.append(theirs.recv(100)))
@@ -198,13 +201,16 @@ def test_an_end_wakes_whoever_receives_and_gives_no_encrypted_bytes(folder: Path
         ("WRONG_VERSION_NUMBER", "uses plain text, but this process uses TLS"),
     ],
 )
-def test_what_grpc_logs_of_a_handshake_is_said_in_our_words(words: str, said: str) -> None:
+def test_grpc_handshake_errors_are_explained(words: str, said: str) -> None:
     line = "I1223 01:11:32.007708 8658 ssl_transport_security.cc:2696] Handshake failed with error SSL_ERROR_SSL: "
     assert said in explained(f"{line}error:1000007d:SSL routines:OPENSSL_internal:{words}\n")
     assert not explained("I1223 01:02:38.407293 24117 chttp2_transport.cc:1415] ipv4:127.0.0.1:50069: Got goaway\n")
 
 
-def test_files_that_do_not_fit_are_not_taken_up(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reload_keeps_old_certificate_if_new_files_are_invalid(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a mismatched key or a missing file, a running process keeps its certificate. A fresh load raises."""
     monkeypatch.setattr("paramserver.net.tls.LOOK_S", 0.0)
     certificates.create(tmp_path, [HOST], days=1)
     held = Certificates(files(tmp_path))
@@ -223,7 +229,10 @@ def test_files_that_do_not_fit_are_not_taken_up(folder: Path, tmp_path: Path, mo
         Certificates(files(tmp_path))
 
 
-def test_certificates_are_made_again_only_with_the_key_of_their_ca(folder: Path, tmp_path: Path) -> None:
+def test_renewal_requires_matching_ca_key(folder: Path, tmp_path: Path) -> None:
+    """A missing or wrong CA key raises and leaves the certificate unchanged. The right key works with a bundle of
+    two CAs.
+    """
     certificates.create(tmp_path, [HOST], days=1)
     root, key = tmp_path / "ca.crt", tmp_path / "ca.key"
     before, own = (tmp_path / f"{HOST}.crt").read_bytes(), key.read_bytes()
@@ -236,42 +245,43 @@ def test_certificates_are_made_again_only_with_the_key_of_their_ca(folder: Path,
         certificates.create(tmp_path, [HOST], days=1)
     assert (tmp_path / f"{HOST}.crt").read_bytes() == before
     key.write_bytes(own)
-    root.write_bytes((folder / "ca.crt").read_bytes() + root.read_bytes())  # while the CA is changed
+    root.write_bytes((folder / "ca.crt").read_bytes() + root.read_bytes())  # Two CAs, as during a rotation.
     certificates.create(tmp_path, [HOST], days=1)
     assert Certificates(files(tmp_path)).current().cert != before
 
 
-def test_an_access_token_is_in_the_environment_although_the_files_were_given(folder: Path) -> None:
-    """As a secret often is, with the end of the line that its file has."""
+def test_access_token_defaults_to_environment_with_explicit_tls_files(folder: Path) -> None:
+    """An explicit token overrides the environment variable. A trailing newline is stripped from either."""
     own = files(folder, "client")
     for given, token in ((own, "pst_1_environment"), (replace(own, access_token="pst_2_given\n"), "pst_2_given")):
-        shown = certificates_to_show(given, {ACCESS_TOKEN: "pst_1_environment\n"})
-        assert shown is not None
-        assert shown.files.access_token == token
+        presented = certificates_to_show(given, {ACCESS_TOKEN: "pst_1_environment\n"})
+        assert presented is not None
+        assert presented.files.access_token == token
 
 
-def test_an_access_token_may_come_from_a_file_that_windows_saved(folder: Path) -> None:
-    shown = certificates_to_show(files(folder, "client"), {ACCESS_TOKEN: "\ufeffpst_1_secret\r"})
-    assert shown is not None
-    assert shown.files.access_token == "pst_1_secret"
+def test_access_token_is_stripped_of_bom_and_carriage_return(folder: Path) -> None:
+    presented = certificates_to_show(files(folder, "client"), {ACCESS_TOKEN: "\ufeffpst_1_secret\r"})
+    assert presented is not None
+    assert presented.files.access_token == "pst_1_secret"
 
 
 @pytest.mark.parametrize(
     "text", ["\udcff\udcfepst_1_secret", "\u201cpst_1_secret\u201d", "pst_1_secret\nshown once"], ids=ascii
 )
-def test_an_access_token_that_no_call_can_carry_is_refused_at_once(folder: Path, text: str) -> None:
+def test_invalid_access_token_is_rejected_without_revealing_it(folder: Path, text: str) -> None:
     with pytest.raises(InvalidArgument, match=r"the access token .* has '.+' at position \d+") as caught:
         certificates_to_show(files(folder, "client"), {ACCESS_TOKEN: text})
     assert "secret" not in str(caught.value)
 
 
 def saved_as(folder: Path, copies: Path, encoding: str) -> Tls:
+    """Copy the TLS files to `copies` with the given encoding and CRLF line endings."""
     for name in ("ca.crt", f"{HOST}.crt", f"{HOST}.key"):
         (copies / name).write_text((folder / name).read_text(), encoding, newline="\r\n")
     return files(copies)
 
 
-def test_grpc_takes_files_with_a_byte_order_mark(folder: Path, tmp_path: Path) -> None:
+def test_grpc_accepts_files_with_byte_order_mark(folder: Path, tmp_path: Path) -> None:
     loaded = Certificates(saved_as(folder, tmp_path, "utf-8-sig")).current()
     credentials = grpc.ssl_server_credentials([(loaded.key, loaded.cert)], loaded.ca, require_client_auth=True)
     with ThreadPoolExecutor(1) as pool:
@@ -282,7 +292,7 @@ def test_grpc_takes_files_with_a_byte_order_mark(folder: Path, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be"])
-def test_files_in_utf_16_are_called_that(folder: Path, tmp_path: Path, encoding: str) -> None:
+def test_utf_16_file_error_names_encoding(folder: Path, tmp_path: Path, encoding: str) -> None:
     with pytest.raises(BadCertificates, match=r"ca\.crt is in UTF-16; save it again"):
         Certificates(saved_as(folder, tmp_path, encoding))
 
@@ -290,54 +300,61 @@ def test_files_in_utf_16_are_called_that(folder: Path, tmp_path: Path, encoding:
 @pytest.mark.parametrize(
     ("contents", "cause"), [(b"", "is empty"), (b"-----BEGIN X-----\rAA\r", "has CR line endings")]
 )
-def test_other_unreadable_files_are_named(folder: Path, tmp_path: Path, contents: bytes, cause: str) -> None:
+def test_empty_or_cr_delimited_key_file_error_names_cause(
+    folder: Path, tmp_path: Path, contents: bytes, cause: str
+) -> None:
     (tmp_path / "key").write_bytes(contents)
     with pytest.raises(BadCertificates, match=f"key {cause}"):
         Certificates(replace(files(folder), key=tmp_path / "key"))
 
 
-def test_new_files_that_could_not_be_opened_are_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reload_is_retried_after_open_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Renewed files cannot be opened because of EMFILE. The old certificate stays in use, and the next check loads
+    the new one.
+    """
+
     def none_left(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr("paramserver.net.tls.LOOK_S", 0.0)
     certificates.create(tmp_path, [HOST], days=1)
-    shown = Certificates(files(tmp_path))
-    before = shown.current()
+    presented = Certificates(files(tmp_path))
+    before = presented.current()
     certificates.create(tmp_path, [HOST], days=2)
     with monkeypatch.context() as patch:
         patch.setattr("paramserver.net.tls.open", none_left, raising=False)
-        assert shown.current() is before
-    assert shown.current().cert == (tmp_path / f"{HOST}.crt").read_bytes() != before.cert
+        assert presented.current() is before
+    assert presented.current().cert == (tmp_path / f"{HOST}.crt").read_bytes() != before.cert
 
 
-def test_files_may_lie_in_the_home_folder(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_in_tls_paths_is_expanded(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(folder))
     assert Certificates(files(Path("~"))).current().ca == (folder / "ca.crt").read_bytes()
 
 
-def test_a_certificate_that_ends_soon_is_an_alarm_until_it_is_made_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_expiring_certificate_raises_alarm_until_renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A 100-day certificate raises no alarm on day 89 and one on day 91. Renewing it clears the alarm."""
     monkeypatch.setattr("paramserver.net.tls.LOOK_S", 0.0)
-    made = datetime.now(UTC)
-    certificates.create(tmp_path, [HOST], days=100, now=made)
+    created = datetime.now(UTC)
+    certificates.create(tmp_path, [HOST], days=100, now=created)
     held = Certificates(files(tmp_path))
 
     def after(days: float) -> list[str]:
-        return list(expiry.alarms(held, lambda: made.timestamp() + days * 86_400))
+        return list(expiry.alarms(held, lambda: created.timestamp() + days * 86_400))
 
     assert after(0) == after(89) == []
-    (told,) = after(91)
-    assert f"{HOST}.crt expires at" in told
-    assert after(101) == [told]
-    certificates.create(tmp_path, [HOST], days=200, now=made)
+    (alarm,) = after(91)
+    assert f"{HOST}.crt expires at" in alarm
+    assert after(101) == [alarm]
+    certificates.create(tmp_path, [HOST], days=200, now=created)
     assert after(101) == []
 
 
-def test_a_name_for_all_nodes_is_in_the_certificate_of_each(tmp_path: Path) -> None:
+def test_shared_name_is_added_to_every_node_certificate(tmp_path: Path) -> None:
     certificates.create(tmp_path, ["ps-1", "ps-2"], days=1, also=["ps.example.org"])
     for name in ("ps-1", "ps-2"):
-        shown = Certificates(files(tmp_path, name)).current().cert
-        names = x509.load_pem_x509_certificate(shown).extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        presented = Certificates(files(tmp_path, name)).current().cert
+        names = x509.load_pem_x509_certificate(presented).extensions.get_extension_for_class(
+            x509.SubjectAlternativeName
+        )
         assert names.value.get_values_for_type(x509.DNSName) == [name, "ps.example.org", "localhost"]

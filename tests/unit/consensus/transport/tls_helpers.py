@@ -1,4 +1,4 @@
-"""Helpers shared with test_transport_tls.py."""
+"""A helper that locates the TLS files that `certificates.create` writes."""
 
 from pathlib import Path
 
